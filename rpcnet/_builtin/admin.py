@@ -24,6 +24,7 @@ from rpcnet._assembly.node_parts import NodeParts
 from rpcnet._builtin_contracts import Health, KeyListing
 from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, parse_address
 from rpcnet._core.calls.call_meter import MethodCalls
+from rpcnet._core.keys.keyring import GossipKey
 from rpcnet._net.environment import current_environment
 from rpcnet._version import __version__
 from rpcnet.call import current_call
@@ -239,7 +240,11 @@ class AdminService(Admin):
     @rpc
     async def install_key(self) -> KeyRings:
         with self._permitted():
-            return _rings(await current_call().node.keys.install(current_environment().token_bytes(_KEY_BYTES)))
+            ring = self._parts().endpoint.keys.desk.ring
+            while True:  # an id has only one byte, so it may be taken
+                key = GossipKey.of(current_environment().token_bytes(_KEY_BYTES))
+                if ring.get(key.key_id) is None:
+                    return _rings(await current_call().node.keys.install(key.secret))
 
     @rpc(idempotent=True)
     async def use_key(self, key_id: int, force: bool = False) -> KeyRings:  # noqa: FBT001, FBT002 - see the contract

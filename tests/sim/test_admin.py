@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,6 +12,7 @@ import trio
 
 import rpcnet
 from rpcnet._builtin.admin import check_admins, may_change
+from rpcnet._core.keys.keyring import GossipKey
 from rpcnet.service import definition_of
 from rpcnet.testing import SimulatedCluster, run
 
@@ -202,3 +205,19 @@ def test_admin_names_require_certificates_that_prove_them() -> None:
     for wrong in ("ann", 7, ("", "ann")):
         with pytest.raises(rpcnet.ConfigError, match="must be None, or a sequence of names"):
             rpcnet.NodeConfig(admins=wrong)
+
+
+def test_a_generated_key_never_has_the_id_of_an_installed_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (handle,) = await cluster.start(1)
+        admin = handle.node.stub(rpcnet.Admin, node="n0")
+        [old] = (await admin.keys()).nodes["n0"].keys
+        keys = (GossipKey.of(Random(seed).randbytes(32)) for seed in range(100_000))
+        taken = next(key for key in keys if key.key_id == old.key_id)
+        free = next(key for key in keys if key.key_id != old.key_id)
+        secrets = [free.secret, taken.secret]
+        unlucky = SimpleNamespace(token_bytes=lambda _: secrets.pop())
+        monkeypatch.setattr("rpcnet._builtin.admin.current_environment", lambda: unlucky)
+        assert [key.key_id for key in (await admin.install_key()).nodes["n0"].keys] == [old.key_id, free.key_id]
+
+    simulate(scenario)
