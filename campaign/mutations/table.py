@@ -86,8 +86,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="off by one in the transmit limit",
         file="rpcnet/_core/membership/gossip.py",
-        text="        limit = self.transmit_limit(n_members)\n        self._drop_spent(limit)",
-        replacement="        limit = self.transmit_limit(n_members) + 1\n        self._drop_spent(limit)",
+        text="        limit = self.transmit_limit(n_members)\n",
+        replacement="        limit = self.transmit_limit(n_members) + 1\n",
         why="every update is sent once more than the limit allows",
         workload="membership",
     ),

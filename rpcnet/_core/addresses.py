@@ -7,6 +7,7 @@ URL (RFC 3986, 3.2.2).
 from __future__ import annotations
 
 import ipaddress
+import re
 from functools import lru_cache
 
 from rpcnet.errors import ConfigError
@@ -16,9 +17,9 @@ Address = tuple[str, int]
 
 _CACHED = 256  # enough for the members that a node talks to within some minutes, not for all that it knows
 _MAX_HOST = 253
+_NOT_IN_HOSTS = re.compile(r"[\s\[\]/@]")
 
 
-@lru_cache(maxsize=_CACHED)
 def parse_address(address: str) -> Address:
     """Split ``"host:port"``.
 
@@ -37,7 +38,7 @@ def parse_address(address: str) -> Address:
     if ":" in host and not bracketed:
         raise ConfigError(f"address {address!r}: write an IPv6 host in brackets, like '[::1]:7946'")
     host = host[1:-1] if bracketed else host
-    if not host or len(host) > _MAX_HOST or any(c.isspace() or c in "[]/@" for c in host):
+    if not host or len(host) > _MAX_HOST or _NOT_IN_HOSTS.search(host):
         raise ConfigError(f"address {address!r}: has no usable host; write 'host:port'")
     if bracketed and not _is_ipv6(host):
         raise ConfigError(f"address {address!r}: only an IPv6 address is written in brackets")
@@ -67,7 +68,6 @@ def check_setting(name: str, address: object, *, is_dialled: bool) -> None:
         raise ConfigError(f"{name}: address {address!r}: cannot be dialled; write one host and a port from 1 to 65535")
 
 
-@lru_cache(maxsize=_CACHED)
 def format_address(address: Address) -> str:
     """Join host and port; the opposite of :func:`parse_address`."""
     host, port = address
@@ -101,6 +101,7 @@ def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None
         return None
 
 
+@lru_cache(maxsize=_CACHED)
 def _is_ipv6(host: str) -> bool:
     ip = _parse_ip(host)
     return ip is not None and ip.version == 6

@@ -17,6 +17,11 @@ _USUAL_STEP = 0.5
 _ROUNDING = 0.001
 
 
+def earlier(a: float | None, b: float | None) -> float | None:
+    """Return the earlier of two times, where None means never."""
+    return b if a is None or (b is not None and b < a) else a
+
+
 class WakeUps:
     """The regular times at which a node wakes up anyway, in Trio time.
 

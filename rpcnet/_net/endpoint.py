@@ -78,6 +78,8 @@ class CallQueue:
         """Active calls, without those of built-in services that wait for something, perhaps indefinitely."""
         self.set_aside: int = 0
         """The number of those of built-in services."""
+        self.was_called: bool = False
+        """Set by every call that arrives, and cleared when the load is measured."""
         self.meter: CallMeter[int] | None = None
         """Counts calls by method number, with the time from arrival to answer; None to count nothing."""
         self._idle: trio.Event | None = None
@@ -90,6 +92,7 @@ class CallQueue:
     def accept(self, calls: Sequence[IncomingCall]) -> None:
         """Queue calls."""
         self.in_hand += len(calls)
+        self.was_called = True
         if self.meter is not None:
             for call in calls:
                 call.arrived_at = call.session.heard_at
@@ -173,14 +176,13 @@ class Endpoint:
         self._hello = hello
         self._role = role
         self._accepted: dict[ServerSession, None] = {}
+        self._unused = trio.lowlevel.ParkingLot()
         self._quic = self._open_quic(security, name, environment)
         is_node = role is Role.NODE
         self._sealer = _sealer(security, environment, is_node=is_node)
         self._reported = self._sealer.statistics()
         self._keys = KeyExchange(self._sealer, security, name, environment.wall_clock) if is_node else None
-        self.membership: MembershipPort = MembershipPort(self._send_sealed, self._exchange_state, self._is_connected)
-        if self._keys is not None:
-            self.membership.hash_of_keys = self._keys.hash
+        self.membership: MembershipPort = self._open_membership()
         deliver, refused = self.membership.deliver_datagram, self._on_refused
         self.pump: PortPump = PortPump(port, self._quic, self._sealer, deliver, refused, connected=self._far_ends)
         """Reads the port and flushes output."""
@@ -196,6 +198,7 @@ class Endpoint:
             owner=role.value,
             shared=SharedLinks(name, find_node) if is_node else None,
             on_two_way=self._allow_calls_back,
+            on_dial=self._unused.unpark_all,
         )
         self.session: Callable[[str, str | None], ClientSession | None] = self._dialler.session
         """Return the open connection to an address and name whose server accepts calls; None if there is none."""
@@ -210,6 +213,12 @@ class Endpoint:
         self.draining: trio.Event = trio.Event()
         """Set when new calls are rejected."""
         self._owed: list[ServerSession] = []
+
+    def _open_membership(self) -> MembershipPort:
+        port = MembershipPort(self._send_sealed, self._exchange_state, self._is_connected)
+        if self._keys is not None:
+            port.hash_of_keys = self._keys.hash
+        return port
 
     def _open_quic(self, security: Security, name: str, environment: Environment) -> QuicEndpoint:
         return open_endpoint(
@@ -318,6 +327,7 @@ class Endpoint:
             on_two_way=self._dialler.take_in if hello.two_way else None,
         )
         self._accepted[session] = None
+        self._unused.unpark_all()
         return session
 
     def _forget(self, session: ServerSession) -> None:
@@ -347,6 +357,16 @@ class Endpoint:
         """Iterate over all connections, dialled and accepted."""
         yield from self._dialler.sessions()
         yield from list(self._accepted)
+
+    @property
+    def is_used(self) -> bool:
+        """Whether there is a connection, or an address that could not be dialled."""
+        return bool(self._accepted or any(self._dialler.sessions()) or self.redialling.unreachable)
+
+    async def wait_used(self) -> None:
+        """Wait for the next connection or dial, unless the port :attr:`is_used`. A checkpoint only if it waits."""
+        if not self.is_used:
+            await self._unused.park()
 
     def _far_ends(self) -> Iterator[Address]:
         """Iterate over the addresses of peers that this side has dialled or verified."""
@@ -463,6 +483,7 @@ class Endpoint:
     async def _look_for_life(self) -> None:
         timeout = self._config.silence_timeout
         while True:
+            await self.wait_used()
             await trio.sleep_until(self.wake_ups.after(timeout / _SIGNS_WANTED, trio.current_time()))
             for session in self._dialler.sessions():
                 if session.was_open and not session.is_closed and session.signs.look(session) >= _SIGNS_WANTED - 1:

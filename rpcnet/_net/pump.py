@@ -18,6 +18,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import cache
 from threading import get_ident
 from typing import Protocol
 
@@ -66,6 +67,7 @@ class PumpStatistics:
     flushes: int
 
 
+@cache  # once is enough, and further blocks would have to be cleared
 def _keep_freed_memory() -> None:
     """Let the C library keep the memory of long messages for the next ones.
 

@@ -176,7 +176,7 @@ class Order:
             is_right = is_right and (before is None or position[0] > before[0] or position[2] >= before[2])
         if isinstance(event, NodeReplaced):
             is_right = is_right and node.boot_id > event.previous.boot_id
-        if isinstance(event, NodeFailed | NodeLeft):
+        if isinstance(event, (NodeFailed, NodeLeft)):
             expected = NodeState.FAILED if isinstance(event, NodeFailed) else NodeState.LEFT
             is_right = is_right and node.state is expected
         if not is_right:

@@ -85,10 +85,9 @@ class Machines:
             self._be_anywhere(now)
 
     def _be_anywhere(self, now: float) -> None:
-        """Move periodic work to a random point of its period, as in a cluster that has been running for a long time."""
+        """Move the next exchange to a random point of its period, as in a cluster that has run for a long time."""
         swim, random = self.swim, self._rng.random
         swim._syncs.at = now + (swim._syncs.at - now) * _sync_scale(swim) * random()  # noqa: SLF001
-        swim._own.refresh_at = now + swim._own.refresh_interval * random()  # noqa: SLF001
 
     # --- input
 

@@ -198,6 +198,7 @@ class Bus:
     def __init__(self, size: int) -> None:
         self._size = size
         self._mailboxes: dict[str, Mailbox] = {}
+        self._receivers: dict[type[ClusterEvent], list[Mailbox]] = {}
         self._snapshots: dict[type, Any] = {}
         self.latest: Latest = self._snapshots.get  # a method of its own would cost every call some time
         self.membership_time = CpuTime()
@@ -211,14 +212,17 @@ class Bus:
         """Return the mailbox of a task; a restarted task gets the same one, with its waiting events."""
         if owner not in self._mailboxes:
             self._mailboxes[owner] = Mailbox(self._size, kinds)
+            self._receivers.clear()
         return self._mailboxes[owner]
 
     def publish(self, *events: ClusterEvent) -> None:
         """Put events into every mailbox that accepts them, in order; never blocks."""
         for event in events:
-            for mailbox in self._mailboxes.values():
-                if mailbox.wants(event):
-                    mailbox.put(event)
+            receivers = self._receivers.get(type(event))
+            if receivers is None:
+                receivers = self._receivers[type(event)] = [box for box in self._mailboxes.values() if box.wants(event)]
+            for mailbox in receivers:
+                mailbox.put(event)
 
     def post(self, snapshot: object) -> None:
         """Replace the latest snapshot of this class."""

@@ -7,7 +7,7 @@ The rules of this file:
   and the delay is measured. Regular probes coincide with ticks, as does other periodic work of the node, so that they
   share wake-ups.
 * While there is nothing to judge, a node ticks five times less often, because waking an idle process costs more than
-  what it does then. A probe without an answer, a suspicion or a late tick restores the regular interval.
+  what it does then. A probe without an answer or a first stall restores the regular interval.
 * When a tick is late, the name of the blocking handler is already on the bus. The inbox is read first, so that the
   event can name it.
 """

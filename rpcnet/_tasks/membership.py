@@ -42,6 +42,7 @@ from rpcnet._core.membership.swim import (
     SwimMachine,
 )
 from rpcnet._core.partition.partition import PartitionSnapshot
+from rpcnet._core.timers import earlier
 from rpcnet._net.membership_port import Inbound, MembershipPort, ReceivedDatagram, ReceivedRecords, ReceivedRefusal
 from rpcnet._net.rpc.server_session import StateRequest
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
@@ -187,7 +188,7 @@ class MembershipTask:
         try:
             match item:
                 case ReceivedDatagram():
-                    self._perform(self._swim.handle_datagram(item.payload, item.source, item.at))
+                    self._perform(self._swim.handle_datagram(item.payload, item.source, item.at), now)
                 case ReceivedRefusal():
                     self._perform(self._swim.refused(item.address, item.at))
                 case ReceivedRecords():
@@ -216,7 +217,8 @@ class MembershipTask:
             hear(await self._mailbox.get())
 
     def _hear(self, event: ClusterEvent) -> None:
-        self._perform(self._handle(event, trio.current_time()))
+        now = trio.current_time()
+        self._perform(self._handle(event, now), now)
 
     def _handle(self, event: ClusterEvent, now: float) -> Sequence[Effect]:
         match event:
@@ -278,13 +280,13 @@ class MembershipTask:
     # --- timers
 
     def _next_timer(self) -> float | None:
-        timers = (self._swim.next_timer(), self._user.next_timer(), self._watch.next_timer())
-        return min((timer for timer in timers if timer is not None), default=None)
+        return earlier(self._swim.next_timer(), earlier(self._user.next_timer(), self._watch.next_timer()))
 
     def _on_timer(self, now: float) -> None:
         self._perform([*self._user.on_timer(now), *self._swim.on_timer(now)], now)
-        self._bus.publish(*self._watch.on_timer(now))
-        self._announce_halt(now)
+        if (due := self._watch.next_timer()) is not None and now >= due:
+            self._bus.publish(*self._watch.on_timer(now))
+            self._announce_halt(now)
 
     def _rearm(self) -> None:
         self._announce_halt(trio.current_time())
@@ -310,7 +312,8 @@ class MembershipTask:
                     effect.query.reply(Result(effect.outcome, at=now))
                 case _:
                     self._open_stream(effect)
-        self._send_user(private, now)
+        if private:
+            self._send_user(private, now)
         self._post()
         self._bus.publish(*events, *self._watch.take(events, now))
         self._announce_halt(now)

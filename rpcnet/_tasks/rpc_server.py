@@ -110,7 +110,7 @@ class RpcServerTask:
     async def _observe(self, dispatcher: Dispatcher) -> None:
         """Report, once per probe interval, the peers on connections, and this node's load after changes.
 
-        The load is measured more often while there is work.
+        The load is measured more often while there is work, and not at all without connections.
         """
         calls = self._endpoint.calls
         last = self._bus.latest(LoadChanged)  # published by the previous task, if that failed
@@ -121,12 +121,16 @@ class RpcServerTask:
             due = min(trio.current_time() + _BUSY_INTERVAL, report_at) if is_busy else report_at
             await trio.sleep_until(due)
             now = trio.current_time()
-            if meter.observe(calls.in_hand, now - due, now, is_full=dispatcher.is_full):
+            was_called, calls.was_called = calls.was_called, False
+            if meter.observe(calls.in_hand, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)
                 self._bus.post(last)
                 self._bus.publish(last)
             if now >= report_at:
                 self._report_peers(now)
+                if not (calls.active or meter.load or self._endpoint.is_used):
+                    await self._endpoint.wait_used()
+                    meter = LoadMeter(trio.current_time())
                 report_at = self._next_report()
 
     def _next_report(self) -> float:

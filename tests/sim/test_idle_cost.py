@@ -47,6 +47,25 @@ def test_an_idle_node_rarely_wakes_up() -> None:
     run(scenario, seed=1)
 
 
+def test_connections_are_watched_only_while_there_are_any() -> None:
+    async def watching() -> set[str]:
+        steps = Steps()
+        trio.lowlevel.add_instrument(steps)
+        await trio.sleep(10)
+        trio.lowlevel.remove_instrument(steps)
+        return steps.by_name.keys() & watchers
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        one, other = await cluster.start(2)
+        await trio.sleep(150)
+        assert await watching() == set()
+        await one.node._running.endpoint.connect(other.node.address)
+        assert await watching() == watchers
+
+    watchers = {"rpcnet peers and load", "rpcnet signs of life"}
+    run(scenario, seed=1)
+
+
 def encoded(number: int) -> bytes:
     record = MemberRecord(
         id=node_id_of("shop", f"node-{number}"),

@@ -16,7 +16,7 @@ from rpcnet._signals import OwnVitals, ProbeAnswered, ProbeDue, Stalled
 from rpcnet._tasks.bus import Bus, Mailbox
 from rpcnet._tasks.failure_detector import FailureDetectorTask
 from rpcnet.config import DetectorConfig, GossipConfig
-from rpcnet.events import ClusterEvent, LocalDegraded, NodeInfo, NodeJoined, NodeState, NodeSuspected
+from rpcnet.events import ClusterEvent, LocalDegraded, NodeInfo, NodeJoined, NodeState
 
 
 @asynccontextmanager
@@ -92,7 +92,6 @@ async def test_a_calm_node_ticks_less_often(autojump_clock: MockClock, monkeypat
         await trio.sleep(10.5 - trio.current_time() % 1)
         assert 19 <= len(ticks) <= 21
         ticks.clear()
-        node = NodeInfo(id="a", name="a", address="a:1", boot_id=1, incarnation=0, state=NodeState.SUSPECT)
-        bus.publish(NodeSuspected(node=node, accusers=("b",), phi=2.0, at=trio.current_time()))
+        bus.publish(Stalled(0.3, "work.crunch", at=trio.current_time()))
         await trio.sleep(2)
         assert 19 <= len(ticks) <= 21

@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from rpcnet import _attrs as attrs
+from rpcnet._core.timers import earlier
 from rpcnet._signals import Ask, Publish, Respond
 from rpcnet.config import GossipConfig
 from rpcnet.events import NodeInfo, UserEvent
@@ -302,8 +303,7 @@ class UserEventMachine:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` must run."""
-        times = (self._order.next_timer(), self._queries.next_timer())
-        return min((time for time in times if time is not None), default=None)
+        return earlier(self._order.next_timer(), self._queries.next_timer())
 
     def on_timer(self, now: float) -> list[UserEffect]:
         """Deliver events that have waited too long for missing ones, repeat messages, and end queries."""

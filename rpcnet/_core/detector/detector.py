@@ -15,13 +15,9 @@ The rules of this file:
   suspicions restart. A late timer never leads to a verdict directly: the node first reads what waits in its socket.
 * Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, it
   lengthens the next periods, up to fourfold. Each period without a stall halves them again.
-* Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. If this
-  node was repeatedly late in the last minute or two, each second of it gives suspects as much time again, up to four
-  times as much. If a suspect has announced stalls, the longest one is added to its time.
-* When more than thirty nodes join within twenty seconds, they probably share a busy machine, and stall before they can
-  announce it. For the next twenty seconds, silence means nothing unless the port is closed, and other nodes are not
-  asked about a silent one, because this alone can keep the machine busy. For twenty seconds more, suspects have four
-  times as much time, unless their port is closed.
+* On an overloaded machine, suspects have more time (``overload.py``), unless their port is closed, which no overload
+  explains. If a suspect has announced stalls, the longest one is added to its time.
+* The ages of news during a mass join are ignored: they would delay verdicts long after gossip is fast again.
 * If a member is suspected because of refusals and then recovers, no process listens at its advertised address. From
   then on its refusals are ignored: they neither start a suspicion nor hasten a verdict.
 * A refusal counts only within a cycle and never starts one. Otherwise each helper that is refused too would ask helpers
@@ -39,7 +35,8 @@ from typing import TYPE_CHECKING
 
 from rpcnet import _attrs as attrs
 from rpcnet._core.membership.gossip import DisseminationTime
-from rpcnet._core.membership.stalls import StallMonitor, longest_of_class
+from rpcnet._core.membership.stalls import longest_of_class
+from rpcnet._core.timers import earlier
 from rpcnet._signals import (
     Accused,
     LeaseExpired,
@@ -74,6 +71,7 @@ from .coordinates import is_sane
 from .detector_snapshot import DetectorCounters, DetectorSnapshot
 from .evidence import REPEATED_FAILURE, Evidence
 from .link_quality import LinkMonitor
+from .overload import OverloadMonitor
 from .probe_schedule import Peers, ProbeSchedule
 from .prober import Answer, Cycle, Prober
 from .suspicion import OpenSuspicion, SuspicionTable, is_confirmer, open_suspicion
@@ -91,11 +89,6 @@ _MAX_REPEATS = 2
 _LONGEST_PAUSE = 60.0
 _PATIENCES = 4.0
 _MAX_SLOWDOWN = 4
-_MOST_SLOWNESS = 4.0
-_MANY_ARRIVALS = 32
-_ARRIVALS_COUNT_FOR = 20.0
-_CROWDED_FOR = 40.0
-_LENIENT_FOR = 20.0
 
 
 class DetectorMachine:
@@ -123,12 +116,9 @@ class DetectorMachine:
         self._evidence = Evidence(local_id, self._peers, self._suspicions)
         self._isolation = self._evidence.isolation
         self._refused: dict[str, tuple[int, bool]] = {}
-        self._n_arrivals = 0
-        self._arrivals_from = now
-        self._is_crowded_until = -math.inf
         self._links = LinkMonitor(local_id, config.probe_interval)
         self._dissemination = DisseminationTime(gossip.gossip_interval, gossip.gossip_fanout)
-        self._stalls = StallMonitor(now)
+        self._overload = OverloadMonitor(now)
         self._counters = DetectorCounters()
         self._snapshot = DetectorSnapshot(
             local_id,
@@ -136,7 +126,7 @@ class DetectorMachine:
             suspicions=self._suspicions,
             evidence=self._evidence,
             prober=self._prober,
-            stalls=self._stalls,
+            stalls=self._overload.stalls,
             counters=self._counters,
         )
 
@@ -148,9 +138,8 @@ class DetectorMachine:
 
     @property
     def is_calm(self) -> bool:
-        """Whether there is nothing to judge, and this node's event loop was punctual lately."""
-        has_doubts = self._prober.is_waiting or len(self._suspicions) or self._isolation.is_on
-        return not has_doubts and self._stalls.is_punctual
+        """Whether rare ticks are enough: no probe lacks an answer, and no stall needs to be measured exactly."""
+        return not (self._prober.is_waiting or self._isolation.is_on or self._overload.stalls.needs_fast_ticks)
 
     @property
     def period_at(self) -> float:
@@ -160,20 +149,6 @@ class DetectorMachine:
     @property
     def _n_members(self) -> int:
         return len(self._peers) + 1
-
-    def _slowness(self, suspicion: OpenSuspicion, now: float) -> float:
-        """Return how much more time a suspect has because this node, or many new ones, are probably overloaded."""
-        if now < self._is_crowded_until and not suspicion.is_refused():
-            return _MOST_SLOWNESS
-        return min(1.0 + self._stalls.repeated, _MOST_SLOWNESS)
-
-    def _count_arrival(self, now: float) -> None:
-        if now > self._arrivals_from + _ARRIVALS_COUNT_FOR:
-            self._n_arrivals, self._arrivals_from = 0, now
-        self._n_arrivals += 1
-        if self._n_arrivals >= _MANY_ARRIVALS:
-            self._is_crowded_until = now + _CROWDED_FOR
-            self._prober.lenient_until = now + _LENIENT_FOR
 
     @property
     def _spread(self) -> float:
@@ -222,7 +197,8 @@ class DetectorMachine:
                 self._suspicions.close(node.id)
                 self._evidence.clear(node.id)
                 if isinstance(event, NodeJoined):
-                    self._count_arrival(now)
+                    self._overload.count_arrival(now)
+                    self._prober.lenient_until = self._overload.lenient_until
             case NodeUpdated(node=node) if node.id in self._peers:
                 self._keep(node, now)
             case NodeFailed(node=node) | NodeLeft(node=node) | NodeReaped(node=node):
@@ -243,17 +219,17 @@ class DetectorMachine:
 
     def _handle_signal(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         match event:
-            case ProbeNacked() if self._handle_nack(event) and event.helper in self._peers:
+            case ProbeNacked() if self._handle_nack(event, now) and event.helper in self._peers:
                 self._evidence.answered(event.helper)
             case ProbeRefused(node_id=node_id) if node_id in self._peers and not self._is_beyond_refusals(node_id):
-                self._prober.refuse(node_id)
+                self._prober.refuse(node_id, now)
             case LeaseExpired(node_id=node_id) if node_id in self._peers:
                 return self._probe_soon(node_id, now)
             case PeerUnreachable(node_id=node_id) if (node := self._peers.get(node_id)) is not None:
                 is_answering = node_id not in self._suspicions and not self._evidence.latest(node_id)
                 events = self._links.call_failed(node, event.reason, now, is_answering=is_answering)
                 return events or self._probe_soon(node_id, now)
-            case NewsAgeMeasured(age=age):
+            case NewsAgeMeasured(age=age) if now - age >= self._overload.lenient_until:
                 self._dissemination.observe(age, self._n_members, self._prober.loss.one_way)
             case VitalsHeard(node_id=node_id) if (known := self._peers.get(node_id)) is not None:
                 if event.coordinates is not None and is_sane(event.coordinates):
@@ -261,7 +237,7 @@ class DetectorMachine:
                 if event.stall != known.stall:
                     self._peers.put(attrs.evolve(known, stall=event.stall), self._rng)
             case Stalled():
-                self._stalls.record_handler(event.handler, event.seconds, now)
+                self._overload.record_handler(event.handler, event.seconds, now)
         return []
 
     def _is_beyond_refusals(self, node_id: str) -> bool:
@@ -269,9 +245,9 @@ class DetectorMachine:
         member = self._peers.get(node_id)
         return member is not None and self._refused.get(node_id) == (member.boot_id, True)
 
-    def _handle_nack(self, event: ProbeNacked) -> bool:
+    def _handle_nack(self, event: ProbeNacked, now: float) -> bool:
         is_refused = event.refused and not self._is_beyond_refusals(event.node_id)
-        return self._prober.handle_nack(attrs.evolve(event, refused=is_refused))
+        return self._prober.handle_nack(attrs.evolve(event, refused=is_refused), now)
 
     def _keep(self, node: NodeInfo, now: float) -> None:
         old = self._peers.get(node.id)
@@ -279,6 +255,7 @@ class DetectorMachine:
             self._remove(node.id)
         if not len(self._peers):
             self._period_at = now + self._period * self._rng.random()
+            self._overload.hold_stalls(now)
         self._peers.put(node, self._rng)
 
     def _remove(self, node_id: str) -> None:
@@ -359,8 +336,8 @@ class DetectorMachine:
 
     def _own_vitals(self, now: float) -> ClusterEvent:
         self._published_loss = self._prober.loss.one_way
-        coordinates = self._prober.position.publish(now)
-        return OwnVitals(coordinates=coordinates, stall=self._stalls.stall, loss=self._published_loss, at=now)
+        coordinates, stall = self._prober.position.publish(now), self._overload.announced_stall
+        return OwnVitals(coordinates=coordinates, stall=stall, loss=self._published_loss, at=now)
 
     def _succeed(self, node_id: str, now: float) -> None:
         self._evidence.answered(node_id)
@@ -419,11 +396,8 @@ class DetectorMachine:
         """Return the Trio time at which :meth:`on_timer` is due; None while there are no other members."""
         if not len(self._peers):
             return None
-        first = self._period_at
-        for timer in (self._prober.timers.next(), self._suspicions.next_timer(), self._isolation.gives_up_at):
-            if timer is not None and timer < first:
-                first = timer
-        return first
+        first = min(self._period_at, self._isolation.gives_up_at)
+        return earlier(first, earlier(self._prober.timers.next(), self._suspicions.next_timer()))
 
     def on_timer(self, now: float) -> list[ClusterEvent]:
         """Do what is due: the next ping of each cycle, the next cycle, the ends of cycles, verdicts."""
@@ -455,7 +429,7 @@ class DetectorMachine:
             self._suspicions.reschedule(node_id, now + self._grace)
             return []
         suspicion.is_postponed = False
-        if self._suspicions.slow_down(node_id, self._slowness(suspicion, now), now):
+        if not suspicion.is_refused() and self._suspicions.slow_down(node_id, self._overload.slowness(now), now):
             return []
         if not suspicion.is_rechecked and now < suspicion.verdict_at:
             suspicion.is_rechecked = True
@@ -518,10 +492,9 @@ class DetectorMachine:
         """Process the lateness, in seconds, of this node's own regular tick."""
         self._notice_lag(now)
         self._tick_at = now + self._config.tick_interval
-        degraded = self._stalls.observe(lateness, now)
-        if degraded is None:
-            return []
-        return [self._own_vitals(now), *degraded]
+        before = self._overload.announced_stall
+        events = self._overload.observe(lateness, now)
+        return events if self._overload.announced_stall == before else [self._own_vitals(now), *events]
 
     def expect_tick(self, at: float) -> None:
         """Set when the next tick is due, if not after ``tick_interval``."""

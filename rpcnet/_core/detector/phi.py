@@ -24,7 +24,7 @@ All phi are ``-log10`` of a probability: 2 is one chance in a hundred.
       need     = min(Phi, 2 ceil((N - 1) / 2))
       T_s      = P_j + D                    D: news has reached 99 %, as measured (``gossip.py``)
       P_j      = pause_tolerance + the longest stall of the class that j publishes, at most 60 s
-      S        = 1 + the seconds by which this node was repeatedly late (``stalls.py``), at most 4
+      S        = 1 + the seconds by which this node was repeatedly late (``overload.py``), at most 4
       phi_j(t) = -log10( [10^(-Phi E_j / need) + 10^(-Phi (t - t_s) / (S T_s))] / 2 )
 
   This is a smooth minimum: it takes evidence *and* time. A node that pauses for up to ``P_j`` has ``D`` left to refute,

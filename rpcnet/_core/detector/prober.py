@@ -16,6 +16,9 @@ The rules of this file:
 * A node whose event loop lags takes more time for its cycles (Lifeguard's local health multiplier), and sends fewer
   pings if that continues. On an overloaded machine, most answers are late but not lost, and more pings would keep it
   overloaded.
+* After a ping that is sent late, the remaining steps move by as much. Otherwise all overdue pings and requests to
+  helpers would leave at once, before the first answer can be read.
+* Neither of these delays applies once the port is reported as closed, because no late answer is expected then.
 * A sequence number belongs to one ping of one cycle. It is remembered for four periods, so that late answers still
   count as signs of life and measurements. An answer that waited while this node was stalled measures nothing.
 * A helper that reports no answer is itself alive. Such reports are accepted only from helpers that were asked.
@@ -80,6 +83,8 @@ class Cycle:
     """The probability of the silence in the preceding cycles that this one repeats."""
     repeats: int = 0
     """How many inconclusive cycles directly precede this one."""
+    slowdown: int = 1
+    """The factor by which its times were stretched because this node lags."""
     seqs: list[int] = attrs.field(factory=list)
     """The sequence numbers of the pings sent."""
     trials: list[Trial] = attrs.field(factory=list)
@@ -132,6 +137,17 @@ class Cycle:
     def were_helpers_silent(self) -> bool:
         """Whether helpers were asked and none of them reported anything."""
         return self.helpers is not None and self.nacks == 0
+
+    def refuse(self) -> None:
+        """Record that the target's port is closed, and return to the usual pace."""
+        self.offsets = tuple([offset / self.slowdown for offset in self.offsets])
+        self.length /= self.slowdown
+        self.asks_from /= self.slowdown
+        self.is_refused, self.slowdown = True, 1
+
+    def move_to(self, now: float) -> None:
+        """If the next step is overdue, make it due now, and move the later ones by as much."""
+        self.started_at += max(now - self.next_at, 0.0)
 
     def nack(self, seq: int, helper: str, unanswered: float) -> bool:
         """Record that a helper got no answer; returns False if it was not asked or has reported before."""
@@ -228,7 +244,7 @@ class Prober:
             offsets, length = schedule(step, period)
             repeats = 0 if after is None else after.repeats + 1
             asks_from = ASKING_AFTER * period
-            cycle = Cycle(node_id, boot_id, at, offsets, length, asks_from, silence, repeats)
+            cycle = Cycle(node_id, boot_id, at, offsets, length, asks_from, silence, repeats, self.slowdown)
             self.cycles[node_id] = cycle
             self.started += 1
             self.timers.set(node_id, at)
@@ -237,6 +253,8 @@ class Prober:
     def attempt(self, cycle: Cycle, now: float) -> ProbeDue:
         """Send the next ping of a cycle, and requests to helpers if they are due."""
         self._seq = seq = (self._seq + 1) % FIRST_RELAY_SEQ
+        if not cycle.is_refused and now - cycle.next_at > _SHORTEST_STEP * self._period:
+            cycle.move_to(now)
         may_ask = not self.is_lenient(cycle, now)
         helpers = self._choose_helpers(cycle) if may_ask and cycle.asks_helpers else ()
         fallback = may_ask and cycle.asks_connection
@@ -337,16 +355,19 @@ class Prober:
             self._peers.place(node_id, coordinates)
             self.position.measured(coordinates, rtt, self._rng)
 
-    def refuse(self, node_id: str) -> None:
+    def refuse(self, node_id: str, now: float) -> None:
         """Record that a member's host reported its port as closed; ignored without a cycle in progress."""
         cycle = self.cycles.get(node_id)
-        if cycle is not None:
-            cycle.is_refused = True
+        if cycle is not None and not cycle.is_refused:
+            cycle.refuse()
+            cycle.move_to(now)
+            self.timers.set(node_id, cycle.next_at)
 
-    def handle_nack(self, event: ProbeNacked) -> bool:
+    def handle_nack(self, event: ProbeNacked, now: float) -> bool:
         """Record that a helper got no answer; return whether it was asked."""
         cycle = self.cycles.get(event.node_id)
         if cycle is None or not cycle.nack(event.seq, event.helper, self.loss.unanswered(HELPER_PINGS)):
             return False
-        cycle.is_refused = cycle.is_refused or event.refused
+        if event.refused:
+            self.refuse(event.node_id, now)
         return True

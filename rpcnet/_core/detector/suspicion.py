@@ -82,7 +82,7 @@ class OpenSuspicion:
         self.accusers[accuser] = max(phi, self.accusers.get(accuser, 0.0))
         self.evidence = sum(self.accusers.values())
         if self.is_refused():
-            self.patience = self.spread
+            self.patience, self.slowness = self.spread, 1.0
 
     def is_refused(self) -> bool:
         """Whether the accusers with a refusal provide enough evidence on their own."""

@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from functools import lru_cache, reduce
-from hashlib import blake2b
+from functools import reduce
 from operator import xor
 
-from .members import MemberRecord, rank
+from .members import MemberRecord
 
 N_BUCKETS = 64
 """With a thousand members, some 16 records share a bucket, so one difference costs about 1.5 KB to find and repair."""
@@ -29,8 +28,6 @@ ALL_BUCKETS = 2**N_BUCKETS - 1
 """The mask of all buckets; bit ``i`` stands for bucket ``i``."""
 
 _TABLE = struct.Struct(f"!{N_BUCKETS}Q")
-_RECORD = struct.Struct("!16sQIBI")
-_HASHES_KEPT = 256
 
 HASHES_BYTES = _TABLE.size
 
@@ -42,19 +39,7 @@ def bucket_of(node_id: str) -> int:
 
 def is_in(node_id: str, mask: int) -> bool:
     """Return whether ``mask`` includes a node's bucket."""
-    return bool(mask >> bucket_of(node_id) & 1)
-
-
-@lru_cache(maxsize=_HASHES_KEPT)
-def _hash(node_id: str, address: str, order: tuple[int, int, int, int]) -> int:
-    data = _RECORD.pack(bytes.fromhex(node_id), *order) + address.encode()
-    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
-
-
-def record_hash(record: MemberRecord) -> int:
-    """Return the hash of a record, 64 bits; equal for two nodes that list the same."""
-    order = (record.boot_id, record.incarnation, rank(record.state), record.meta_version)
-    return _hash(record.id, record.address, order)
+    return mask == ALL_BUCKETS or bool(mask >> bucket_of(node_id) & 1)
 
 
 def _is_same(old: MemberRecord, new: MemberRecord) -> bool:
@@ -74,10 +59,11 @@ class BucketHashes:
         hashes: one per bucket; by default those of an empty table.
     """
 
-    __slots__ = ("_hashes",)
+    __slots__ = ("_hashes", "_total")
 
     def __init__(self, hashes: Sequence[int] = (0,) * N_BUCKETS) -> None:
         self._hashes = list(hashes)
+        self._total = reduce(xor, hashes)
 
     @classmethod
     def of(cls, records: Iterable[MemberRecord]) -> BucketHashes:
@@ -113,12 +99,14 @@ class BucketHashes:
             return
         for record in (old, new):
             if record is not None:
-                self._hashes[bucket_of(record.id)] ^= record_hash(record)
+                change = record.table_hash()
+                self._hashes[bucket_of(record.id)] ^= change
+                self._total ^= change
 
     @property
     def summary(self) -> int:
         """The hash of the whole table, 32 bits."""
-        return reduce(xor, self._hashes) & 0xFFFF_FFFF
+        return self._total & 0xFFFF_FFFF
 
     def differing(self, other: BucketHashes) -> int:
         """Return the mask of the buckets whose hashes differ; 0 if the tables are equal."""

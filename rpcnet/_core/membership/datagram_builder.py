@@ -18,7 +18,7 @@ from typing import Protocol
 from .effects import SendDatagram
 from .gossip import GossipQueue, RefreshQueue
 from .load_gossip import LoadGossip
-from .message_codec import MAX_PAYLOAD_BYTES, encode_age, encode_datagram, encode_head, encode_update
+from .message_codec import MAX_PAYLOAD_BYTES, REFRESH_BYTES, encode_age, encode_datagram, encode_head, encode_update
 from .messages import Ack, Head, Ping, ShortAck, ShortPing, Update
 from .roster import Roster
 
@@ -88,18 +88,26 @@ class DatagramBuilder:
             private: strings of user data for this receiver only, which must be included.
         """
         start = encode_head(head)
-        updates = [encode_age(update.age) + encode_update(update.record, update.accusations) for update in first]
-        room = MAX_PAYLOAD_BYTES - len(start) - _COUNTS - sum(map(len, updates)) - sum(len(s) + 2 for s in private)
+        room = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
+        updates: list[bytes] = []
+        included: list[str] = []
+        for update in first:
+            updates.append(encode_age(update.age) + encode_update(update.record, update.accusations))
+            included.append(update.record.id)
+            room -= len(updates[-1])
+        for text in private:
+            room -= len(text) + _LENGTH_BYTES
         user, used = self._take_user(room, now)
         room -= used
-        included = [update.record.id for update in first]
-        news = self._queue.take(room, self._roster.n_present, about, now=now, without=included)
-        room -= sum(map(len, news))
-        if not isinstance(head, Ping | Ack | ShortPing | ShortAck):
-            return SendDatagram(address, encode_datagram(start, updates + news, (), [*private, *user]))
+        if self._queue:
+            news = self._queue.take(room, self._roster.n_present, about, now=now, without=included)
+            room -= sum(map(len, news))
+            updates += news
+        if not isinstance(head, (ShortPing, ShortAck, Ping, Ack)):
+            return SendDatagram(address, encode_datagram(start, updates, (), [*private, *user]))
         refreshes = self._refreshes.take(room, now)
-        loads = self._loads.take(room - sum(map(len, refreshes)) - _LENGTH_BYTES, now)
-        return SendDatagram(address, encode_datagram(start, updates + news, refreshes, [*private, *user, *loads]))
+        loads = self._loads.take(room - len(refreshes) * REFRESH_BYTES - _LENGTH_BYTES, now)
+        return SendDatagram(address, encode_datagram(start, updates, refreshes, [*private, *user, *loads]))
 
     def gossip(self, address: str, about: str, now: float) -> list[SendDatagram]:
         """Build one gossip round's datagrams for one node: news, and user data in as many datagrams as needed."""

@@ -38,13 +38,21 @@ import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from enum import Enum
+from functools import lru_cache
 from typing import Protocol
 
 from rpcnet import _attrs as attrs
 
 from .antientropy import ALL_BUCKETS, HASHES_BYTES, BucketHashes, is_in
 from .members import MemberRecord, is_news
-from .message_codec import DIGEST_BYTES, SMALLEST_UPDATE_BYTES, decode_update, encode_update
+from .message_codec import (
+    CACHED_RECORDS,
+    DIGEST_BYTES,
+    SMALLEST_UPDATE_BYTES,
+    decode_record,
+    encode_update,
+    take_update,
+)
 from .message_reader import Reader
 from .messages import MessageError
 from .metadata import Body
@@ -58,7 +66,6 @@ MAX_AGE = 65535.0
 _VERSION = 1
 _SYNC, _LIST, _SHOW, _FETCH = 1, 2, 3, 4
 _LEAST_PER_PAGE = 200
-_UNITS = 1000  # the decoder takes an update's age for milliseconds, but here it is in seconds
 
 _COUNT = struct.Struct("!I")
 _AGE = struct.Struct("!H")
@@ -135,8 +142,14 @@ def _seconds(age: float) -> int:
     return math.ceil(min(max(age, 0.0), MAX_AGE))
 
 
+@lru_cache(maxsize=CACHED_RECORDS)
+def _encoded(record: MemberRecord) -> bytes:
+    """Encode a record once, although a seed lists it for every node that joins."""
+    return encode_update(record)
+
+
 def _entry(record: MemberRecord, view: View, now: float) -> bytes:
-    return _AGE.pack(_seconds(view.heard_age(record.id, now))) + encode_update(record)
+    return _AGE.pack(_seconds(view.heard_age(record.id, now))) + _encoded(record)
 
 
 def _page(records: Iterable[MemberRecord], view: View, now: float) -> tuple[bytes, int, bool]:
@@ -159,14 +172,14 @@ def _read_records(reader: Reader, *, after: str = "", mask: int = ALL_BUCKETS) -
         raise MessageError(f"{count} records do not fit into {reader.remaining()} bytes")
     heard: list[ReceivedRecord] = []
     for _ in range(count):
-        update = decode_update(reader)
-        record = update.record
+        age, encoded = take_update(reader)
+        record, _ = decode_record(encoded)
         if record.id <= after:
             raise MessageError(f"the record of {record.id} comes after that of {after}")
         if not is_in(record.id, mask):
             raise MessageError(f"the record of {record.id} was not asked for")
         after = record.id
-        heard.append(ReceivedRecord(record, float(round(update.age * _UNITS))))
+        heard.append(ReceivedRecord(record, float(age)))
     reader.finish()
     return heard
 

@@ -14,6 +14,8 @@ The rules of the queue:
   that missed some of it notices this when it compares its table.
 * The least-sent update goes first, the older before the newer. An update about the receiver precedes all others.
 * An update carries its age: the time since it was first published, as far as nodes have held it.
+* In a small cluster, a round avoids the receivers of the last ones. With independent choices, one update in forty
+  misses one of ten nodes when 30 % loss has just begun.
 * A round that begins late shows that the machine is overloaded: the next one waits four times as long in addition, at
   most ten intervals.
 * A refresh is not news: it waits to be piggybacked on a probe or an answer, and each node passes it on at most six
@@ -44,13 +46,17 @@ The dissemination time D is a measured quantile:
 from __future__ import annotations
 
 import math
-from collections.abc import Container
-from typing import Generic, TypeVar
+from collections.abc import Container, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from rpcnet._core.bounded_dict import BoundedDict
 
 from .message_codec import REFRESH_BYTES, SMALLEST_UPDATE_BYTES, encode_age
 from .message_reader import AGE_BYTES
+
+if TYPE_CHECKING:
+    import random
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -67,6 +73,7 @@ _MAX_REFRESHES = 512
 _REFRESHES_PER_DATAGRAM = 16
 _LEAVE_HASTE = 4  # a leaving node waits until its departure has spread, so it gossips four times as fast
 _PAUSE_IF_LATE = 4.0
+_FEW_PEERS = 32
 _MAX_PAUSES = 10.0
 
 
@@ -76,7 +83,7 @@ def transmit_limit(multiplier: int, n_members: int) -> int:
 
 
 class GossipRounds:
-    """When gossip is sent.
+    """When gossip is sent, and to which nodes.
 
     Args:
         interval: seconds between rounds.
@@ -86,6 +93,7 @@ class GossipRounds:
     def __init__(self, interval: float, now: float) -> None:
         self._interval = interval
         self._expected = math.inf
+        self._latest: list[str] = []
         self.at: float = now
         """When the next round may begin."""
 
@@ -94,6 +102,16 @@ class GossipRounds:
         interval = self._interval / (_LEAVE_HASTE if is_leaving else 1)
         lateness = max(now - self._expected, 0.0)
         self.at = now + interval + min(_PAUSE_IF_LATE * lateness, _MAX_PAUSES * interval)
+
+    def choose(self, peers: Sequence[str], fanout: int, rng: random.Random) -> list[str]:
+        """Return the receivers of a round."""
+        n_others = len(peers) - fanout
+        if n_others <= 0 or len(peers) > _FEW_PEERS:
+            return rng.sample(peers, min(fanout, len(peers)))
+        avoided = self._latest[-min(n_others, _MIN_TRANSMISSIONS) :]
+        chosen = rng.sample([peer for peer in peers if peer not in avoided], fanout)
+        self._latest = avoided + chosen
+        return chosen
 
     def end(self, *, has_news: bool) -> None:
         """End a round; if there is more news, the next one should begin on time."""
@@ -152,6 +170,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         self._max_subjects = max_subjects
         self.loss = 0.0
         """The probability that a datagram is lost, at most 0.5."""
+        self._latest_limit = 0
         self._deaths: dict[str, None] = {}
         self._arrivals: dict[str, None] = {}
 
@@ -164,23 +183,26 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
     ) -> None:
         """Queue an update about ``subject``, first published at ``published_at``, in place of any older one."""
         self.discard(subject)
+        if len(self._sent) >= self._max_subjects:
+            self._drop_most_sent()
         if is_death:
             self._deaths[subject] = None
         if is_arrival:
             self._arrivals[subject] = None
-        if len(self._sent) >= self._max_subjects:
-            self._drop_most_sent()
         self._add(subject, (update, published_at))
 
     def discard(self, key: str) -> tuple[bytes, float] | None:
         """Remove and return the update about a subject; None if there is none."""
         self._deaths.pop(key, None)
         self._arrivals.pop(key, None)
-        return super().discard(key)
+        update = super().discard(key)
+        if update is not None and not self._sent:  # an empty dict keeps the memory of its largest size
+            self._sent, self._levels, self._deaths, self._arrivals = {}, [{}], {}, {}
+        return update
 
-    def drop_arrivals(self) -> None:
-        """Drop the news about nodes that have joined, if there is much: another member knows all of it."""
-        if len(self._arrivals) > MUCH_NEWS:
+    def drop_arrivals(self, more_than: int = MUCH_NEWS) -> None:
+        """Drop the news about nodes that have joined, if there is that much."""
+        if len(self._arrivals) > more_than:
             for subject in tuple(self._arrivals):
                 self.discard(subject)
 
@@ -205,17 +227,18 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         if not self._sent:
             return []
         limit = self.transmit_limit(n_members)
-        self._drop_spent(limit)
+        if limit < self._latest_limit:
+            self._drop_spent(limit)
+        self._latest_limit = limit
         chosen: list[str] = []
         taken: list[bytes] = []
         if first_about is not None and first_about in self._sent and first_about not in without:
             budget_bytes = self._pick(first_about, budget_bytes, chosen, taken, now)
-        for level in self._levels:
-            for subject in level:
-                if budget_bytes < SMALLEST_UPDATE_BYTES:
-                    break
-                if subject != first_about and subject not in without:
-                    budget_bytes = self._pick(subject, budget_bytes, chosen, taken, now)
+        for subject in self._sent if len(self._sent) == 1 else chain.from_iterable(filter(None, self._levels)):
+            if budget_bytes < SMALLEST_UPDATE_BYTES:
+                break
+            if subject != first_about and subject not in without:
+                budget_bytes = self._pick(subject, budget_bytes, chosen, taken, now)
         for subject in chosen:
             self._count(subject, self._limit_of(subject, limit))
         return taken

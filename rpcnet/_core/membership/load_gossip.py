@@ -4,6 +4,8 @@ The rules of this file:
 
 * A load is the number of calls in progress, averaged over some seconds, plus one for each 10 ms by which the event loop
   is late. A node at its limit of handlers reports the highest load.
+* Lateness counts only for a minute after a call. Idle nodes on a busy machine are late too, and their reports would
+  keep it busy.
 * Loads are reported in steps of half an octave, and only after a change of more than one step. So a fluctuating load is
   reported once, and an idle node reports nothing: without calls, there is no traffic.
 * A node reports a change at most every two seconds, in large clusters every ``N / 8`` seconds. It repeats an unchanged
@@ -45,6 +47,7 @@ _DOUBT = 1.0
 _HALF_LIFE = 2.0
 _LATENESS_OF_A_CALL = 0.01
 _HYSTERESIS = 1.5
+_IDLE_AFTER = 60.0
 
 
 def value_of(step: int) -> int:
@@ -76,8 +79,11 @@ class LoadMeter:
         """The load to report."""
         self._mean = 0.0
         self._at = now
+        self._idle_from = now
 
-    def observe(self, calls: int, lateness: float, now: float, *, is_full: bool = False) -> bool:
+    def observe(
+        self, calls: int, lateness: float, now: float, *, is_full: bool = False, was_called: bool = False
+    ) -> bool:
         """Add a measurement; return whether the load has changed.
 
         Args:
@@ -85,7 +91,12 @@ class LoadMeter:
             lateness: seconds by which the event loop was late just now.
             now: Trio time.
             is_full: whether further calls must wait.
+            was_called: whether a call has arrived since the last measurement.
         """
+        if calls or was_called:
+            self._idle_from = now + _IDLE_AFTER
+        elif now >= self._idle_from:
+            lateness = 0.0
         kept = 0.5 ** (max(now - self._at, 0.0) / _HALF_LIFE)
         self._at = now
         self._mean = self._mean * kept + (calls + max(lateness, 0.0) / _LATENESS_OF_A_CALL) * (1.0 - kept)
@@ -133,7 +144,8 @@ class LoadGossip:
 
     def take(self, budget_bytes: int, now: float) -> list[bytes]:
         """Return a string of loads for a datagram, of at most ``budget_bytes`` plus two; empty if there are none."""
-        self._report(now)
+        if self._own or self._reported:
+            self._report(now)
         entries = self._queue.take(budget_bytes - 1, now)
         return [LOADS + b"".join(entries)] if entries else []
 

@@ -19,8 +19,8 @@ The rules of this file:
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from types import MappingProxyType
 
 import cbor2
@@ -61,8 +61,8 @@ MAX_TEXT_BYTES = 255
 STATE_ORDER = (NodeState.ALIVE, NodeState.SUSPECT, NodeState.FAILED, NodeState.LEFT)
 """The states from weakest to strongest; the index is sent on the wire."""
 
-_CACHED = 256
-_RANK = {state: rank for rank, state in enumerate(STATE_ORDER)}
+_HASHED = struct.Struct("!16sQIBI")
+_PRESENT = (NodeState.ALIVE, NodeState.SUSPECT)
 
 
 def _frozen(tags: Mapping[str, str]) -> Mapping[str, str]:
@@ -92,7 +92,7 @@ FIRST_VITALS = Vitals(FIRST_EPOCH)
 """The vitals with which a node starts."""
 
 
-@attrs.frozen
+@attrs.frozen(cache_hash=True, weakref_slot=False)
 class MemberRecord:
     """What one node publishes about a node, possibly itself."""
 
@@ -118,19 +118,30 @@ class MemberRecord:
     """Size and hash of the encoded tags and services, if these are too large for the record."""
     vitals: Vitals = NO_VITALS
     """Its reported condition."""
+    _info: NodeInfo | None = attrs.field(default=None, init=False, eq=False, repr=False)
+    _table_hash: int = attrs.field(default=0, init=False, eq=False, repr=False)
 
     @property
     def is_present(self) -> bool:
         """Whether the node counts as a member: alive or suspect."""
-        return self.state is NodeState.ALIVE or self.state is NodeState.SUSPECT
+        return self.state in _PRESENT
 
     @property
     def understands_short_pings(self) -> bool:
         return self.vitals.epoch >= FIRST_EPOCH
 
+    def table_hash(self) -> int:
+        """Return the hash by which tables are compared, 64 bits; see ``antientropy.py``."""
+        if not self._table_hash:
+            data = _HASHED.pack(bytes.fromhex(self.id), *_status(self), self.meta_version) + self.address.encode()
+            object.__setattr__(self, "_table_hash", int.from_bytes(hashlib.blake2b(data, digest_size=8).digest()))
+        return self._table_hash
+
     def info(self) -> NodeInfo:
-        """Return the record in its public form."""
-        return NodeInfo(
+        """Return the record in its public form; always the same object."""
+        if self._info is not None:
+            return self._info
+        info = NodeInfo(
             id=self.id,
             name=self.name,
             address=self.address,
@@ -144,15 +155,17 @@ class MemberRecord:
             is_halted=self.vitals.is_halted,
             is_following=self.vitals.is_following,
         )
+        object.__setattr__(self, "_info", info)
+        return info
 
 
 def rank(state: NodeState) -> int:
     """Return the precedence of a state at the same incarnation: 0 for alive, 3 for left."""
-    return _RANK[state]
+    return STATE_ORDER.index(state)
 
 
 def _status(record: MemberRecord) -> tuple[int, int, int]:
-    return record.boot_id, record.incarnation, _RANK[record.state]
+    return record.boot_id, record.incarnation, STATE_ORDER.index(record.state)
 
 
 def _content(record: MemberRecord) -> tuple[str, str, bytes, tuple[tuple[str, str], ...], tuple[str, ...]]:
@@ -194,7 +207,7 @@ def merge(old: MemberRecord, new: MemberRecord) -> MemberRecord:
 
 def is_news(new: MemberRecord, old: MemberRecord | None) -> bool:
     """Return whether a record adds anything to an old one, except vitals, which are sent with refreshes."""
-    return old is None or _status(new) > _status(old) or _has_newer_metadata(new, old)
+    return new is not old and (old is None or _status(new) > _status(old) or _has_newer_metadata(new, old))
 
 
 def supersedes(new: MemberRecord, old: MemberRecord) -> bool:
@@ -222,7 +235,6 @@ def _check_text(what: str, value: object, limit: int) -> None:
         raise ConfigError(f"{what} = {value[:40]!r}: must have at most {MAX_TEXT_BYTES} bytes in UTF-8, has {size}")
 
 
-@lru_cache(maxsize=_CACHED)
 def is_address(address: str) -> bool:
     """Return whether ``address`` is a usable ``"host:port"`` of printable ASCII.
 

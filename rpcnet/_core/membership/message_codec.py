@@ -92,6 +92,10 @@ _PING, _ACK, _PING_REQ, _UPDATES, _NACK, _CLAIM, _SHORT_PING, _SHORT_ACK = range
 KINDS = ("unknown", "ping", "ack", "ping_req", "updates", "nack", "claim", "ping", "ack")
 """The names of datagram kinds, by their first byte; a short message has the name of the complete one."""
 
+CACHED_RECORDS = 1024
+"""How many decoded records a process keeps, and how many encoded ones."""
+
+_SUSPECT = rank(NodeState.SUSPECT)
 _PHI_STEPS = 16
 _MAX_AGE = 65.535
 _SHARED_METADATA = 256
@@ -105,7 +109,8 @@ _MAX_PLACE = 60_000.0
 _MIDDLING_ERROR = 0.5
 
 _STATUS = struct.Struct("!QIBI")
-_UPDATE = struct.Struct("!H16sQIBI")
+_UPDATE = struct.Struct("!16sQIBI")
+_FLAGS_AT = struct.calcsize("!16sQI")
 _HEAD = struct.Struct("!BI16s16sQIBI")
 _KEYS = struct.Struct("!I16s16s")
 _ACK_HEAD = struct.Struct("!BI16sQIBIBB3e1e")
@@ -124,7 +129,7 @@ _NONE: Mapping[bytes, bytes] = MappingProxyType({})
 
 REFRESH_BYTES = AGE_BYTES + _REFRESH.size
 
-SMALLEST_UPDATE_BYTES = _UPDATE.size + 2 + 4 + 2
+SMALLEST_UPDATE_BYTES = AGE_BYTES + _UPDATE.size + 2 + 4 + 2
 """Minimum size of an update."""
 
 
@@ -392,8 +397,41 @@ def decode_update(reader: Reader) -> Update:
     Raises:
         MessageError: the update is malformed.
     """
-    start = reader.position + AGE_BYTES
-    age, node_id, boot_id, incarnation, flags, meta_version = reader.unpack(_UPDATE)
+    age, encoded = take_update(reader)
+    return Update(*decode_record(encoded), age / 1000, encoded)
+
+
+def take_update(reader: Reader) -> tuple[int, bytes]:
+    """Return the age of the next update as it was sent, and the rest, of which only the length is checked.
+
+    Raises:
+        MessageError: the update is truncated.
+    """
+    data, start = reader.data, reader.position + AGE_BYTES
+    try:
+        flags, end = data[start + _FLAGS_AT], start + _UPDATE.size
+        end += 1 + data[end]  # name
+        end += 1 + data[end]  # address
+        end += 2 + (data[end] << 8 | data[end + 1])  # metadata
+        if flags & _HAS_VITALS:
+            end += _VITALS.size
+        elif flags & _STATE_MASK == _SUSPECT:
+            end += 1 + data[end] * _ACCUSATION.size
+    except IndexError:
+        raise MessageError(f"truncated: an update at {reader.position} of {len(data)}") from None
+    reader.position = start
+    return data[start - 2] << 8 | data[start - 1], reader.take(end - start)
+
+
+@lru_cache(maxsize=CACHED_RECORDS)
+def decode_record(encoded: bytes) -> tuple[MemberRecord, tuple[Accusation, ...]]:
+    """Decode the result of :func:`take_update`. It is cached, because exchanges list the same records again and again.
+
+    Raises:
+        MessageError: the update is malformed.
+    """
+    reader = Reader(encoded)
+    node_id, boot_id, incarnation, flags, meta_version = reader.unpack(_UPDATE)
     state = _state(boot_id, flags & _STATE_MASK)
     name = reader.text()
     if not 1 <= len(name) <= MAX_NAME_CHARS:
@@ -422,8 +460,7 @@ def decode_update(reader: Reader) -> Update:
         digest=metadata if has_digest else b"",
         vitals=_decode_vitals(reader) if flags & _HAS_VITALS else NO_VITALS,
     )
-    accusations = _decode_accusations(reader) if state is NodeState.SUSPECT else ()
-    return Update(record, accusations, age / 1000, reader.since(start))
+    return record, _decode_accusations(reader) if state is NodeState.SUSPECT else ()
 
 
 def _decode_vitals(reader: Reader) -> Vitals:
@@ -449,9 +486,9 @@ def _decode_accusations(reader: Reader) -> tuple[Accusation, ...]:
 def _decode_refresh(reader: Reader) -> Refresh:
     (age,) = reader.unpack(_SHORT)
     key, boot, epoch, condition, x, y, height = reader.unpack(_REFRESH)
-    stall, *halt = _decode_condition(condition)
+    stall, is_halted, is_following = _decode_condition(condition)
     place = _coordinates(x, y, height, _MIDDLING_ERROR)
-    return Refresh(key.hex(), boot, epoch, stall, place, age / 1000, *halt)
+    return Refresh(key.hex(), boot, epoch, stall, place, age / 1000, is_halted, is_following)
 
 
 def _decode_head(reader: Reader) -> Head | None:

@@ -25,18 +25,18 @@ def flag(value: int) -> bool:
 class Reader:
     """Reads a message part by part, and never beyond its end."""
 
-    __slots__ = ("_data", "position")
+    __slots__ = ("data", "position")
 
     def __init__(self, data: bytes) -> None:
-        self._data = data
+        self.data = data
         self.position = 0
         """How many bytes were read."""
 
     def take(self, size: int) -> bytes:
         end = self.position + size
-        if end > len(self._data):
-            raise MessageError(f"truncated: {size} bytes expected at {self.position} of {len(self._data)}")
-        part = self._data[self.position : end]
+        if end > len(self.data):
+            raise MessageError(f"truncated: {size} bytes expected at {self.position} of {len(self.data)}")
+        part = self.data[self.position : end]
         self.position = end
         return part
 
@@ -44,10 +44,10 @@ class Reader:
         """Return the next parts, which have a fixed layout."""
         position = self.position
         end = position + layout.size
-        if end > len(self._data):
-            raise MessageError(f"truncated: {layout.size} bytes expected at {position} of {len(self._data)}")
+        if end > len(self.data):
+            raise MessageError(f"truncated: {layout.size} bytes expected at {position} of {len(self.data)}")
         self.position = end
-        return layout.unpack_from(self._data, position)
+        return layout.unpack_from(self.data, position)
 
     def byte(self) -> int:
         return self.take(1)[0]
@@ -58,16 +58,12 @@ class Reader:
         An encoded update determines its own length, so comparing its beginning is enough.
         """
         start = self.position + AGE_BYTES
-        node_id = self._data[start : start + ID_BYTES]
+        node_id = self.data[start : start + ID_BYTES]
         encoded = known.get(node_id)
-        if encoded is None or node_id == needed or not self._data.startswith(encoded, start):
+        if encoded is None or node_id == needed or not self.data.startswith(encoded, start):
             return False
         self.position = start + len(encoded)
         return True
-
-    def since(self, start: int) -> bytes:
-        """Return what was read since a position."""
-        return self._data[start : self.position]
 
     def flag(self) -> bool:
         """Return the next byte, which must be 0 or 1."""
@@ -75,7 +71,7 @@ class Reader:
 
     def text(self) -> str:
         """Return the next text."""
-        data, start = self._data, self.position + 1
+        data, start = self.data, self.position + 1
         if start > len(data) or start + data[start - 1] > len(data):
             raise MessageError(f"truncated: a text at {self.position} of {len(data)}")
         self.position = end = start + data[start - 1]
@@ -86,7 +82,7 @@ class Reader:
 
     def remaining(self) -> int:
         """Return how many bytes are left."""
-        return len(self._data) - self.position
+        return len(self.data) - self.position
 
     def finish(self) -> None:
         """Check that no bytes are left."""

@@ -9,8 +9,9 @@ The rules of this file:
 * Every change is news, except for network coordinates, which are sent with answers and refreshes, and for most stalls.
   They are news only if they become long enough to matter to other nodes, and not while much other news waits. Otherwise
   they are sent as a refresh, because gossip about the stalls of all nodes would keep an overloaded machine busy.
-* A node that has just joined a large cluster reports its stalls with a single refresh, half a minute to one and a half
-  minutes later: when many nodes start at once, all of them stall again and again.
+* In a large cluster, stalls that do not make the node degraded wait for the next regular refresh. One pause of a shared
+  machine would otherwise fill the probes of all nodes for minutes.
+* The first refresh is due after a random part of the interval, which grows as the node learns of more members.
 * A refresh reports that the node is still alive. It is piggybacked on probes. One in 32 is sent as news instead, so
   that every node has samples of the dissemination time even in a quiet cluster.
 
@@ -103,7 +104,6 @@ def _may(table: BoundedDict[str, tuple[int, float]], address: str, now: float) -
 
 _REBOOT_INTERVAL = 1.0
 _JITTER = 0.2
-_FIRST_REFRESH, _LAST_FIRST_REFRESH = 30.0, 90.0
 _REFRESHES_PER_UPDATE = 32
 
 
@@ -141,7 +141,8 @@ class OwnRecord:
         self.has_lost_name = False
         """Whether another node keeps this node's name; this node then sends nothing more."""
         self._set(self._with_digest(roster.local), now)
-        self.refresh_at = now + rng.random() * self.refresh_interval
+        self._started_at, self._first_part = now, rng.random()
+        self.refresh_at = now + self._first_part * self.refresh_interval
         """When the next refresh is due; the first time is random, so that nodes started together get out of step."""
 
     @property
@@ -169,11 +170,11 @@ class OwnRecord:
         self._set(_with_new_metadata(self._with_digest(new), old.meta_version), now)
         return [self._updated(old, now)]
 
-    def set_vitals(self, vitals: OwnVitals, now: float, *, is_new: bool = False) -> list[Effect]:
-        """Update this node's vitals; a changed stall class is published, later if the node ``is_new``."""
+    def set_vitals(self, vitals: OwnVitals, now: float) -> list[Effect]:
+        """Update this node's vitals; a changed stall class is published."""
         old = self._roster.local.vitals
         new = attrs.evolve(old, stall=stall_class(vitals.stall), coordinates=vitals.coordinates)
-        return self._set_vitals(new, now, can_wait=is_new and self._roster.n_present > MUCH_NEWS)
+        return self._set_vitals(new, now)
 
     def set_halted(self, now: float, *, is_halted: bool, is_following: bool) -> list[Effect]:
         """Publish whether this node's side of a partition is halted; a change is news."""
@@ -181,19 +182,16 @@ class OwnRecord:
             attrs.evolve(self._roster.local.vitals, is_halted=is_halted, is_following=is_following), now
         )
 
-    def _set_vitals(self, vitals: Vitals, now: float, *, can_wait: bool = False) -> list[Effect]:
+    def _set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
         old = self._roster.local
         if attrs.evolve(old.vitals, coordinates=vitals.coordinates) == vitals:
             self._roster.set_local(attrs.evolve(old, vitals=vitals))
             return []
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
-        if can_wait and local.boot_id == old.boot_id:
+        if local.boot_id == old.boot_id and self._is_minor(old.vitals, vitals):
             self._roster.set_local(local)
-            if self.refresh_at > now + _LAST_FIRST_REFRESH:
-                self.refresh_at = now + self._rng.uniform(_FIRST_REFRESH, _LAST_FIRST_REFRESH)
-        elif local.boot_id == old.boot_id and self._is_minor(old.vitals, vitals):
-            self._roster.set_local(local)
-            self._refreshes.put(local.id, encode_refresh(local), now)
+            if self._roster.n_present <= MUCH_NEWS or max(old.vitals.stall, vitals.stall) >= DEGRADED_STALL:
+                self._refreshes.put(local.id, encode_refresh(local), now)
         else:
             self._set(local, now)
         return [self._updated(old, now)]
@@ -207,9 +205,15 @@ class OwnRecord:
         self._set(attrs.evolve(self._roster.local, state=NodeState.LEFT), now)
         return Emit(NodeLeft(node=self._roster.local.info(), at=now, cause=self._origins(now).cause))
 
+    def on_timer(self, now: float) -> None:
+        """Send the refresh that is due; the first one is postponed if the cluster has grown."""
+        self.refresh_at = self._started_at + self._first_part * self.refresh_interval
+        if now >= self.refresh_at:
+            self.refresh(now)
+
     def refresh(self, now: float) -> None:
         """Publish that this node is alive, with its vitals."""
-        self.refresh_at = now + self._refresh_pause()
+        self.refresh_at, self._first_part = now + self._refresh_pause(), 0.0
         old = self._roster.local
         if old.state is not NodeState.ALIVE:
             return

@@ -28,7 +28,6 @@ from rpcnet._core.addresses import is_literal, parse_address
 from rpcnet._signals import DeathConfirmed, ProbeRefused
 from rpcnet.events import NodeState
 
-from .antientropy import record_hash
 from .datagram_builder import DatagramBuilder
 from .effects import AskOverStream, Effect, Emit
 from .members import MemberRecord
@@ -144,9 +143,9 @@ def _key(node_id: str) -> str:
 def _check(record: MemberRecord) -> int:
     """Return a hash of what the sender of a short ping knows about its target, 32 bits.
 
-    Besides what :func:`~.antientropy.record_hash` covers, this includes whether the target is halted.
+    Besides what :meth:`.MemberRecord.table_hash` covers, this includes whether the target is halted.
     """
-    return (record_hash(record) + record.vitals.is_halted + 2 * record.vitals.is_following) & 0xFFFF_FFFF
+    return (record.table_hash() + record.vitals.is_halted + 2 * record.vitals.is_following) & 0xFFFF_FFFF
 
 
 _DETOUR = 30.0  # seconds after which an address with a closed port is tried again

@@ -14,7 +14,8 @@ The rules of this file:
   that lists them vouches for them, unless their lease has expired.
 * While much news waits, reports of stalls are not passed on.
 * In a large cluster, a new node passes on neither these nor gossip about others that have joined. When hundreds of
-  nodes start at once, each would repeat the news of all, although they compare their tables anyway.
+  nodes start at once, each would repeat the news of all, although they compare their tables anyway. It also drops
+  what it queued about them before it knew that the cluster is large.
 * If a failed or departed node is unknown here and the others are about to forget it, its record is ignored. So it is
   forgotten everywhere, and not reintroduced by the last node that remembers it.
 * If a record contains only the digest of its tags and services, they are filled in once the body is here. Until then,
@@ -100,7 +101,7 @@ class RecordIntake:
         member = self._roster.get(record.id)
         is_arrival = record.is_present and (member is None or not member.record.is_present)
         is_unheard_of = member is None and record.state is NodeState.SUSPECT
-        if is_unheard_of or (is_arrival and origin.age > self._fresh_for):
+        if is_unheard_of or (is_arrival and origin.age and origin.age > self._fresh_for):
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
             if encoded and is_crowded and self._syncs.is_new(origin.at):
                 self._syncs.count_turnover(origin.at)
@@ -115,20 +116,27 @@ class RecordIntake:
         if events is None:
             return []
         if self._roster.n_failed < n_failed:
-            self._syncs.hasten(origin.at)
+            self._syncs.recovered(origin.at)
         if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > n_failed):
             self._syncs.count_turnover(origin.at)
+        if old is None and self._roster.n_present == MUCH_NEWS + 1 and self._syncs.is_new(origin.at):
+            self._queue.drop_arrivals(more_than=0)
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
-        is_one_of_many = self._roster.n_present > MUCH_NEWS and self._syncs.is_new(origin.at)
-        can_wait = is_one_of_many or len(self._queue) > MUCH_NEWS
-        is_repeated = is_one_of_many and is_arrival and encoded
-        if not (is_quiet or is_repeated or (can_wait and self._is_minor(record, old))):
+        if not (is_quiet or self._can_skip(record, old, origin.at, is_gossiped_arrival=is_arrival and bool(encoded))):
             is_as_received = encoded and member.record is record and not member.accusations
             update = encoded if is_as_received else encode_update(member.record, member.accusation_list())
             is_death = not member.record.is_present
             self._queue.put(record.id, update, origin.published_at, is_death=is_death, is_arrival=is_arrival)
         return [Emit(event) for event in events]
+
+    def _can_skip(
+        self, record: MemberRecord, old: MemberRecord | None, now: float, *, is_gossiped_arrival: bool
+    ) -> bool:
+        """Return whether news need not be passed on, because there is so much of it."""
+        if self._roster.n_present > MUCH_NEWS and self._syncs.is_new(now):
+            return is_gossiped_arrival or self._is_minor(record, old)
+        return len(self._queue) > MUCH_NEWS and self._is_minor(record, old)
 
     def _is_minor(self, record: MemberRecord, old: MemberRecord | None) -> bool:
         """Return whether a record reports at most a stall."""
@@ -179,16 +187,19 @@ class RecordIntake:
         effects: list[Effect] = []
         has_gap = False
         forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2
+        lease = self.lease
         for item in heard:
-            record = self._as_reported(item.record)
-            member = self._roster.get(record.id)
+            member = self._roster.get(item.record.id)
+            if member is not None and member.record is item.record:
+                continue
+            record = item.record if member is None else _as_reported(item.record, member)
             is_present = member is not None and member.record.is_present
             if member is not None and is_present and not supersedes(record, member.record):
                 continue
             is_history = not record.is_present and not is_present
             if is_history and item.age >= forgettable and member is None:
                 continue
-            age = 0.0 if item.age <= self.lease else item.age
+            age = 0.0 if item.age <= lease else item.age
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)
             is_quiet = was_alone or is_history or not is_newer or (is_spread and member is None)
@@ -200,22 +211,6 @@ class RecordIntake:
         if has_gap:
             self._syncs.hasten(now)
         return effects
-
-    def _as_reported(self, record: MemberRecord) -> MemberRecord:
-        """Turn a failure reported by an exchange into a suspicion if the node counts as alive here in that incarnation.
-
-        If a member is already accused here and has not refuted it, it has failed, as if gossip had reported it. A
-        suspicion without accusers does not count: it may stem from the same outdated record, received a moment ago from
-        another node beyond a partition.
-        """
-        member = self._roster.get(record.id)
-        if record.state is not NodeState.FAILED or member is None or not member.record.is_present:
-            return record
-        ours = member.record
-        life = (record.boot_id, record.incarnation)
-        if ours.state is NodeState.SUSPECT and member.accusations and life == (ours.boot_id, ours.incarnation):
-            return record
-        return attrs.evolve(record, state=NodeState.SUSPECT)
 
     def fetched(self, fetch: Fetch, reply: bytes | None, now: float) -> list[Effect]:
         """Process the metadata bodies in a node's answer; None if it did not answer.
@@ -237,3 +232,19 @@ class RecordIntake:
             events = self._roster.complete(member, self._completed(member.record, member), origin)
             effects += [Emit(event) for event in events]
         return effects
+
+
+def _as_reported(record: MemberRecord, member: Member) -> MemberRecord:
+    """Turn a failure reported by an exchange into a suspicion if the node counts as alive here in that incarnation.
+
+    If a member is already accused here and has not refuted it, it has failed, as if gossip had reported it. A
+    suspicion without accusers does not count: it may stem from the same outdated record, received a moment ago from
+    another node beyond a partition.
+    """
+    if record.state is not NodeState.FAILED or not member.record.is_present:
+        return record
+    ours = member.record
+    life = (record.boot_id, record.incarnation)
+    if ours.state is NodeState.SUSPECT and member.accusations and life == (ours.boot_id, ours.incarnation):
+        return record
+    return attrs.evolve(record, state=NodeState.SUSPECT)

@@ -19,7 +19,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
+from operator import attrgetter
 from types import MappingProxyType
+from typing import TypeVar
 
 from rpcnet import _attrs as attrs
 from rpcnet._signals import Accused, DeathConfirmed, VitalsHeard
@@ -42,6 +45,7 @@ from .members import NO_VITALS, MemberRecord, Vitals, merge
 from .message_codec import quantize
 from .messages import Accusation
 
+T = TypeVar("T", MemberRecord, NodeInfo)
 _MAX_KEPT_ACCUSERS = 64
 _NOBODY: Mapping[str, Accusation] = MappingProxyType({})
 
@@ -84,7 +88,7 @@ class Origins:
         return Origin(at=now, cause=self._cause, age=age, heard_at=heard_at)
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, weakref_slot=False)
 class Member:
     """One remembered node; kept small, because there may be many thousands."""
 
@@ -102,7 +106,6 @@ class Member:
     """The source address of its pings, if that is not its advertised address."""
     refused_until: float = -1.0e9
     """Until when datagrams go to ``source`` because the port at its advertised address is closed."""
-    _info: NodeInfo | None = None
 
     def accusation_list(self) -> tuple[Accusation, ...]:
         """Return the accusations as they are sent."""
@@ -111,16 +114,6 @@ class Member:
     def reached_at(self, now: float) -> str:
         """Return the address to which datagrams for it are sent."""
         return self.record.address if self.source is None or now >= self.refused_until else self.source
-
-    def info(self) -> NodeInfo:
-        """Return the record in its public form; the same object until it changes."""
-        if self._info is None:
-            self._info = self.record.info()
-        return self._info
-
-    def replace(self, record: MemberRecord) -> None:
-        self.record = record
-        self._info = None
 
 
 class Roster:
@@ -168,6 +161,13 @@ class Roster:
         self._records: tuple[MemberRecord, ...] | None = None
         self._peers: list[str] | None = None
 
+    def _update_caches(self, record: MemberRecord) -> None:
+        """Replace one node in the sorted tuples, which is far cheaper than building them again."""
+        if self._records is not None:
+            self._records = _replaced(self._records, record)
+        if self._infos is not None:
+            self._infos = _replaced(self._infos, record.info())
+
     # --- reading
 
     @property
@@ -184,6 +184,11 @@ class Roster:
         """How many remembered nodes have failed."""
         return self._n_failed
 
+    @property
+    def has_gone(self) -> bool:
+        """Whether any remembered node has failed or left."""
+        return bool(self._gone)
+
     def __getitem__(self, node_id: str) -> Member:
         """Return another node that is known to exist."""
         return self._members[node_id]
@@ -197,10 +202,11 @@ class Roster:
 
     def by_key(self, key: str) -> Member | None:
         """Return the other node whose id begins with ``key``; None if there is none or more than one."""
-        at = bisect_left(self._ids, key)
-        found = self._ids[at : at + 2]
-        matching = [node_id for node_id in found if node_id.startswith(key)]
-        return self._members[matching[0]] if len(matching) == 1 else None
+        ids = self._ids
+        at = bisect_left(ids, key)
+        if at == len(ids) or not ids[at].startswith(key) or (at + 1 < len(ids) and ids[at + 1].startswith(key)):
+            return None
+        return self._members[ids[at]]
 
     @property
     def hashes(self) -> BucketHashes:
@@ -225,7 +231,7 @@ class Roster:
         """Return all nodes in their public form, sorted by id."""
         if self._infos is None:
             own = bisect_left(self._ids, self._local.id)
-            everyone = [self._members[node_id].info() for node_id in self._ids]
+            everyone = [self._members[node_id].record.info() for node_id in self._ids]
             everyone.insert(own, self._local.info())
             self._infos = tuple(everyone)
         return self._infos
@@ -233,7 +239,7 @@ class Roster:
     def peers(self) -> list[str]:
         """Return the ids of the other nodes that are alive or suspect; do not modify the list."""
         if self._peers is None:
-            self._peers = [node_id for node_id, member in self._members.items() if member.record.is_present]
+            self._peers = list(filterfalse(self._gone.__contains__, self._members))
         return self._peers
 
     def failed(self) -> list[MemberRecord]:
@@ -246,7 +252,7 @@ class Roster:
     def set_local(self, record: MemberRecord) -> None:
         self._hashes.update(self._local, record)
         self._local = record
-        self._infos = self._records = None
+        self._update_caches(record)
 
     def apply(
         self, record: MemberRecord, origin: Origin, accusations: Iterable[Accusation] = ()
@@ -262,6 +268,8 @@ class Roster:
                 return None
             member = Member(record, origin.alive_at)
             self._insert(member, origin.at)
+            if record.state is NodeState.ALIVE:
+                return self._arrival(member, None, record.info(), origin) + _vitals_heard(None, record, origin)
             heard = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
             return self._transition(member, None, origin) + heard + _vitals_heard(None, record, origin)
         old = member.record
@@ -293,11 +301,11 @@ class Roster:
         old = member.record
         if record == old:
             return []
-        member.replace(record)
-        self._infos = self._records = None
+        member.record = record
+        self._update_caches(record)
         if not (member.announced and record.is_present):
             return []
-        return [NodeUpdated(node=member.info(), previous=old.info(), at=origin.at, cause=origin.cause)]
+        return [NodeUpdated(node=member.record.info(), previous=old.info(), at=origin.at, cause=origin.cause)]
 
     def reap(self, origin: Origin, after: float) -> tuple[list[MemberRecord], list[ClusterEvent]]:
         """Forget nodes that failed or left more than ``after`` seconds ago; return their records and the events."""
@@ -315,7 +323,7 @@ class Roster:
             self._drop_caches()
             forgotten.append(member.record)
             if member.announced:
-                events.append(NodeReaped(node=member.info(), at=origin.at, cause=origin.cause))
+                events.append(NodeReaped(node=member.record.info(), at=origin.at, cause=origin.cause))
         return forgotten, events
 
     def next_reap(self, after: float) -> float | None:
@@ -327,12 +335,13 @@ class Roster:
         insort(self._ids, member.record.id)
         self._hashes.update(None, member.record)
         self._account(member.record, now)
+        self._drop_caches()
 
     def _replace(self, member: Member, new: MemberRecord, now: float) -> None:
         old = member.record
-        member.replace(new)
+        member.record = new
         self._hashes.update(old, new)
-        self._infos = self._records = None
+        self._update_caches(new)
         if new.state is old.state or (new.is_present and old.is_present):
             return
         self._gone.pop(old.id, None)
@@ -343,7 +352,7 @@ class Roster:
         if not record.is_present:
             self._gone[record.id] = now
             self._n_failed += record.state is NodeState.FAILED
-        self._drop_caches()
+        self._peers = None
 
     def _accuse(self, member: Member, accusations: Iterable[Accusation], origin: Origin) -> list[ClusterEvent]:
         record = member.record
@@ -379,7 +388,7 @@ class Roster:
         new = member.record
         if not new.is_present:
             return self._departure(member, old, origin)
-        node = member.info()
+        node = member.record.info()
         is_suspect = new.state is NodeState.SUSPECT
         arrival = attrs.evolve(node, state=NodeState.ALIVE) if is_suspect else node
         events = self._arrival(member, old, arrival, origin)
@@ -414,6 +423,12 @@ class Roster:
         if new.state is NodeState.FAILED and old.is_present:
             return [NodeFailed(node=new.info(), reason=origin.reason, at=origin.at, cause=origin.cause)]
         return []
+
+
+def _replaced(entries: tuple[T, ...], entry: T) -> tuple[T, ...]:
+    changed = list(entries)
+    changed[bisect_left(entries, entry.id, key=attrgetter("id"))] = entry
+    return tuple(changed)
 
 
 def _status(record: MemberRecord) -> tuple[int, int, NodeState]:

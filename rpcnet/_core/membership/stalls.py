@@ -13,6 +13,8 @@ The rules of this file:
 * A single stall may be a garbage collection, but repeated ones mean that the machine is overloaded. So the lateness of
   all ticks, without the greatest, is also added up, over the same one to two minutes. Ticks that are hardly late do not
   count.
+* After a stall, a node ticks faster, to measure the next ones exactly. It stops when that sum reaches a second: fast
+  ticks of all nodes would keep their machine overloaded.
 * The application is notified once when the class becomes one that other nodes avoid, until it no longer is.
 """
 
@@ -26,6 +28,7 @@ _MINUTE = 60.0
 _HANDLER_AGE = 1.0
 _PUNCTUAL_AFTER = 10.0
 _LEAST_LATENESS = 0.05
+_OVERLOADED = 1.0
 
 
 def stall_class(seconds: float) -> float:
@@ -48,7 +51,7 @@ class StallMonitor:
 
     def __init__(self, now: float) -> None:
         self.stall = 0.0
-        """The published class."""
+        """The current class."""
         self.total = 0.0
         """The total lateness of all ticks, in seconds."""
         self._longest = 0.0
@@ -63,9 +66,9 @@ class StallMonitor:
         self._is_punctual = True
 
     @property
-    def is_punctual(self) -> bool:
-        """Whether the event loop has not stalled in the last ten seconds."""
-        return self._is_punctual and not self._blocked
+    def needs_fast_ticks(self) -> bool:
+        """Whether the event loop has stalled in the last ten seconds, and the machine is not known to be overloaded."""
+        return bool(self._blocked) or (not self._is_punctual and self.repeated < _OVERLOADED)
 
     @property
     def longest(self) -> float:

@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from rpcnet import _attrs as attrs
+from rpcnet._core.timers import earlier
 from rpcnet._signals import (
     AddressRefused,
     DeathConfirmed,
@@ -179,8 +180,9 @@ class SwimMachine:
     @property
     def is_leave_spread(self) -> bool:
         """Whether this node's departure has been sent as often as it will be, or there is no peer to send it to."""
-        is_told = self.local.id not in self._queue or not self.roster.peers()
-        return self.has_lost_name or (self.local.state is NodeState.LEFT and is_told)
+        if self.local.state is not NodeState.LEFT:
+            return self.has_lost_name
+        return self.has_lost_name or self.local.id not in self._queue or not self.roster.peers()
 
     def members(self) -> tuple[NodeInfo, ...]:
         """Return all remembered nodes, including this one and those that failed or left, sorted by id."""
@@ -241,8 +243,8 @@ class SwimMachine:
         datagram = decode_datagram(payload, self._known.encoded)
         if self.has_lost_name:
             return []
-        head, effects = datagram.head, list[Effect]()
-        speaker = self._speaker(head)
+        effects: list[Effect] = []
+        speaker = self._speaker(datagram.head) if datagram.updates else None
         has_sample = False
         for update in datagram.updates:
             if update.record.id == self.local.id and any(accusation.refused for accusation in update.accusations):
@@ -258,7 +260,7 @@ class SwimMachine:
             effects += self._intake.receive_refresh(refresh, now)
         if datagram.user:
             effects.append(Deliver(datagram.user, source))
-        return effects + self._handle_head(datagram, source, now)
+        return effects if datagram.head is None else effects + self._handle_head(datagram, source, now)
 
     def _speaker(self, head: Head | None) -> str | None:
         """Return the id of the node that asks or answers; None if there is none, or if it is unknown."""
@@ -275,7 +277,7 @@ class SwimMachine:
 
     def _handle_head(self, datagram: Datagram, source: str, now: float) -> list[Effect]:
         head = datagram.head
-        if isinstance(head, Ping | PingReq | ShortPing):
+        if isinstance(head, (ShortPing, Ping, PingReq)):
             member = self.roster.get(self._speaker(head) or "")
             if member is not None:
                 member.source = None if source == member.record.address else source
@@ -350,8 +352,8 @@ class SwimMachine:
 
     def _apply_answer(self, ack: Ack, origin: Origin) -> list[Effect]:
         """Apply an answer's information about the node that gave it."""
-        status, effects = ack.status, list[Effect]()
-        checked = self._checks.settle(ack.node)
+        effects: list[Effect] = []
+        status, checked = ack.status, self._checks.settle(ack.node)
         if checked is not None and checked.boot_id == status.boot_id:
             verified = attrs.evolve(checked, incarnation=status.incarnation, state=status.state)
             effects += self._intake.receive(verified, origin, ())
@@ -493,7 +495,7 @@ class SwimMachine:
     def own_vitals(self, vitals: OwnVitals, now: float) -> list[Effect]:
         """Update this node's stalls, coordinates and packet loss."""
         self._queue.loss = min(vitals.loss, _MOST_LOSS)
-        return [] if self._is_gone else self._own.set_vitals(vitals, now, is_new=self._syncs.is_new(now))
+        return [] if self._is_gone else self._own.set_vitals(vitals, now)
 
     def halted(self, now: float, *, is_halted: bool, is_following: bool = False) -> list[Effect]:
         """Publish whether this node's side of a partition is halted; a change is gossiped."""
@@ -526,12 +528,9 @@ class SwimMachine:
         soonest = min(self._syncs.at, self._healing.at, self._own.refresh_at)
         if self._rounds.at < soonest and self._has_news and self.roster.peers():
             soonest = self._rounds.at
-        for part in (self._responder, self._checks, self._store):
-            time = part.next_timer()
-            if time is not None and time < soonest:
-                soonest = time
-        time = self.roster.next_reap(self._reap_after)
-        return soonest if time is None else min(soonest, time)
+        reap_at = self.roster.next_reap(self._reap_after) if self.roster.has_gone else None
+        ping_at = earlier(self._responder.next_timer(), self._checks.next_timer())
+        return earlier(earlier(soonest, ping_at), earlier(self._store.next_timer(), reap_at))
 
     def on_timer(self, now: float) -> list[Effect]:
         """Do what is due: gossip, relayed pings, record checks, exchanges, healing, refreshes, metadata, reaping."""
@@ -545,12 +544,13 @@ class SwimMachine:
         if _is_due(self._checks.next_timer(), now):
             effects += [self._responder.check(check, now) for check in self._checks.due(now)]
         if now >= self._own.refresh_at:
-            self._own.refresh(now)
+            self._own.on_timer(now)
         if now >= self._syncs.at:
             effects += self._expire_leases(now)
             address = self._syncs.next(now)
             effects += [] if address is None else [OpenSync(address)]
         if now >= self._healing.at:
+            self._known.encoded.clear()  # gossip is repeated for a few seconds only
             addresses = self._healing.choose(self.roster, now)
             effects += [] if self.local.state is NodeState.LEFT else [OpenSync(address) for address in addresses]
         if _is_due(self._store.next_timer(), now):
@@ -572,7 +572,7 @@ class SwimMachine:
             return []
         self._rounds.begin(now, is_leaving=self.local.state is NodeState.LEFT)
         effects: list[Effect] = []
-        for node_id in self._rng.sample(peers, min(self._config.gossip_fanout, len(peers))):
+        for node_id in self._rounds.choose(peers, self._config.gossip_fanout, self._rng):
             member = self._present(node_id)
             if member is not None and self._has_news:
                 effects += self._builder.gossip(member.reached_at(now), node_id, now)

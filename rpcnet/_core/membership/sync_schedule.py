@@ -9,10 +9,13 @@ The rules of this file:
 * Gossip misses a few nodes when many change at once. So an exchange that taught something, or the return of a failed
   node, is followed by an exchange two seconds later, until one teaches nothing. When a tenth of the cluster has joined,
   restarted or failed, an exchange follows after five seconds.
+* For ten seconds after the return of a failed node, a single different hash is enough for another exchange.
 * A node that joined less than half a minute ago makes an exchange one second after every few changes, with the node
   through which it joined, because the two are connected. So nodes that start at the same moment learn of each other in
   bulk, which takes a fraction of the work of gossip. While its table differs from that of a member that it probes, it
   continues every two seconds. What that node lists is not passed on, because gossip about it started there.
+* In a large cluster, these exchanges continue until three seconds after the last changes, whatever probes show. While
+  nodes are still joining, neither an equal table nor an exchange without news proves that nothing is missing.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ _LITTLE_TURNOVER = 4
 _MUCH_TURNOVER = 0.1
 _NEW_FOR = 30.0
 _AFTER_TURNOVER_IF_NEW = 1.0
+_CATCH_UP_FOR = 3.0
 _SCALE_FROM = 32
 _DIFFERS_FOR = 10.0
 
@@ -50,9 +54,9 @@ class SyncSchedule:
         self._rng = rng
         self._turnover = 0
         self._joined_through = ""
-        self._new_until = now
+        self._new_until = self._changed_at = now
         self._compared: tuple[str, bool] | None = None
-        self._equal_at = now
+        self._equal_at = self._healing_until = now
         self.at = now + rng.random() * self._interval
         """When the next exchange is due."""
 
@@ -64,12 +68,15 @@ class SyncSchedule:
     def next(self, now: float) -> str | None:
         """Return the address for the exchange that is due, if one is needed, and schedule the next."""
         self.at = now + self._jittered(self._interval)
+        if self.is_new(now) and self._roster.n_present > _SCALE_FROM and now < self._changed_at + _CATCH_UP_FOR:
+            self._schedule_within(_SOON, now)
         (address, is_equal), self._compared = self._compared or (self._choose_alive(now), False), None
         return None if is_equal or self._roster.local.state is NodeState.LEFT else address
 
     def joined(self, address: str, now: float) -> None:
         """Record that this node has just joined through the one at ``address``."""
         self._joined_through, self._new_until = address, now + _NEW_FOR
+        self._changed_at = now
 
     def is_new(self, now: float) -> bool:
         """Return whether this node joined less than half a minute ago."""
@@ -83,7 +90,7 @@ class SyncSchedule:
         """Compare this node's table with the hash of another one; return whether they are equal."""
         is_equal = table == self._roster.summary
         self._compared = address, is_equal
-        if not is_equal and (self.is_new(now) or now > self._equal_at + _DIFFERS_FOR):
+        if not is_equal and (self.is_new(now) or now < self._healing_until or now > self._equal_at + _DIFFERS_FOR):
             self.hasten(now)
         if is_equal or now > self._equal_at + _DIFFERS_FOR:
             self._equal_at = now
@@ -92,6 +99,11 @@ class SyncSchedule:
     def hasten(self, now: float) -> None:
         """Make an exchange soon, because gossip has missed something."""
         self._schedule_within(_SOON, now)
+
+    def recovered(self, now: float) -> None:
+        """Record the return of a failed node, which may be one of many after a partition."""
+        self._healing_until = now + _DIFFERS_FOR
+        self.hasten(now)
 
     def count_turnover(self, now: float) -> None:
         """Count a node that has joined, failed or restarted.
@@ -103,6 +115,7 @@ class SyncSchedule:
         is_new = self.is_new(now)
         if self._turnover >= max(_LITTLE_TURNOVER, 0.0 if is_new else _MUCH_TURNOVER * self._roster.n_present):
             self._turnover = 0
+            self._changed_at = now
             self._schedule_within(_AFTER_TURNOVER_IF_NEW if is_new else _AFTER_TURNOVER, now)
 
     def _schedule_within(self, seconds: float, now: float) -> None:

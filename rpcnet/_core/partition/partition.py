@@ -58,9 +58,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from itertools import islice
 
 from rpcnet import _attrs as attrs
+from rpcnet._core.timers import earlier
 from rpcnet._signals import DeathConfirmed
 from rpcnet.config import DetectorConfig, GossipConfig, PartitionConfig
 from rpcnet.events import (
@@ -216,9 +216,8 @@ class PartitionMachine:
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
-        times = [self._stable_at(), self._isolated_until]
-        times += [first + self._spreading_time() for first in islice(self._voters.suspected.values(), 1)]
-        return min((time for time in times if time is not None), default=None)
+        first, suspected = earlier(self._stable_at(), self._isolated_until), self._voters.suspected
+        return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
 
     def _stable_at(self) -> float | None:
         if self._changed_at is None or self._waits_for_suspects:

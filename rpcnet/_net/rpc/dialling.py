@@ -126,6 +126,7 @@ class Dialler:
         owner: the kind of the port's owner, for messages.
         shared: finds a node's existing connections with other nodes; None if the owner is not a node.
         on_two_way: called with each dialled connection on which the other node may call back, and that node's HELLO.
+        on_dial: called when a dial has begun, or has failed before that.
     """
 
     def __init__(
@@ -141,8 +142,10 @@ class Dialler:
         owner: str,
         shared: SharedLinks | None = None,
         on_two_way: Callable[[DialledSession, Hello], object] = lambda *_: None,
+        on_dial: Callable[[], object] = lambda: None,
     ) -> None:
         self._shared = shared
+        self._on_dial = on_dial
         self._on_two_way = on_two_way
         self._pump = pump
         self._quic = quic
@@ -348,7 +351,10 @@ class Dialler:
         return session
 
     async def _dial(self, key: DialKey, *, even_draining: bool) -> ClientSession:
-        resolved = await self._resolve(key)
+        try:
+            resolved = await self._resolve(key)
+        finally:
+            self._on_dial()
         before = self._look(key) or self._current.get(key)
         if before is not None:
             if even_draining or not before.is_draining:

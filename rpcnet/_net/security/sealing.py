@@ -81,7 +81,7 @@ REFUSALS = ("malformed", "too_long", "foreign_cluster", "own", "unknown_key", "f
 """The counters of rejected datagrams."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, weakref_slot=False)
 class _Sender:
     """The state of one salt: the derived key that it last used, and the counters seen.
 

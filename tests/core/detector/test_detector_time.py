@@ -81,7 +81,7 @@ def test_nodes_that_join_one_by_one_do_not_change_the_time_of_suspects() -> None
     for number in range(60):
         bench.run(1.0)
         bench.hear(NodeJoined(node=info(f"n{number % 20:02}"), at=bench.now))
-    assert math.isinf(bench.machine._is_crowded_until)
+    assert math.isinf(bench.machine._overload.lenient_until)
 
 
 def test_a_stall_is_published_and_reported_with_its_handler() -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Container
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.membership.gossip import GossipQueue, RefreshQueue
+from rpcnet._core.membership.gossip import GossipQueue, GossipRounds, RefreshQueue
 from rpcnet._core.membership.message_codec import REFRESH_BYTES, SMALLEST_UPDATE_BYTES
 from rpcnet._core.membership.message_reader import AGE_BYTES
 
@@ -241,3 +242,22 @@ def test_much_news_about_joined_nodes_can_be_dropped_at_once() -> None:
     queue.put("33", b"a" * 60, 0.0, is_arrival=True)
     queue.drop_arrivals()
     assert list(queue._sent) == ["death", "0"]
+
+
+@pytest.mark.parametrize("n_peers", [4, 5, 9, 30])
+def test_successive_rounds_of_a_small_cluster_go_to_different_nodes(n_peers: int) -> None:
+    rounds, rng, peers = GossipRounds(0.2, 0.0), random.Random(1), [f"n{number}" for number in range(n_peers)]
+    for _ in range(100):
+        chosen = [set(rounds.choose(peers, 3, rng)) for _ in range(3)]
+        assert [len(each) for each in chosen] == [3, 3, 3]
+        assert len(set.union(*chosen)) == min(n_peers, 9)
+
+
+def test_a_lower_limit_drops_spent_updates_but_keeps_failures() -> None:
+    queue = GossipQueue(multiplier=4, max_subjects=10)
+    queue.put("tags", bytes(60), 0.0)
+    queue.put("death", bytes(60), 0.0, is_death=True)
+    for _ in range(9):
+        assert len(queue.take(1000, 500, now=0.0)) == 2
+    assert len(queue.take(1000, 5, now=0.0)) == 1
+    assert "death" in queue

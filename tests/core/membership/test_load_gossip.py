@@ -89,8 +89,17 @@ def test_a_restarted_node_reports_that_it_is_idle() -> None:
 
 def test_a_late_event_loop_increases_the_load() -> None:
     meter = LoadMeter(0.0)
+    meter.observe(0, 0.0, 0.0, was_called=True)
     measured(meter, 0, 20.0, lateness=0.1)
     assert 6 <= meter.load <= 12
+
+
+def test_a_late_event_loop_is_no_load_without_a_call_in_the_last_minute() -> None:
+    meter = LoadMeter(0.0)
+    assert measured(meter, 0, 20.0, lateness=0.1) == []
+    meter.observe(0, 0.0, 20.0, was_called=True)
+    assert measured(meter, 0, 59.0, 20.0, lateness=0.1)[-1] > 0
+    assert measured(meter, 0, 20.0, 79.0, lateness=0.1)[-1] == 0
 
 
 def test_a_node_at_its_handler_limit_reports_the_highest_load() -> None:

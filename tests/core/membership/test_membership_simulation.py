@@ -14,7 +14,6 @@ from _membership_world import Town, settled
 
 from rpcnet._core.membership import exchanges, message_codec
 from rpcnet._core.membership.message_reader import Reader
-from rpcnet._core.membership.messages import Update
 from rpcnet.events import (
     NodeFailed,
     NodeJoined,
@@ -43,13 +42,13 @@ def test_two_hundred_nodes_that_start_at_the_same_moment_soon_know_each_other(mo
     decoded: Counter[str] = Counter()
 
     def count(module: ModuleType) -> None:
-        decode = module.decode_update
+        decode = module.take_update
 
-        def decode_update(reader: Reader) -> Update:
+        def take_update(reader: Reader) -> tuple[int, bytes]:
             decoded[module.__name__] += 1
             return decode(reader)
 
-        monkeypatch.setattr(module, "decode_update", decode_update)
+        monkeypatch.setattr(module, "take_update", take_update)
 
     count(message_codec)
     count(exchanges)

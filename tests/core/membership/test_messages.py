@@ -415,7 +415,7 @@ NAMED = attrs.evolve(PLAIN, tags={}, services=(), digest=bytes(range(12)))
         (b"\x09" + bytes(60), "unknown message kind 9"),
         (b"\x04\x00" + bytes(MAX_PAYLOAD_BYTES), "at most 1164"),
         (replaced(encode(None, Update(PLAIN)), b"\x03a:1", b"\x03a:x"), "not an address"),
-        (replaced(encode(None, Update(PLAIN)), b"\x01a\x03a:1", b"\x00\x03a:1a"), "name of 0"),
+        (replaced(encode(None, Update(PLAIN)), b"\x01a\x03a:1", b"\x00\x03a:1"), "name of 0"),
         (replaced(encode(None, Update(PLAIN)), b"\x01a\x03", b"\x01\xff\x03"), "not UTF-8"),
         (changed(ACK, 38, 16), "unknown flags 16"),
         (changed(ACK, 38, 3), "unknown flags 3"),

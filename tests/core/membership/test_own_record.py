@@ -240,19 +240,30 @@ def test_a_long_stall_is_not_news_while_much_other_news_waits() -> None:
     assert len(swim._refreshes) == 1
 
 
-def test_a_node_that_has_just_joined_many_others_reports_its_stalls_later() -> None:
-    others = [record("b", id=f"{number:032x}", address=f"10.0.0.{number}:1") for number in range(1, 41)]
+def in_cluster_of(size: int) -> SwimMachine:
+    others = [record("b", id=f"{number:032x}", address=f"h{number}:1") for number in range(1, size)]
     swim = machine(A)
-    swim.joined([ReceivedRecord(other, 0.0) for other in others], "10.0.0.1:1", 1.0)
+    swim.joined([ReceivedRecord(other, 0.0) for other in others], "h1:1", 1.0)
     swim._queue.discard(A.id)
-    swim._own.refresh_at = 500.0
-    stalled = events(swim.own_vitals(OwnVitals(coordinates=None, stall=2.5, at=3.0), 3.0))
-    assert [event.node.stall for event in stalled] == [2.0]
-    swim.own_vitals(OwnVitals(coordinates=None, stall=4.5, at=4.0), 4.0)
-    wait(swim, 32.0)
-    assert (A.id in swim._queue, len(swim._refreshes)) == (False, 0)
-    wait(swim, 94.0)
-    assert A.id in swim._queue or len(swim._refreshes) == 1
+    return swim
+
+
+def test_a_large_cluster_is_told_only_of_stalls_that_degrade_a_node() -> None:
+    swim, told = in_cluster_of(40), []
+    for stall in (0.5, 0.0, 2.0, 0.0):
+        swim.own_vitals(OwnVitals(coordinates=None, stall=stall, at=3.0), 3.0)
+        assert swim.local.vitals.stall == stall
+        told.append(bool(swim._queue.discard(A.id) or swim._refreshes))
+    assert told == [False, False, True, True]
+
+
+def test_the_first_refresh_comes_later_when_the_cluster_has_grown() -> None:
+    swim = in_cluster_of(600)
+    alone = swim._own.refresh_at
+    swim.on_timer(9.9 * alone)
+    assert swim.local.vitals.epoch == 0
+    swim.on_timer(10.1 * alone)
+    assert swim.local.vitals.epoch == 1
 
 
 def test_stalls_are_not_passed_on_while_much_other_news_waits() -> None:

@@ -248,6 +248,34 @@ def test_a_new_node_of_a_large_cluster_does_not_repeat_gossip_about_other_new_no
     assert [letter for letter in "df" if letter * 32 in swim._queue] == ["d", "f"]
 
 
+def test_a_new_node_of_a_large_cluster_asks_its_seed_until_nothing_changes() -> None:
+    others = [ReceivedRecord(record("b", id=f"{number:032x}", address=f"h{number}:1"), 0.0) for number in range(1, 41)]
+    swim = machine(new("a"), sync_interval=3600, heal_interval=3600)
+    swim.joined([*others, ReceivedRecord(new("b"), 0.0)], "h1:1", 1.0)
+    swim.handle_datagram(datagram(ShortAck(9, B.id[:16], 1, swim.roster.summary)), "b:1", 2.0)
+    assert [synced(swim.on_timer(at)) for at in (3.5, 6.0, 20.0)] == [["h1:1"], ["h1:1"], []]
+
+
+def test_a_new_node_drops_its_news_of_joins_when_the_cluster_turns_out_to_be_large() -> None:
+    others = [ReceivedRecord(record("b", id=f"{number:032x}", address=f"h{number}:1"), 0.0) for number in range(1, 41)]
+    swim = machine(new("a"), sync_interval=3600, heal_interval=3600)
+    swim.joined(others[:2], "h1:1", 1.0)
+    tell(swim, B, now=1.5)
+    assert B.id in swim._queue
+    swim.receive(others, 2.0, "h1:1")
+    assert (A.id in swim._queue, len(swim._queue)) == (True, 1)
+
+
+def test_one_different_table_causes_an_exchange_while_a_partition_heals() -> None:
+    swim = machine(new("a"), new("b"), record("c"), sync_interval=3600, heal_interval=3600)
+    tell(swim, record("c", state=FAILED), now=2.0)
+    tell(swim, record("c", incarnation=1), now=3.0)
+    swim.handle_datagram(datagram(ShortAck(9, B.id[:16], 1, swim.roster.summary)), "b:1", 4.0)
+    assert synced(swim.on_timer(6.0)) == []
+    swim.handle_datagram(datagram(ShortAck(9, B.id[:16], 1, 1)), "b:1", 7.0)
+    assert len(synced(swim.on_timer(9.5))) == 1
+
+
 def test_the_hash_of_a_table_covers_every_record() -> None:
     table = BucketHashes.of([A, B]).summary
     assert table == BucketHashes.of([B, attrs.evolve(A, vitals=Vitals(7))]).summary

@@ -78,18 +78,18 @@ def test_the_application_is_notified_once_with_the_blocking_handler() -> None:
 def test_a_blocking_handler_counts_even_if_no_tick_was_late() -> None:
     watch = StallMonitor(0.0)
     watch.record_handler("work.crunch", 0.6, 1.0)
-    assert not watch.is_punctual
+    assert watch.needs_fast_ticks
     assert watch.observe(0.0, 1.1) == []
     assert watch.stall == 0.5
     assert watch.observe(0.0, 130.0) == []
-    assert watch.is_punctual
+    assert not watch.needs_fast_ticks
 
 
 def test_a_node_is_punctual_again_ten_seconds_after_its_last_stall() -> None:
     watch = StallMonitor(0.0)
     for now, lateness in ((1.0, 0.0), (2.0, 0.6), (8.0, 0.3), (17.0, 0.0), (18.0, 0.0)):
         watch.observe(lateness, now)
-        assert watch.is_punctual is (now in (1.0, 18.0))
+        assert watch.needs_fast_ticks is (now not in (1.0, 18.0))
     assert watch.stall == 0.5
 
 

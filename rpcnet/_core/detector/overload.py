@@ -1,0 +1,88 @@
+"""Signs that the machine is overloaded: how much more time suspects get, and which stalls this node announces.
+
+The rules of this file:
+
+* Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. If this
+  node was repeatedly late in the last minute or two, each second of it gives suspects as much time again, up to four
+  times as much.
+* When more than thirty nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the
+  next twenty seconds, silence means nothing, and other nodes are not asked about a silent one, because this alone can
+  keep the machine busy. For twenty seconds more, suspects have four times as much time.
+* Late ticks in those first twenty seconds are not announced. Every node would tell every other that it is degraded, and
+  a minute later that it has recovered, and that work would cause the next stalls.
+* A node that has just started, or found its first member, does not know yet whether it is part of a mass join. It holds
+  back late ticks until its event loop has run for three seconds, but no longer than six.
+* A blocking handler is always announced at once, and the application hears of every stall.
+"""
+
+from __future__ import annotations
+
+import math
+
+from rpcnet._core.membership.stalls import StallMonitor
+from rpcnet.events import ClusterEvent
+
+_MOST_SLOWNESS = 4.0
+_MANY_ARRIVALS = 32
+_ARRIVALS_COUNT_FOR = 20.0
+_LENIENT_FOR = 20.0
+_CROWDED_FOR = 40.0
+_HOLD_FOR, _LONGEST_HOLD = 3.0, 6.0
+
+
+class OverloadMonitor:
+    """Watches this node's stalls and the rate at which nodes join."""
+
+    def __init__(self, now: float) -> None:
+        self.stalls = StallMonitor(now)
+        """All stalls of this node."""
+        self._announced = StallMonitor(now)
+        self._held = 0.0
+        self._n_arrivals = 0
+        self._arrivals_from = now
+        self._mass_join_at = -math.inf
+        self.hold_stalls(now)
+
+    @property
+    def announced_stall(self) -> float:
+        """The stall class that other nodes are told."""
+        return self._announced.stall
+
+    @property
+    def lenient_until(self) -> float:
+        """Until when the silence of a member means nothing."""
+        return self._mass_join_at + _LENIENT_FOR
+
+    def slowness(self, now: float) -> float:
+        """Return the factor by which a silent suspect has more time."""
+        if now < self._mass_join_at + _CROWDED_FOR:
+            return _MOST_SLOWNESS
+        return min(1.0 + self.stalls.repeated, _MOST_SLOWNESS)
+
+    def count_arrival(self, now: float) -> None:
+        if now > self._arrivals_from + _ARRIVALS_COUNT_FOR:
+            self._n_arrivals, self._arrivals_from = 0, now
+        self._n_arrivals += 1
+        if self._n_arrivals >= _MANY_ARRIVALS:
+            self._mass_join_at = now
+
+    def hold_stalls(self, now: float) -> None:
+        """Announce no late ticks until it is clear whether many nodes are joining."""
+        self._hold_until, self._hold_limit = now + _HOLD_FOR, now + _LONGEST_HOLD
+
+    def record_handler(self, handler: str | None, seconds: float, now: float) -> None:
+        """Record which handler blocked the loop just now, and for how long."""
+        self.stalls.record_handler(handler, seconds, now)
+        self._announced.record_handler(handler, seconds, now)
+
+    def observe(self, lateness: float, now: float) -> list[ClusterEvent]:
+        """Record the lateness of a tick, and return the events for the application."""
+        due = now - lateness
+        self._held = 0.0 if due < self.lenient_until else max(self._held, lateness)
+        if due < self._hold_until and now <= self._hold_limit:
+            self._hold_until += lateness
+            self._announced.observe(0.0, now)
+        else:
+            self._announced.observe(self._held, now)
+            self._held = 0.0
+        return self.stalls.observe(lateness, now) or []
