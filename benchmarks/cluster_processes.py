@@ -6,6 +6,7 @@ where that is possible, so that all kinds of nodes are measured alike.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -47,6 +48,7 @@ def layout(nodes: int, per_process: int, killed: int, first: int = 1) -> list[tu
 def processes(count: int, command: Sequence[str] = ()) -> Iterator[list[Process]]:
     """Open processes that wait for their first line: forks with rpcnet, or those of a command."""
     if not command:
+        gc.freeze()  # otherwise, the first garbage collection of each fork copies the memory of all modules
         with forked(count, run_nodes) as made:
             yield made
         return

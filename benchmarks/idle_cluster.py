@@ -21,7 +21,7 @@ from typing import Any
 import attrs
 import trio
 from cluster_processes import Cluster, Detection, layout, opened, processes
-from measure import machine
+from measure import busy_seconds, machine
 
 HEADER_BYTES = 28
 """What IPv4 and UDP add to a datagram."""
@@ -83,6 +83,8 @@ class Figures:
     """Growth of a node's resident memory per member, with the connections open just then and the allocator's gaps."""
     killed: int
     detection: Detection
+    detection_cores: float
+    """How many cores of the machine were busy from the kill until all nodes knew."""
     falsely_failed: tuple[str, ...]
     """Nodes that were declared failed though they lived."""
 
@@ -115,18 +117,20 @@ async def measure(cluster: Cluster, plan: Plan) -> Figures:
     quiet = await _keep_still(cluster, plan, [group for group in cluster.groups if group is not traced])
     say("measuring memory")
     after = [await cluster.ask(group, "memory") for group in (plain, traced)]
-    held = [
-        {key: size / len(group.names) for key, size in (await cluster.ask(group, "memory")).items()}
-        for group in cluster.groups
-        if group is not traced
-    ]
     await cluster.ask(traced, "stop tracing")
     await trio.sleep(plan.settle)  # until those that were held up by the measurement are as they were
     objects = [each["object_bytes"] - each["connection_bytes"] for each in (before[1], after[1])]
     added = plan.nodes - FIRST
     say(f"killing {plan.kill} nodes")
+    busy, began = busy_seconds(), time.monotonic()
     detection = await cluster.kill(plan.kill, plan.timeout)
+    detection_cores = (busy_seconds() - busy) / (time.monotonic() - began)
     await trio.sleep(5.0 if plan.kill else 0.0)  # whether somebody else is declared failed in the wake of it
+    held = [  # last, because measuring this stalls all nodes of a process
+        {key: size / len(group.names) for key, size in (await cluster.ask(group, "memory")).items()}
+        for group in cluster.groups
+        if group is not traced and not group.is_killed
+    ]
     return Figures(
         nodes=plan.nodes,
         processes=len(cluster.groups),
@@ -138,6 +142,7 @@ async def measure(cluster: Cluster, plan: Plan) -> Figures:
         member_rss_bytes=(after[0]["rss_bytes"] - before[0]["rss_bytes"]) / added,
         killed=plan.kill,
         detection=detection,
+        detection_cores=detection_cores,
         falsely_failed=tuple(cluster.falsely_failed()),
     )
 
@@ -220,7 +225,8 @@ def table(figures: Figures) -> str:
         ("killed on a live host: known to one other, p50", "<= 3.5 s at N=10", seconds(found.known_p50)),
         ("known to one other, p95", "<= 6 s at N=10", seconds(found.known_p95)),
         ("known to all others, p50 of the dead", "", seconds(found.all_know_p50)),
-        ("known to all others, max", "", seconds(found.all_know_max)),
+        ("known to all others, max", "<= 6.5 s", seconds(found.all_know_max)),
+        ("busy cores meanwhile", "", f"{figures.detection_cores:.1f}"),
         ("nodes falsely declared failed", "0", str(len(figures.falsely_failed))),
         ("deaths not noticed by somebody", "0", str(found.not_noticed)),
     ]

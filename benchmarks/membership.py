@@ -1,6 +1,6 @@
 """Compare the membership of rpcnet with hashicorp/memberlist: costs, crashes, packet loss, busy processors.
 
-``python benchmarks/membership.py`` takes about eight minutes. With ``--publish``, it also writes the tables into the
+``python benchmarks/membership.py`` takes about ten minutes. With ``--publish``, it also writes the tables into the
 documentation, unless the machine was busy with other programs.
 
 Both run the same number of nodes, one per process, with their default settings for a LAN, in a network namespace. All
@@ -49,10 +49,12 @@ class Condition:
     """The share of packets that are lost."""
     hogs: int = 0
     """Programs per core that compute all the time, from before the start of the nodes."""
+    settle: float = 10.0
+    """Seconds from the start until the measurement."""
 
 
 CONDITIONS = (
-    Condition("nothing else happens"),
+    Condition("nothing else happens", settle=70.0),  # until the connections for joining have closed
     Condition("30 % packet loss", loss=0.3),
     Condition("busy processors", hogs=2),
 )
@@ -81,7 +83,7 @@ class Result:
 async def measure(cluster: Cluster, given: argparse.Namespace, peer: str, condition: Condition) -> Result:
     """Let the nodes join, keep still, and die."""
     joined = await cluster.join(TIMEOUT)
-    await trio.sleep(given.settle)
+    await trio.sleep(condition.settle if given.settle is None else given.settle)
 
     def counters() -> tuple[float, float, float, float]:
         cpu = sum(group.cpu_seconds for group in cluster.groups)
@@ -174,7 +176,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Compare the membership of rpcnet with hashicorp/memberlist.")
     parser.add_argument("--nodes", type=int, default=50, help="each has a process of its own")
     parser.add_argument("--seconds", type=float, default=30.0, help="how long they keep still")
-    parser.add_argument("--settle", type=float, default=10.0, help="seconds before that")
+    parser.add_argument("--settle", type=float, help="seconds before that; default: 70 if undisturbed, otherwise 10")
     parser.add_argument("--kill", type=int, default=5, help="how many are killed at once")
     parser.add_argument("--publish", action="store_true", help="write the tables into the documentation")
     given = parser.parse_args()
