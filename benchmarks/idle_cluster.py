@@ -156,7 +156,8 @@ async def _reached(cluster: Cluster) -> str:
     complete = sum(count == cluster.size for count in known)
     return (
         f"{cluster.joined} of {cluster.size} have joined, {complete} know all others, "
-        f"and the median of the joined ones knows {statistics.median(known):.0f} members"
+        f"and the median of the joined ones knows {statistics.median(known):.0f} members; "
+        f"{len(cluster.falsely_failed())} were falsely declared failed"
     )
 
 

@@ -27,7 +27,7 @@ from trio.lowlevel import enable_ki_protection
 from rpcnet import _attrs as attrs
 from rpcnet._core.broadcast import user_messages as user
 from rpcnet._core.broadcast.user_events import UserEventMachine, UserState
-from rpcnet._core.membership.exchanges import AskerExchange, encode_fetch
+from rpcnet._core.membership.exchanges import AskerExchange, clear_record_caches, encode_fetch
 from rpcnet._core.membership.load_gossip import LOADS
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
@@ -76,6 +76,7 @@ _MAX_DIALS = 1
 _STREAM_TIMEOUT = 10.0
 _LOG_INTERVAL = 10.0
 _MAX_ITEMS_PER_TURN = 64
+_CACHE_FOR = 30.0
 _END_DELAY = 0.1
 _REFUSAL_LOG_INTERVAL = 600.0
 
@@ -137,6 +138,7 @@ class MembershipTask:
         self._nursery: trio.Nursery | None = None
         self._has_room = trio.Event()
         self._log_at = now
+        self._clear_caches_at = now + _CACHE_FOR
 
     def _local(self) -> NodeInfo:
         return self._swim.local.info()
@@ -287,6 +289,9 @@ class MembershipTask:
         if (due := self._watch.next_timer()) is not None and now >= due:
             self._bus.publish(*self._watch.on_timer(now))
             self._announce_halt(now)
+        if now >= self._clear_caches_at:  # they help while many nodes join; later, they only hold outdated records
+            self._clear_caches_at = now + _CACHE_FOR
+            clear_record_caches()
 
     def _rearm(self) -> None:
         self._announce_halt(trio.current_time())
@@ -439,6 +444,7 @@ class MembershipTask:
         while request is not None:
             reply = await self._port.exchange(effect.address, request)
             now = trio.current_time()
+            self._clear_caches_at = now + _CACHE_FOR
             request = exchange.handle(reply, now)
             self._perform(self._swim.receive(exchange.records, now, effect.address))
 

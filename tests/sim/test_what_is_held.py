@@ -19,7 +19,6 @@ from trio._core._run import GLOBAL_RUN_CONTEXT
 
 import rpcnet
 from rpcnet._clients import caller
-from rpcnet._core.membership import exchanges
 from rpcnet.testing import SimulatedCluster, run
 
 CALLS = 200
@@ -76,9 +75,6 @@ async def call(stub: Mirror, count: int) -> None:
 def held() -> tuple[Counter[str], int]:
     """Return how many objects of which class of ours there are, and how many blocks of memory all objects take."""
     GLOBAL_RUN_CONTEXT.runner.deadlines._prune()  # Trio lets a thousand of those gather that are over
-    for cache in (exchanges.decode_record, exchanges._encoded):  # it takes a thousand starts to fill these
-        assert cache.cache_info().maxsize == 1024
-        cache.cache_clear()
     gc.collect()
     kinds = (type(each) for each in gc.get_objects())
     return Counter(kind.__name__ for kind in kinds if str(kind.__module__).startswith(OURS)), sys.getallocatedblocks()

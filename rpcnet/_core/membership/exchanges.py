@@ -148,6 +148,12 @@ def _encoded(record: MemberRecord) -> bytes:
     return encode_update(record)
 
 
+def clear_record_caches() -> None:
+    """Free the decoded and encoded records that this process keeps for further exchanges."""
+    decode_record.cache_clear()
+    _encoded.cache_clear()
+
+
 def _entry(record: MemberRecord, view: View, now: float) -> bytes:
     return _AGE.pack(_seconds(view.heard_age(record.id, now))) + _encoded(record)
 
