@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Mapping, Sequence
 
 import attrs
@@ -18,6 +19,7 @@ from rpcnet._core.membership.exchanges import (
     EmptyView,
     ReceivedRecord,
     answer,
+    clear_record_caches,
     decode_bodies,
     encode_fetch,
 )
@@ -475,3 +477,27 @@ def test_a_joining_node_has_no_records_to_offer() -> None:
     assert asking.handle(answer(asking.start(NOW), nobody, NOW)[0], NOW) is None
     assert asking.records == []
     assert decode_bodies(answer(encode_fetch([bytes(12)]), nobody, NOW)[0], [bytes(12)]) == {}
+
+
+# --- caches
+
+
+def test_exchanges_share_decoded_records_until_the_caches_are_cleared() -> None:
+    listed = record(1)
+    seed = Table([listed])
+
+    def read() -> MemberRecord:
+        (received,) = sync(Table(), seed).asked
+        return received.record
+
+    clear_record_caches()
+    references = sys.getrefcount(listed)
+    first = read()
+    assert read() is first
+    assert sys.getrefcount(listed) > references
+
+    clear_record_caches()
+    assert sys.getrefcount(listed) == references
+    again = read()
+    assert again == first
+    assert again is not first
