@@ -17,7 +17,8 @@ The rules of the queue:
 * In a small cluster, a round avoids the receivers of the last ones. With independent choices, one update in forty
   misses one of ten nodes when 30 % loss has just begun.
 * A round that begins late shows that the machine is overloaded: the next one waits four times as long in addition, at
-  most ten intervals.
+  most ten intervals. If probes and answers carry the remaining news away between two rounds, the timer of the second
+  still runs. Otherwise the round for the next news would seem to be late.
 * A refresh is not news: it waits to be piggybacked on a probe or an answer, and each node passes it on at most six
   times. So all refreshes together use a bounded share of existing traffic.
 
@@ -96,6 +97,11 @@ class GossipRounds:
         self._latest: list[str] = []
         self.at: float = now
         """When the next round may begin."""
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the last round left news for the next one."""
+        return self._expected < math.inf
 
     def begin(self, now: float, *, is_leaving: bool) -> None:
         """Begin a round, and schedule the next."""

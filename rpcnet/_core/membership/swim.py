@@ -232,6 +232,10 @@ class SwimMachine:
     def _has_news(self) -> bool:
         return bool(len(self._queue) or (self._user is not None and len(self._user)))
 
+    @property
+    def _can_gossip(self) -> bool:
+        return self._has_news and bool(self.roster.peers())
+
     # --- datagrams
 
     def handle_datagram(self, payload: bytes, source: str, now: float) -> list[Effect]:
@@ -526,7 +530,7 @@ class SwimMachine:
         if self.has_lost_name:
             return None
         soonest = min(self._syncs.at, self._healing.at, self._own.refresh_at)
-        if self._rounds.at < soonest and self._has_news and self.roster.peers():
+        if self._rounds.at < soonest and (self._rounds.is_expected or self._can_gossip):
             soonest = self._rounds.at
         reap_at = self.roster.next_reap(self._reap_after) if self.roster.has_gone else None
         ping_at = earlier(self._responder.next_timer(), self._checks.next_timer())
@@ -539,7 +543,7 @@ class SwimMachine:
         effects: list[Effect] = []
         if _is_due(self._responder.next_timer(), now):
             effects += self._responder.on_timer(now)
-        if now >= self._rounds.at and self._has_news:
+        if now >= self._rounds.at:
             effects += self._gossip_round(now)
         if _is_due(self._checks.next_timer(), now):
             effects += [self._responder.check(check, now) for check in self._checks.due(now)]
@@ -567,12 +571,12 @@ class SwimMachine:
         return [Emit(event) for event in events]
 
     def _gossip_round(self, now: float) -> list[Effect]:
-        peers = self.roster.peers()
-        if not peers:
+        if not self._can_gossip:
+            self._rounds.end(has_news=False)
             return []
         self._rounds.begin(now, is_leaving=self.local.state is NodeState.LEFT)
         effects: list[Effect] = []
-        for node_id in self._rounds.choose(peers, self._config.gossip_fanout, self._rng):
+        for node_id in self._rounds.choose(self.roster.peers(), self._config.gossip_fanout, self._rng):
             member = self._present(node_id)
             if member is not None and self._has_news:
                 effects += self._builder.gossip(member.reached_at(now), node_id, now)

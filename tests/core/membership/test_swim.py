@@ -80,6 +80,21 @@ def test_a_late_round_is_followed_by_a_longer_pause() -> None:
     assert swim.next_timer() == pytest.approx(60.0 + 0.2 + 10 * 0.2)
 
 
+def test_a_round_is_not_late_because_answers_have_carried_the_earlier_news_away() -> None:
+    swim = machine(A, B, gossip_interval=0.2, sync_interval=3600, heal_interval=3600, refresh_interval=3600)
+    quiet(swim, now=1.0)
+    tell(swim, C, now=5.0)
+    assert sent(swim.on_timer(5.0))
+    while len(swim.queue):
+        swim.handle_datagram(datagram(ping_from(B, A)), B.address, 5.1)
+    assert swim.next_timer() == pytest.approx(5.2)
+    assert swim.on_timer(5.3) == []
+    assert swim.next_timer() > 100
+    tell(swim, D, now=6.0)
+    assert sent(swim.on_timer(6.0))
+    assert swim.next_timer() == pytest.approx(6.2)
+
+
 def test_the_first_news_after_a_silence_is_sent_immediately() -> None:
     swim = machine(A, B, sync_interval=3600, heal_interval=3600, refresh_interval=3600)
     quiet(swim, now=1.0)
