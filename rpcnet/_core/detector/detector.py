@@ -328,14 +328,14 @@ class DetectorMachine:
             case Answer.NOTHING:
                 return []
         self._succeed(event.node_id, now)
-        position, lost = self._prober.position, self._prober.loss.one_way
+        position, lost = self._prober.position, self._prober.loss.recent_one_way
         is_lossier = abs(lost - self._published_loss) > _LOSS_STEP
         if not is_lossier and not position.should_publish(self._prober.round_trips.typical, now):
             return []
         return [self._own_vitals(now)]
 
     def _own_vitals(self, now: float) -> ClusterEvent:
-        self._published_loss = self._prober.loss.one_way
+        self._published_loss = self._prober.loss.recent_one_way
         coordinates, stall = self._prober.position.publish(now), self._overload.announced_stall
         return OwnVitals(coordinates=coordinates, stall=stall, loss=self._published_loss, at=now)
 

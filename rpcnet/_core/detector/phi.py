@@ -4,7 +4,8 @@ All phi are ``-log10`` of a probability: 2 is one chance in a hundred.
 
 * **Round trips.** ``F`` is the distribution of the time until an answer that is not lost arrives (``round_trips.py``).
 * **Loss.** ``l`` is the probability that a ping or its answer is lost, pooled over all probes, with a Beta prior of one
-  in twenty and exponential forgetting. The one-way loss is ``p = 1 - sqrt(1 - l)``.
+  in twenty and exponential forgetting. The one-way loss is ``p = 1 - sqrt(1 - l)``. Gossip needs to react within
+  seconds when loss begins, so it uses the greater of this and an estimate from about the last ten probes.
 * **Evidence** of one probe cycle with attempts at times ``t_e``, each with its own loss ``l_e`` (Hayashibara et al.
   2004, with retransmission)::
 
@@ -42,6 +43,7 @@ from rpcnet._core.bounded_dict import BoundedDict
 from .round_trips import RoundTripModel
 
 _FORGET = 0.99
+_FORGET_SOON = 0.9
 _WINDOW = 20
 _MIN_DOUBT = 1e-3
 _RECENT = 10
@@ -52,13 +54,15 @@ class LossModel:
     """How often a ping or its answer is lost, pooled over all probes."""
 
     def __init__(self) -> None:
-        self._lost = 0.0
-        self._arrived = 0.0
+        self._lost = self._recently_lost = 0.0
+        self._arrived = self._recently_arrived = 0.0
 
     def observe(self, *, lost: int) -> None:
         """Record an answered probe that lost ``lost`` pings."""
         self._lost = self._lost * _FORGET + lost
         self._arrived = self._arrived * _FORGET + 1.0
+        self._recently_lost = self._recently_lost * _FORGET_SOON + lost
+        self._recently_arrived = self._recently_arrived * _FORGET_SOON + 1.0
 
     @property
     def round_trip(self) -> float:
@@ -69,6 +73,12 @@ class LossModel:
     def one_way(self) -> float:
         """The probability that one datagram is lost."""
         return 1.0 - math.sqrt(1.0 - self.round_trip)
+
+    @property
+    def recent_one_way(self) -> float:
+        """The same, or more if the latest probes lost more."""
+        round_trip = self._recently_lost / (self._recently_lost + self._recently_arrived + 2.0)
+        return max(1.0 - math.sqrt(1.0 - round_trip), self.one_way)
 
     def through_helper(self, pings: int) -> float:
         """Return the probability that a request to a helper, which sends ``pings`` pings, gets no answer."""

@@ -114,6 +114,21 @@ def test_the_loss_starts_at_one_in_twenty_and_follows_measurements() -> None:
     assert model.round_trip < 0.06
 
 
+@pytest.mark.parametrize("n_earlier", [0, 1000])
+def test_the_recent_loss_notices_within_a_few_probes_that_loss_has_begun(n_earlier: int) -> None:
+    model = LossModel()
+    for _ in range(n_earlier):
+        model.observe(lost=0)
+    assert model.recent_one_way == model.one_way
+    for _ in range(10):
+        model.observe(lost=1)
+    assert model.one_way < 0.15
+    assert 0.19 < model.recent_one_way < 0.3
+    for _ in range(50):
+        model.observe(lost=0)
+    assert model.recent_one_way == model.one_way
+
+
 def test_a_path_through_a_helper_loses_more_unless_the_helper_repeats() -> None:
     model = LossModel()
     assert model.through_helper(1) > model.round_trip
