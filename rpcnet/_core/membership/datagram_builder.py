@@ -67,6 +67,11 @@ class DatagramBuilder:
         self._user = user
         self._claim = 0
 
+    @property
+    def has_news(self) -> bool:
+        """Whether updates or user data wait for a gossip round."""
+        return bool(len(self._queue) or (self._user is not None and len(self._user)))
+
     def send(
         self,
         address: str,

@@ -134,7 +134,6 @@ class SwimMachine:
         """The records of all nodes."""
         self._queue = GossipQueue(multiplier=config.transmit_multiplier, max_subjects=config.max_members)
         self._refreshes = RefreshQueue()
-        self._user = user
         self.loads = LoadGossip(self.roster, lambda now: self._syncs.is_new(now))  # noqa: PLW0108 - it is created below
         """Load reports: takes this node's load, and the reports about others that arrive in user data."""
         self._builder = DatagramBuilder(self.roster, self._queue, self._refreshes, self.loads, user)
@@ -229,12 +228,8 @@ class SwimMachine:
         return max(config.dead_reap_after, _REAP_LEASES * config.refresh_per_member * self.roster.n_present)
 
     @property
-    def _has_news(self) -> bool:
-        return bool(len(self._queue) or (self._user is not None and len(self._user)))
-
-    @property
     def _can_gossip(self) -> bool:
-        return self._has_news and bool(self.roster.peers())
+        return self._builder.has_news and bool(self.roster.peers())
 
     # --- datagrams
 
@@ -578,9 +573,9 @@ class SwimMachine:
         effects: list[Effect] = []
         for node_id in self._rounds.choose(self.roster.peers(), self._config.gossip_fanout, self._rng):
             member = self._present(node_id)
-            if member is not None and self._has_news:
+            if member is not None and self._builder.has_news:
                 effects += self._builder.gossip(member.reached_at(now), node_id, now)
-        self._rounds.end(has_news=self._has_news)
+        self._rounds.end(has_news=self._builder.has_news)
         return effects
 
     def _expire_leases(self, now: float) -> list[Effect]:

@@ -504,17 +504,6 @@ def test_coordinates_are_published_once_while_they_stay_the_same() -> None:
     assert told[0].stall == 0.0
 
 
-def test_membership_learns_within_seconds_that_loss_has_begun() -> None:
-    bench = Bench(names(20))
-    bench.run(300)
-    bench.silent = set(names(20))
-    while bench.now < 310:
-        for probe in of(ProbeDue, bench.run(0.005)):
-            if not probe.is_first:
-                bench.answer(probe)
-    assert of(OwnVitals, bench.said)[-1].loss > 0.15
-
-
 def test_vitals_are_published_at_most_once_a_second() -> None:
     bench = far_and_near()
     told = of(OwnVitals, bench.run(30))

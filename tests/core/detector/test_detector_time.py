@@ -266,3 +266,14 @@ def test_the_patience_follows_the_measured_dissemination_time() -> None:
     for bench in (slow, fast):
         bench.suspect("n00", "n01")
     assert slow.case("n00").patience > fast.case("n00").patience + 1.0
+
+
+def test_membership_learns_within_seconds_that_loss_has_begun() -> None:
+    bench = Bench(names(20))
+    bench.run(300)
+    bench.silent = set(names(20))
+    while bench.now < 310:
+        for probe in of(ProbeDue, bench.run(0.005)):
+            if not probe.is_first:
+                bench.answer(probe)
+    assert of(OwnVitals, bench.said)[-1].loss > 0.15
