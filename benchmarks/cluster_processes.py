@@ -30,10 +30,15 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realn
 
 from _member_group import Process, forked
 
-__all__ = ["Cluster", "Detection", "hogs", "layout", "opened", "processes"]
+__all__ = ["Cluster", "Detection", "NotReachedError", "hogs", "layout", "opened", "processes"]
 
 _CPU_CLOCK = 2
 """Linux: the clock of a process is its inverted id, shifted by three bits, with this type (``CPUCLOCK_SCHED``)."""
+_ANSWER_TIMEOUT = 60.0
+
+
+class NotReachedError(Exception):
+    """A step took too long; the message says how far the nodes came."""
 
 
 def layout(nodes: int, per_process: int, killed: int, first: int = 1) -> list[tuple[str, ...]]:
@@ -190,10 +195,17 @@ class Cluster:
         return False
 
     async def ask(self, group: _Group, question: str) -> Any:
-        """Return the answer of a process."""
+        """Return the answer of a process.
+
+        Raises:
+            NotReachedError: it did not answer in time.
+        """
         await group.stream.send_all(json.dumps(question).encode() + b"\n")
-        if not await self.until(lambda: bool(group.answers), 60.0):
-            raise RuntimeError(f"no answer of the process of {group.names[0]}")
+        if not await self.until(lambda: bool(group.answers), _ANSWER_TIMEOUT):
+            raise NotReachedError(
+                f"the process of {group.names[0]} did not answer within {_ANSWER_TIMEOUT:.0f} s: "
+                "the machine is overloaded, try fewer nodes"
+            )
         return group.answers.pop()
 
     async def join(

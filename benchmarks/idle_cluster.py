@@ -20,7 +20,7 @@ from typing import Any
 
 import attrs
 import trio
-from cluster_processes import Cluster, Detection, layout, opened, processes
+from cluster_processes import Cluster, Detection, NotReachedError, layout, opened, processes
 from measure import busy_seconds, machine
 
 HEADER_BYTES = 28
@@ -89,10 +89,6 @@ class Figures:
     """Nodes that were declared failed though they lived."""
 
 
-class NotReachedError(Exception):
-    """A step took too long; the message says how far the nodes came."""
-
-
 async def measure(cluster: Cluster, plan: Plan) -> Figures:
     """Let the nodes join, keep still, and die."""
     seed, plain, traced, *_ = cluster.groups
@@ -111,7 +107,7 @@ async def measure(cluster: Cluster, plan: Plan) -> Figures:
         lambda nodes, seconds: say(f"{nodes} of {plan.nodes} nodes have joined after {seconds:.1f} s"),
     )
     if joined is None:
-        raise NotReachedError(f"not all nodes found each other within {plan.timeout:.0f} s: {await _reached(cluster)}")
+        raise NotReachedError(f"not all nodes found each other within {plan.timeout:.0f} s: {_reached(cluster)}")
     say(f"{plan.nodes} nodes know each other after {joined:.1f} s; settling for {plan.settle:.0f} s")
     await trio.sleep(plan.settle)
     quiet = await _keep_still(cluster, plan, [group for group in cluster.groups if group is not traced])
@@ -147,17 +143,12 @@ async def measure(cluster: Cluster, plan: Plan) -> Figures:
     )
 
 
-async def _reached(cluster: Cluster) -> str:
-    """Return how far the nodes have come."""
-    known: list[int] = []
-    for group in cluster.groups:
-        if group.addresses:
-            known += await cluster.ask(group, "members")
-    complete = sum(count == cluster.size for count in known)
+def _reached(cluster: Cluster) -> str:
+    """Return how far the nodes have come, without asking them: their processes may be too busy to answer."""
+    complete = sum(len(group.names) for group in cluster.groups if group.completed_at)
     return (
-        f"{cluster.joined} of {cluster.size} have joined, {complete} know all others, "
-        f"and the median of the joined ones knows {statistics.median(known):.0f} members; "
-        f"{len(cluster.falsely_failed())} were falsely declared failed"
+        f"{cluster.joined} of {cluster.size} have joined, at least {complete} know all others, "
+        f"and {len(cluster.falsely_failed())} were falsely declared failed"
     )
 
 

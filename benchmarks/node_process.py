@@ -7,7 +7,7 @@ The rules of this file:
 * The output is lines of JSON: ``{"addresses": [...]}`` when all have joined, ``{"complete": TIME}`` when each of them
   knows as many live members as there will be, and ``{"failed": NAME, "by": NAME, "at": TIME}`` when one of them
   declares a member failed.
-* Every further line of the input is a question: ``"statistics"``, ``"members"``, ``"memory"`` or ``"stop tracing"``.
+* Every further line of the input is a question: ``"statistics"``, ``"memory"`` or ``"stop tracing"``.
   The answer is ``{"answer": ...}``.
 * Times are seconds since 1970.
 """
@@ -58,8 +58,6 @@ class Nodes:
         self._lines = lines
         self._addresses: list[str] = []
         self._incomplete = set(start.names)
-        self._alive: dict[str, set[str]] = {name: set() for name in start.names}
-        """The live members that each node knows."""
         config = _PROFILES[start.profile]()
         supervision = attrs.evolve(config.supervision, subscription_size=_MAX_EVENTS)
         config = attrs.evolve(config, join_timeout=_JOIN_TIMEOUT, supervision=supervision)
@@ -79,7 +77,7 @@ class Nodes:
     async def _run(self, node: rpcnet.Node) -> None:
         kinds = (rpcnet.NodeJoined, rpcnet.NodeRecovered, rpcnet.NodeReplaced, rpcnet.NodeFailed, rpcnet.NodeLeft)
         async with node, node.events(*kinds) as events:
-            alive = self._alive[node.name]
+            alive: set[str] = set()
             self._addresses.append(node.address)
             if len(self._addresses) == len(self._nodes):
                 await self._lines.say({"addresses": self._addresses})
@@ -97,8 +95,6 @@ class Nodes:
 
     def _answer(self, question: str) -> Any:
         match question:
-            case "members":
-                return [len(alive) for alive in self._alive.values()]
             case "memory":
                 return memory()
             case "stop tracing":
