@@ -84,6 +84,11 @@ class Vitals:
     is_following: bool = False
     """Whether it is halted only because other nodes are."""
 
+    @property
+    def public(self) -> tuple[float, bool, bool]:
+        """The values that are part of a :class:`~rpcnet.NodeInfo`."""
+        return self.stall, self.is_halted, self.is_following
+
 
 NO_VITALS = Vitals()
 """The vitals of a node that has not reported any."""
@@ -202,7 +207,10 @@ def merge(old: MemberRecord, new: MemberRecord) -> MemberRecord:
     vitals = new if _has_newer_vitals(new, old) else old
     if status is metadata is vitals:
         return status
-    return attrs.evolve(metadata, incarnation=status.incarnation, state=status.state, vitals=vitals.vitals)
+    merged = attrs.evolve(metadata, incarnation=status.incarnation, state=status.state, vitals=vitals.vitals)
+    if status is metadata is old and new.vitals.public == old.vitals.public:
+        object.__setattr__(merged, "_info", old.info())  # a refresh causes no event, so other tasks keep this object
+    return merged
 
 
 def is_news(new: MemberRecord, old: MemberRecord | None) -> bool:

@@ -436,8 +436,7 @@ def _status(record: MemberRecord) -> tuple[int, int, NodeState]:
 
 
 def _public(record: MemberRecord) -> tuple[object, ...]:
-    vitals = record.vitals
-    return record.address, record.tags, record.services, vitals.stall, vitals.is_halted, vitals.is_following
+    return record.address, record.tags, record.services, record.vitals.public
 
 
 def _vitals_heard(old: MemberRecord | None, new: MemberRecord, origin: Origin) -> list[ClusterEvent]:

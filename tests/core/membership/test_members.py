@@ -8,6 +8,7 @@ import pytest
 from rpcnet._core.membership.members import (
     MAX_INLINE_BYTES,
     MemberRecord,
+    Vitals,
     check_address,
     check_metadata,
     encode_metadata,
@@ -55,6 +56,19 @@ def test_the_public_form_matches_the_record() -> None:
     assert (info.id, info.name, info.address) == (RECORD.id, "a", "a:1")
     assert (info.boot_id, info.incarnation, info.meta_version, info.state) == (5, 3, 4, SUSPECT)
     assert (dict(info.tags), info.services) == ({"a": "b"}, ("s",))
+
+
+def test_a_refresh_keeps_the_public_form_instead_of_copying_it() -> None:
+    old = but()
+    refreshed = merge(old, but(vitals=Vitals(1, coordinates=(0.5, 0.0, 0.0, 1.0))))
+    assert refreshed.vitals.epoch == 1
+    assert refreshed.info() is old.info()
+
+
+@pytest.mark.parametrize("change", [{"stall": 2.0}, {"is_halted": True}, {"is_following": True}])
+def test_vitals_that_users_can_see_change_the_public_form(change: dict[str, object]) -> None:
+    old = but()
+    assert merge(old, but(vitals=Vitals(1, **change))).info() == attrs.evolve(old.info(), **change)
 
 
 def test_tags_are_immutable() -> None:
