@@ -158,8 +158,8 @@ class Caller(ABC, Generic[P]):
         route = self._routes.get(target)
         if (
             route is not None
-            and (session := route.session) is not None
-            and session is self._sessions.get(route.key)
+            and (session := self._sessions.get(route.key)) is not None
+            and session.methods is route.methods
             and session.is_open
             and not session.is_draining
             and self._latest_workers() is self._workers
@@ -195,7 +195,7 @@ class Caller(ABC, Generic[P]):
             return None if method is None else (session, method.number)
         route = self._routes.get(target)
         if route is not None and route.peer is peer:
-            route.session, route.number = session, method.number
+            route.methods, route.number = session.methods, method.number
         return session, method.number
 
     async def _call_soon(self, target: Target, peer: P | None, body: bytes, deadline: float) -> object:

@@ -116,16 +116,16 @@ class Route(Generic[P]):
         peer: the peer.
     """
 
-    __slots__ = ("key", "number", "peer", "session")
+    __slots__ = ("key", "methods", "number", "peer")
 
     def __init__(self, peer: P) -> None:
         self.peer: P = peer
         self.key: tuple[str, str | None] = (peer.address, peer.name)
         """Identifies the connection."""
-        self.session: ClientSession | None = None
-        """The connection of the last call; None before the first."""
+        self.methods: object = None
+        """The method table of the last call's connection. The connection itself would stay in memory after its end."""
         self.number: int = 0
-        """The number of the method on that connection."""
+        """The number of the method in that table."""
 
 
 Attempt: TypeAlias = Callable[[P], Awaitable[T]]

@@ -467,17 +467,21 @@ class Endpoint:
         interval = self._config.idle_timeout / 3
         while True:
             await trio.sleep(interval)
-            for session in self.sessions():
-                if session.is_closed:
-                    continue
-                if session.calls_in_flight:
-                    session.link.ping()
-                session.expire_streams(interval)
-                session.expect_progress()
+            self._check_sessions(interval)
             self._dialler.look_again()
             if self._keys is not None:
                 self._keys.look()
             self._report_refused()
+
+    def _check_sessions(self, interval: float) -> None:
+        # Not part of the task: its loop variable would keep a closed connection in memory.
+        for session in self.sessions():
+            if session.is_closed:
+                continue
+            if session.calls_in_flight:
+                session.link.ping()
+            session.expire_streams(interval)
+            session.expect_progress()
 
     @enable_ki_protection
     async def _look_for_life(self) -> None:
@@ -485,9 +489,12 @@ class Endpoint:
         while True:
             await self.wait_used()
             await trio.sleep_until(self.wake_ups.after(timeout / _SIGNS_WANTED, trio.current_time()))
-            for session in self._dialler.sessions():
-                if session.was_open and not session.is_closed and session.signs.look(session) >= _SIGNS_WANTED - 1:
-                    session.close(CLOSE_PEER_FAILED, f"no sign of life for {timeout:g} s")
+            self._close_silent_sessions(timeout)
+
+    def _close_silent_sessions(self, timeout: float) -> None:
+        for session in self._dialler.sessions():
+            if session.was_open and not session.is_closed and session.signs.look(session) >= _SIGNS_WANTED - 1:
+                session.close(CLOSE_PEER_FAILED, f"no sign of life for {timeout:g} s")
 
     def _report_refused(self) -> None:
         """Log how many membership datagrams were rejected since the last report, in one line, if there were any."""

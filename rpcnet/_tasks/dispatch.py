@@ -388,9 +388,7 @@ class _Worker:
         self._scope = trio.CancelScope()
         try:
             with self._scope:
-                first, self._first = self._first, None
-                if first is not None and (suspended := self._start(first, {})) is not None:
-                    await self._finish(suspended)
+                await self._run_first()
                 while not self._scope.cancel_called:
                     if not self._leads and not await self._rest():
                         return False
@@ -420,6 +418,11 @@ class _Worker:
         if self._leads:
             self._pool.give_up_lead()
 
+    async def _run_first(self) -> None:
+        first, self._first = self._first, None
+        if first is not None and (suspended := self._start(first, {})) is not None:
+            await self._finish(suspended)
+
     async def _rest(self) -> bool:
         pool = self._pool
         if not pool.take_lead() and not await pool.park():
@@ -447,8 +450,10 @@ class _Worker:
                     return
             else:
                 count = budget
-            if count and clock() - begun > watch.limit:
-                watch.on_burst(count, pool.name_of(call), begun)
+            if count:
+                if clock() - begun > watch.limit:
+                    watch.on_burst(count, pool.name_of(call), begun)
+                del call  # otherwise its request and its connection stay in memory until the next call
             pool.pump.finish()
             budget -= count
             if not budget:

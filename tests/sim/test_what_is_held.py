@@ -126,3 +126,17 @@ def test_former_nodes_leave_only_the_data_needed_against_replays() -> None:
         assert left == {"_Sender": 2 * STARTS}, "each of two nodes knows what it heard of each start, 16,384 at most"
 
     run(scenario, check_determinism=False, max_trace_entries=1)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_idle_nodes_hold_no_closed_connection(seed: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        before = held()[0]["QuicLink"]
+        nodes = await cluster.start(3, services=lambda _: [Mirror()])
+        await call(nodes[0].node.stub(Mirror, node="n2"), 5)
+        await call(nodes[2].node.stub(Mirror, node="n1"), 1)
+        assert held()[0]["QuicLink"] > before
+        await trio.sleep(120)  # until connections that nobody uses have ended
+        assert held()[0]["QuicLink"] <= before
+
+    run(scenario, seed=seed, check_determinism=False, max_trace_entries=1)
