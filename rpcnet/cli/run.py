@@ -15,9 +15,11 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, suppress
 from functools import partial
+from importlib.util import cache_from_source
+from pathlib import Path
 from typing import Annotated
 
 import trio
@@ -133,6 +135,7 @@ class _Running:
     _process: trio.Process | None = None
     _is_over: bool = False
     _is_stale: trio.Event = attrs.field(factory=trio.Event)
+    _changed_files: set[str] = attrs.field(factory=set)
 
     async def obey(self, signals: AsyncIterator[int]) -> None:
         """Forward signals to the child."""
@@ -141,10 +144,11 @@ class _Running:
             self._is_stale.set()
             self._send(number)
 
-    async def look(self, changes: AsyncGenerator[object, None]) -> None:
+    async def look(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
         """End the child when a file has changed, once."""
         async with aclosing(changes):
-            async for _ in changes:
+            async for batch in changes:
+                self._changed_files.update(path for _, path in batch)
                 if not self._is_stale.is_set():
                     self._is_stale.set()
                     self._send(signal.SIGTERM)
@@ -153,10 +157,17 @@ class _Running:
         if self._process is not None:
             self._process.send_signal(number)
 
+    def _remove_bytecode(self) -> None:
+        """Remove the bytecode of changed files: Python misses an edit of the same size within the same second."""
+        while self._changed_files:
+            with suppress(OSError):
+                Path(cache_from_source(self._changed_files.pop())).unlink()
+
     async def run(self) -> int:
         """Run the command repeatedly, until a signal has arrived."""
         try:
             while True:
+                self._remove_bytecode()
                 self._is_stale = trio.Event()
                 self._process = await trio.lowlevel.open_process(self.command, process_group=0, pass_fds=[self.pipe])
                 code = await self._process.wait()

@@ -233,15 +233,21 @@ async def test_a_second_signal_works_while_a_handler_blocks_the_loop() -> None:
 async def test_an_application_is_restarted_when_its_file_changes(tmp_path: Path) -> None:
     module = tmp_path / "greeting.py"
     text = "import rpcnet\nprint('version {}', flush=True)\napp = rpcnet.Server([])\n"
-    module.write_text(text.format(1))
+
+    def save(version: int) -> None:
+        module.write_text(text.format(version))
+        os.utime(module, (0, 1_000_000 + version / 10))  # same size and second: cached bytecode looks up to date
+
+    save(1)
     with trio.fail_after(3 * PATIENCE):  # for three consecutive processes
-        async with command("run", "greeting:app", "--reload", directory=tmp_path) as served:
+        async with command("run", "greeting:app", "--reload", directory=tmp_path, PYTHONDONTWRITEBYTECODE="") as served:
             try:
                 assert await served.said() == "version 1"
                 assert (await served.said()).startswith("ready")
-                module.write_text(text.format(2))
-                while await served.said() != "version 2":
+                save(2)
+                while not (said := await served.said()).startswith("version"):
                     pass
+                assert said == "version 2"
                 assert (await served.said()).startswith("ready")
             finally:
                 served.process.send_signal(signal.SIGINT)
