@@ -21,7 +21,7 @@ use crate::endpoint::{Endpoint, LinkId, FIRST_STREAMS};
 #[cfg(target_os = "linux")]
 use crate::socket::Local;
 use crate::streams::{stream_id, Input, Streams};
-use crate::tls::{Ticket, Wallet};
+use crate::tls::Handshake;
 
 /// Ids that lead to a connection: those that quinn issues at a time, and some that were replaced.
 const MAX_IDS: usize = 16;
@@ -49,10 +49,7 @@ pub struct Link {
     pub local: Option<Local>,
     /// Shared with the congestion control.
     flight: Arc<Flight>,
-    wallet: Option<Arc<Wallet>>,
-    has_certificate: bool,
-    /// The names of the tickets that the peer got.
-    pub given: Vec<Vec<u8>>,
+    handshake: Handshake,
     /// Streams that the peer may open per direction, in the end.
     max_streams: u32,
     /// Bytes that an unverified peer may still send, and those of them that early data may not use.
@@ -98,6 +95,7 @@ impl Link {
         handle: ConnectionHandle,
         quic: quinn_proto::Connection,
         address: Py<PyTuple>,
+        handshake: Handshake,
         flight: Arc<Flight>,
         idle_timeout: f64,
         now: Instant,
@@ -112,9 +110,7 @@ impl Link {
             #[cfg(target_os = "linux")]
             local: None,
             flight,
-            wallet: None,
-            has_certificate: false,
-            given: Vec::new(),
+            handshake,
             max_streams: FIRST_STREAMS,
             allowance: None,
             idle_timeout: Duration::from_secs_f64(idle_timeout),
@@ -130,9 +126,8 @@ impl Link {
         }
     }
 
-    /// Return this connection as a client's, which keeps tickets and may send early data.
-    pub fn dialled(mut self, wallet: Arc<Wallet>, max_datagram_bytes: u16) -> Self {
-        self.wallet = Some(wallet);
+    /// Return this connection as a client's, which may send early data.
+    pub fn dialled(mut self, max_datagram_bytes: u16) -> Self {
         self.streams
             .limit_early(EARLY_DATAGRAMS * usize::from(max_datagram_bytes));
         self
@@ -176,8 +171,7 @@ impl Link {
     }
 
     /// Note what a datagram has changed. Its source may have become the peer's address.
-    pub fn heard(&mut self, now: Instant, has_certificate: bool, source: Option<(SocketAddr, &Bound<'_, PyTuple>)>) {
-        self.has_certificate |= has_certificate;
+    pub fn heard(&mut self, now: Instant, source: Option<(SocketAddr, &Bound<'_, PyTuple>)>) {
         let stats = self.quic.stats();
         let (lost, stats) = (stats.path.lost_packets, stats.frame_rx);
         let received = frames(&stats) + stats.acks;
@@ -258,7 +252,7 @@ mod kind {
     pub const CONNECTED: u8 = 3;
     pub const MORE_STREAMS: u8 = 4;
     pub const CLOSED: u8 = 5;
-    pub const TICKETS: u8 = 6;
+    pub const TICKET: u8 = 6;
 }
 
 type Turn<'py> = (Bound<'py, PyList>, usize, bool, Option<f64>);
@@ -368,11 +362,11 @@ impl Connection {
         chain.iter().map(|certificate| PyBytes::new(py, certificate)).collect()
     }
 
-    /// Whether a ticket replaced the certificates.
+    /// Whether the handshake is complete, and a ticket replaced the certificates.
     #[getter]
     fn is_resumed(&self, py: Python<'_>) -> bool {
         self.with(py, |link| {
-            !link.has_certificate && link.quic.crypto_session().peer_identity().is_some()
+            link.handshake.lacks_certificate() && link.quic.crypto_session().peer_identity().is_some()
         })
     }
 
@@ -388,12 +382,6 @@ impl Connection {
         })
     }
 
-    /// Return the tickets that arrived since the last call.
-    fn take_tickets(&self, py: Python<'_>) -> Vec<Ticket> {
-        self.with(py, |link| link.wallet.as_ref().map(|wallet| wallet.take_received()))
-            .unwrap_or_default()
-    }
-
     /// Accept any number of bytes, because the handshake is over.
     fn lift_allowance(&self, py: Python<'_>) {
         self.with(py, |link| link.allowance = None);
@@ -401,8 +389,7 @@ impl Connection {
 
     /// Accept the tickets that were given to the peer, until its certificate expires, because it is verified.
     fn confirm_tickets(&self, py: Python<'_>, expires_at: f64) {
-        let given = self.with(py, |link| std::mem::take(&mut link.given));
-        self.endpoint.borrow(py).tls.sessions.confirm(&given, expires_at);
+        self.with(py, |link| link.handshake.confirm_tickets(expires_at));
     }
 
     // --- streams
@@ -623,6 +610,7 @@ fn take_events<'py>(py: Python<'py>, link: &mut Link) -> PyResult<Bound<'py, PyL
         while let Some(event) = link.quic.poll() {
             match event {
                 Event::Connected => {
+                    link.handshake.complete();
                     if link.quic.has_0rtt() && link.quic.side().is_client() && !link.quic.accepted_0rtt() {
                         link.streams.clear();
                     }
@@ -641,8 +629,8 @@ fn take_events<'py>(py: Python<'py>, link: &mut Link) -> PyResult<Bound<'py, PyL
                 Event::HandshakeDataReady | Event::DatagramReceived | Event::DatagramsUnblocked => {}
             }
         }
-        if link.wallet.as_ref().is_some_and(|wallet| wallet.has_received()) {
-            events.append((kind::TICKETS,))?;
+        if let Some(ticket) = link.handshake.take_ticket() {
+            events.append((kind::TICKET, ticket))?;
         }
         Ok(())
     };

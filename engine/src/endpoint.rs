@@ -21,7 +21,7 @@ use crate::connection::{caught, engine_error, Link, FULL_BYTES};
 use crate::ids::{Ids, ID_BYTES};
 #[cfg(target_os = "linux")]
 use crate::socket::{Local, Message, Socket, MESSAGES};
-use crate::tls::{Ticket, Tls, Wallet};
+use crate::tls::{Handshake, Ticket, Tls};
 
 /// Streams that a peer may open per direction before it is verified.
 pub const FIRST_STREAMS: u32 = 128;
@@ -154,7 +154,7 @@ impl Endpoint {
     #[new]
     fn new(seed: &[u8], now: f64, wall_now: f64, max_sessions: usize, ticket_lifetime: f64) -> PyResult<Self> {
         let clock = Clock::new(now, wall_now);
-        let tls = Tls::new(clock.dates.clone(), max_sessions, ticket_lifetime).map_err(value_error)?;
+        let tls = Tls::new(clock.dates.clone(), max_sessions, ticket_lifetime);
         let ids = Ids::new(seed);
         let key = |label: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, seed), label);
         let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, key(b"reset").as_ref())));
@@ -188,7 +188,7 @@ impl Endpoint {
             window_bytes: 1 << 20,
             idle_timeout: 60.0,
         };
-        let server = endpoint.server_config(&any, Flight::new(), false, false)?;
+        let (server, _) = endpoint.server_config(&any, Flight::new(), false, false)?;
         endpoint.quic.set_server_config(Some(server));
         Ok(endpoint)
     }
@@ -223,8 +223,7 @@ impl Endpoint {
     ) -> PyResult<LinkId> {
         let remote = socket_address(&address)?;
         self.recall_size(remote.ip(), &mut settings);
-        let wallet = Arc::new(Wallet::new(ticket));
-        let tls = self.tls.client(wallet.clone(), is_early);
+        let (tls, handshake) = self.tls.client(ticket, is_early).map_err(value_error)?;
         let mut config =
             quinn_proto::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(value_error)?));
         let ids = self.ids.clone();
@@ -236,8 +235,16 @@ impl Endpoint {
         self.clock.dates.set_wall(wall_now);
         let connected = caught(|| self.quic.connect(now, config, remote, &remote.ip().to_string()));
         let (handle, quic) = connected.map_err(|text| engine_error(&text))?.map_err(value_error)?;
-        let link = Link::new(handle, quic, address.unbind(), flight, settings.idle_timeout, now);
-        Ok(self.add(link.dialled(wallet, settings.max_datagram_bytes)))
+        let link = Link::new(
+            handle,
+            quic,
+            address.unbind(),
+            handshake,
+            flight,
+            settings.idle_timeout,
+            now,
+        );
+        Ok(self.add(link.dialled(settings.max_datagram_bytes)))
     }
 
     /// Read and write a non-blocking UDP socket from now on, until `leave_socket` is called.
@@ -294,14 +301,13 @@ impl Endpoint {
         let handled = self.handle(now, remote, data.into());
         Ok(match handled.map_err(|text| engine_error(&text))? {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
-                let checked = self.tls.peers.checked();
                 let Some((id, has_taken)) = self.deliver(handle, event, data) else {
                     return Ok(None);
                 };
                 if !has_taken {
                     return Ok(Some((!(id as i64)).into_pyobject(py)?.into_any()));
                 }
-                self.note_input(id, now, checked, Some((remote, &source)));
+                self.note_input(id, now, Some((remote, &source)));
                 Some(id.into_pyobject(py)?.into_any())
             }
             Some(DatagramEvent::NewConnection(incoming)) => {
@@ -337,9 +343,8 @@ impl Endpoint {
         let remote = quic.remote_address();
         self.recall_size(remote.ip(), &mut settings);
         let flight = Flight::new();
-        let config = self.server_config(&settings, flight.clone(), gives_tickets, takes_early)?;
+        let (config, handshake) = self.server_config(&settings, flight.clone(), gives_tickets, takes_early)?;
         let now = self.clock.now();
-        let checked = self.tls.peers.checked();
         self.output.clear();
         let Self {
             quic: endpoint, output, ..
@@ -356,13 +361,9 @@ impl Endpoint {
             }
         };
         let source = incoming.source.clone_ref(py);
-        let mut link = Link::new(handle, quic, source, flight, settings.idle_timeout, now);
+        let mut link = Link::new(handle, quic, source, handshake, flight, settings.idle_timeout, now);
         link.allow(allowance, incoming.bytes);
-        link.heard(
-            now,
-            self.tls.peers.checked() > checked,
-            Some((remote, incoming.source.bind(py))),
-        );
+        link.heard(now, Some((remote, incoming.source.bind(py))));
         #[cfg(target_os = "linux")]
         if let Ok(info) = incoming.source.bind(py).getattr("packet_info") {
             link.local = Local::from_info(info.extract()?);
@@ -483,17 +484,10 @@ impl Endpoint {
         Some((id, has_taken))
     }
 
-    /// Note what datagrams have changed; `checked` is the number of certificates seen before them.
-    fn note_input(
-        &mut self,
-        id: LinkId,
-        now: Instant,
-        checked: u64,
-        source: Option<(SocketAddr, &Bound<'_, PyTuple>)>,
-    ) {
+    /// Note what datagrams have changed.
+    fn note_input(&mut self, id: LinkId, now: Instant, source: Option<(SocketAddr, &Bound<'_, PyTuple>)>) {
         if let Some(link) = self.links.get_mut(&id) {
-            link.heard(now, self.tls.peers.checked() > checked, source);
-            link.given.extend(self.tls.sessions.take_new());
+            link.heard(now, source);
         }
         self.exchange_events(id);
     }
@@ -528,7 +522,6 @@ impl Endpoint {
         messages: &[Message],
         input: &mut Input<'py>,
     ) -> PyResult<()> {
-        let mut checked = self.tls.peers.checked();
         let (links, taken, refused, others, _) = input;
         let mut known = None; // a peer's datagrams usually follow each other
         let mut block = Block::default();
@@ -546,8 +539,7 @@ impl Endpoint {
                 Some((id, true)) if links.last() == Some(&id) => {}
                 Some((id, true)) => {
                     if let Some(&last) = links.last() {
-                        self.note_input(last, now, checked, None);
-                        checked = self.tls.peers.checked();
+                        self.note_input(last, now, None);
                     }
                     links.push(id);
                 }
@@ -556,7 +548,7 @@ impl Endpoint {
             }
         }
         if let Some(&last) = links.last() {
-            self.note_input(last, now, checked, None);
+            self.note_input(last, now, None);
         }
         Ok(())
     }
@@ -580,13 +572,14 @@ impl Endpoint {
         flight: Arc<Flight>,
         gives_tickets: bool,
         takes_early: bool,
-    ) -> PyResult<Arc<ServerConfig>> {
-        let tls = QuicServerConfig::try_from(self.tls.server(gives_tickets, takes_early)).map_err(value_error)?;
+    ) -> PyResult<(Arc<ServerConfig>, Handshake)> {
+        let (tls, handshake) = self.tls.server(gives_tickets, takes_early).map_err(value_error)?;
+        let tls = QuicServerConfig::try_from(tls).map_err(value_error)?;
         let mut config = ServerConfig::new(Arc::new(tls), self.token_key.clone());
         config
             .transport_config(settings.transport(flight.clone())?)
             .time_source(self.clock.dates.clone());
-        Ok(Arc::new(config))
+        Ok((Arc::new(config), handshake))
     }
 
     fn add(&mut self, link: Link) -> LinkId {

@@ -2,10 +2,13 @@
 //!
 //! The engine checks that a peer holds the key of its certificate, and nothing else. Python proves
 //! the chain and the name before it uses anything that the peer has sent.
+//!
+//! Everything that rustls reports about a handshake goes to the `Handshake` of that connection. Nothing that
+//! connections share says what happened on one of them.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pyo3::prelude::*;
@@ -17,11 +20,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert, StoresServerSessions};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, NamedGroup, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, NamedGroup, SignatureScheme, SupportedProtocolVersion};
 
 use crate::clock::Dates;
 
 const ALPN: &[u8] = b"rpcnet/1";
+const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -29,15 +33,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// What all connections of an endpoint have in common.
 pub struct Tls {
+    provider: Arc<CryptoProvider>,
+    dates: Arc<Dates>,
     identity: Arc<Identity>,
-    pub peers: Arc<PeerVerifier>,
     pub sessions: Arc<Sessions>,
-    client: rustls::ClientConfig,
-    server: rustls::ServerConfig,
 }
 
 impl Tls {
-    pub fn new(dates: Arc<Dates>, max_sessions: usize, lifetime: f64) -> Result<Self, Error> {
+    pub fn new(dates: Arc<Dates>, max_sessions: usize, lifetime: f64) -> Self {
         #[allow(deprecated)] // for want of post-quantum key exchange, which rpcnet does not use yet
         let mut provider = ring::default_provider();
         provider.kx_groups = vec![ring::kx_group::X25519];
@@ -46,35 +49,12 @@ impl Tls {
             ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
             ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
-        let provider = Arc::new(provider);
-        let identity = Arc::new(Identity::default());
-        let peers = Arc::new(PeerVerifier::new(provider.clone()));
-        let sessions = Arc::new(Sessions::new(dates.clone(), max_sessions, lifetime));
-        let versions = &[&rustls::version::TLS13];
-
-        let mut client = rustls::ClientConfig::builder_with_details(provider.clone(), dates.clone())
-            .with_protocol_versions(versions)?
-            .dangerous()
-            .with_custom_certificate_verifier(peers.clone())
-            .with_client_cert_resolver(identity.clone());
-        client.alpn_protocols = vec![ALPN.to_vec()];
-        client.enable_sni = false;
-
-        let mut server = rustls::ServerConfig::builder_with_details(provider, dates)
-            .with_protocol_versions(versions)?
-            .with_client_cert_verifier(peers.clone())
-            .with_cert_resolver(identity.clone());
-        server.alpn_protocols = vec![ALPN.to_vec()];
-        server.session_storage = sessions.clone();
-        server.ignore_client_order = true; // a client may prefer a slower cipher
-
-        Ok(Self {
-            identity,
-            peers,
-            sessions,
-            client,
-            server,
-        })
+        Self {
+            provider: Arc::new(provider),
+            identity: Arc::default(),
+            sessions: Arc::new(Sessions::new(dates.clone(), max_sessions, lifetime)),
+            dates,
+        }
     }
 
     /// Show another certificate from now on. Tickets from before stay valid.
@@ -86,20 +66,111 @@ impl Tls {
         Ok(())
     }
 
-    /// Return the settings of one dialled connection.
-    pub fn client(&self, wallet: Arc<Wallet>, is_early: bool) -> rustls::ClientConfig {
-        let mut config = self.client.clone();
-        config.resumption = Resumption::store(wallet);
+    /// Return the settings of one dialled connection, and the record of its handshake.
+    pub fn client(&self, ticket: Option<&Ticket>, is_early: bool) -> Result<(rustls::ClientConfig, Handshake), Error> {
+        // Rustls shows a ticket only with the verifier that it was obtained with.
+        let (session, verifier) = ticket.and_then(|ticket| lock(&ticket.0).take()).unzip();
+        let verifier = verifier.unwrap_or_else(|| self.verifier());
+        verifier.has_checked.store(false, Ordering::Relaxed);
+        let tickets = Arc::new(ClientTickets {
+            shown: Mutex::new(session),
+            received: Mutex::default(),
+        });
+        let mut config = rustls::ClientConfig::builder_with_details(self.provider.clone(), self.dates.clone())
+            .with_protocol_versions(VERSIONS)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone())
+            .with_client_cert_resolver(self.identity.clone());
+        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.enable_sni = false;
+        config.resumption = Resumption::store(tickets.clone());
         config.enable_early_data = is_early;
-        config
+        Ok((config, Handshake::new(verifier, Tickets::Client(tickets))))
     }
 
-    /// Return the settings of accepted connections.
-    pub fn server(&self, gives_tickets: bool, takes_early: bool) -> rustls::ServerConfig {
-        let mut config = self.server.clone();
+    /// Return the settings of one accepted connection, and the record of its handshake.
+    pub fn server(&self, gives_tickets: bool, takes_early: bool) -> Result<(rustls::ServerConfig, Handshake), Error> {
+        let verifier = self.verifier();
+        let tickets = Arc::new(ServerTickets {
+            sessions: self.sessions.clone(),
+            given: Mutex::default(),
+        });
+        let mut config = rustls::ServerConfig::builder_with_details(self.provider.clone(), self.dates.clone())
+            .with_protocol_versions(VERSIONS)?
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(self.identity.clone());
+        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.session_storage = tickets.clone();
+        config.ignore_client_order = true; // a client may prefer a slower cipher
         config.send_tls13_tickets = usize::from(gives_tickets);
         config.max_early_data_size = if takes_early { u32::MAX } else { 0 };
-        config
+        Ok((config, Handshake::new(verifier, Tickets::Server(tickets))))
+    }
+
+    fn verifier(&self) -> Arc<PeerVerifier> {
+        Arc::new(PeerVerifier {
+            provider: self.provider.clone(),
+            has_checked: AtomicBool::new(false),
+        })
+    }
+}
+
+/// What happened in the handshake of one connection.
+pub struct Handshake {
+    state: State,
+    tickets: Tickets,
+}
+
+enum State {
+    Running(Arc<PeerVerifier>),
+    Complete {
+        has_certificate: bool,
+        /// Until it leaves with a ticket, so that no two connections use it.
+        verifier: Option<Arc<PeerVerifier>>,
+    },
+}
+
+enum Tickets {
+    Client(Arc<ClientTickets>),
+    Server(Arc<ServerTickets>),
+}
+
+impl Handshake {
+    fn new(verifier: Arc<PeerVerifier>, tickets: Tickets) -> Self {
+        let state = State::Running(verifier);
+        Self { state, tickets }
+    }
+
+    /// Record the result, once rustls has completed the handshake.
+    pub fn complete(&mut self) {
+        if let State::Running(verifier) = &self.state {
+            self.state = State::Complete {
+                has_certificate: verifier.has_checked.load(Ordering::Relaxed),
+                verifier: Some(verifier.clone()),
+            };
+        }
+    }
+
+    /// Whether the handshake is complete, and the peer has shown no certificate in it.
+    pub fn lacks_certificate(&self) -> bool {
+        matches!(self.state, State::Complete { has_certificate, .. } if !has_certificate)
+    }
+
+    /// Return the first ticket that the server has sent, once.
+    pub fn take_ticket(&mut self) -> Option<Ticket> {
+        let (State::Complete { verifier, .. }, Tickets::Client(tickets)) = (&mut self.state, &self.tickets) else {
+            return None;
+        };
+        let session = lock(&tickets.received).take()?;
+        Some(Ticket(Mutex::new(Some((session, verifier.take()?)))))
+    }
+
+    /// Accept the tickets that the client got, because it is verified, until its certificate expires.
+    pub fn confirm_tickets(&self, until: f64) {
+        if let Tickets::Server(tickets) = &self.tickets {
+            let names = std::mem::take(&mut *lock(&tickets.given));
+            tickets.sessions.confirm(&names, until);
+        }
     }
 }
 
@@ -129,33 +200,21 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-/// Checks that a peer holds the key of the certificate that it shows.
+/// Checks that a peer holds the key of the certificate that it shows. It serves one handshake at a time.
 #[derive(Debug)]
-pub struct PeerVerifier {
+struct PeerVerifier {
     provider: Arc<CryptoProvider>,
-    checked: AtomicU64,
+    has_checked: AtomicBool,
 }
 
 impl PeerVerifier {
-    fn new(provider: Arc<CryptoProvider>) -> Self {
-        Self {
-            provider,
-            checked: AtomicU64::new(0),
-        }
-    }
-
-    /// The number of certificates seen so far; it tells whether a handshake had one.
-    pub fn checked(&self) -> u64 {
-        self.checked.load(Ordering::Relaxed)
-    }
-
     fn verify(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.checked.fetch_add(1, Ordering::Relaxed);
+        self.has_checked.store(true, Ordering::Relaxed);
         let algorithms = &self.provider.signature_verification_algorithms;
         verify_tls13_signature(message, cert, signature, algorithms)
     }
@@ -249,38 +308,16 @@ impl ClientCertVerifier for PeerVerifier {
 
 /// A ticket of another node, to be shown once.
 #[pyclass(frozen)]
-pub struct Ticket(Mutex<Option<Tls13ClientSessionValue>>);
+pub struct Ticket(Mutex<Option<(Tls13ClientSessionValue, Arc<PeerVerifier>)>>);
 
-/// The tickets of one dialled connection: the one to show, and those that it receives.
-#[derive(Debug, Default)]
-pub struct Wallet {
+/// The tickets of one dialled connection: the one to show, and the one that it receives.
+#[derive(Debug)]
+struct ClientTickets {
     shown: Mutex<Option<Tls13ClientSessionValue>>,
-    received: Mutex<Vec<Tls13ClientSessionValue>>,
+    received: Mutex<Option<Tls13ClientSessionValue>>,
 }
 
-/// More tickets than this are dropped until Python has taken them.
-const MAX_RECEIVED: usize = 4;
-
-impl Wallet {
-    pub fn new(ticket: Option<&Ticket>) -> Self {
-        Self {
-            shown: Mutex::new(ticket.and_then(|ticket| lock(&ticket.0).take())),
-            received: Mutex::default(),
-        }
-    }
-
-    pub fn has_received(&self) -> bool {
-        !lock(&self.received).is_empty()
-    }
-
-    pub fn take_received(&self) -> Vec<Ticket> {
-        let received = std::mem::take(&mut *lock(&self.received));
-        let wrap = |value| Ticket(Mutex::new(Some(value)));
-        received.into_iter().map(wrap).collect()
-    }
-}
-
-impl ClientSessionStore for Wallet {
+impl ClientSessionStore for ClientTickets {
     fn set_kx_hint(&self, _: ServerName<'static>, _: NamedGroup) {}
 
     fn kx_hint(&self, _: &ServerName<'_>) -> Option<NamedGroup> {
@@ -296,10 +333,7 @@ impl ClientSessionStore for Wallet {
     fn remove_tls12_session(&self, _: &ServerName<'static>) {}
 
     fn insert_tls13_ticket(&self, _: ServerName<'static>, value: Tls13ClientSessionValue) {
-        let mut received = lock(&self.received);
-        if received.len() < MAX_RECEIVED {
-            received.push(value);
-        }
+        lock(&self.received).get_or_insert(value);
     }
 
     fn take_tls13_ticket(&self, _: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
@@ -321,7 +355,6 @@ pub struct Sessions {
 struct Given {
     by_name: HashMap<Vec<u8>, Session>,
     order: VecDeque<Vec<u8>>,
-    new: Vec<Vec<u8>>,
 }
 
 struct Session {
@@ -348,13 +381,30 @@ impl Sessions {
         lock(&self.given).by_name.len()
     }
 
-    /// Return the names of the tickets given since the last call.
-    pub fn take_new(&self) -> Vec<Vec<u8>> {
-        std::mem::take(&mut lock(&self.given).new)
+    fn put(&self, name: Vec<u8>, value: Vec<u8>) {
+        let mut given = lock(&self.given);
+        let Given { by_name, order } = &mut *given;
+        let expires_at = None;
+        by_name.insert(name.clone(), Session { value, expires_at });
+        order.push_back(name);
+        while by_name.len() > self.size {
+            let Some(oldest) = order.pop_front() else { break };
+            by_name.remove(&oldest);
+        }
+        if order.len() > 2 * self.size {
+            order.retain(|name| by_name.contains_key(name)); // without those that were used
+        }
+    }
+
+    fn take(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let session = lock(&self.given).by_name.remove(name)?;
+        let (ticket, certificate) = session.expires_at?;
+        let is_valid = self.dates.steady() < ticket && self.dates.wall() < certificate;
+        is_valid.then_some(session.value)
     }
 
     /// Accept tickets from now on, because their peer is verified, until its certificate expires.
-    pub fn confirm(&self, names: &[Vec<u8>], until: f64) {
+    fn confirm(&self, names: &[Vec<u8>], until: f64) {
         let expires_at = (self.dates.steady() + self.lifetime, until);
         let mut given = lock(&self.given);
         for name in names {
@@ -365,27 +415,23 @@ impl Sessions {
     }
 }
 
-impl fmt::Debug for Sessions {
+/// The tickets of one accepted connection.
+struct ServerTickets {
+    sessions: Arc<Sessions>,
+    /// The names of those that its client got.
+    given: Mutex<Vec<Vec<u8>>>,
+}
+
+impl fmt::Debug for ServerTickets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sessions")
+        f.write_str("ServerTickets")
     }
 }
 
-impl StoresServerSessions for Sessions {
+impl StoresServerSessions for ServerTickets {
     fn put(&self, name: Vec<u8>, value: Vec<u8>) -> bool {
-        let mut given = lock(&self.given);
-        let Given { by_name, order, new } = &mut *given;
-        let expires_at = None;
-        by_name.insert(name.clone(), Session { value, expires_at });
-        order.push_back(name.clone());
-        new.push(name);
-        while by_name.len() > self.size {
-            let Some(oldest) = order.pop_front() else { break };
-            by_name.remove(&oldest);
-        }
-        if order.len() > 2 * self.size {
-            order.retain(|name| by_name.contains_key(name)); // without those that were used
-        }
+        lock(&self.given).push(name.clone());
+        self.sessions.put(name, value);
         true
     }
 
@@ -394,13 +440,10 @@ impl StoresServerSessions for Sessions {
     }
 
     fn take(&self, name: &[u8]) -> Option<Vec<u8>> {
-        let session = lock(&self.given).by_name.remove(name)?;
-        let (ticket, certificate) = session.expires_at?;
-        let is_valid = self.dates.steady() < ticket && self.dates.wall() < certificate;
-        is_valid.then_some(session.value)
+        self.sessions.take(name)
     }
 
     fn can_cache(&self) -> bool {
-        self.size > 0
+        self.sessions.size > 0
     }
 }

@@ -40,9 +40,7 @@ def issuer_shown(client: rpcnet.Node, server: rpcnet.Node) -> x509.Name:
     """Return the issuer of the certificate that a client received on its connection with a server."""
     session = client._running.endpoint.session(server.address, server.name)
     assert session is not None
-    certificate, _ = session.link.engine.peer_certificates
-    assert certificate is not None
-    return certificate.issuer
+    return x509.load_der_x509_certificate(session.link.engine.peer_chain[0]).issuer
 
 
 def look_again(node: rpcnet.Node) -> None:

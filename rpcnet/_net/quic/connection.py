@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from cryptography import x509
-
 from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import Address
 
@@ -58,12 +56,10 @@ class Connection(Protocol):
 
     @property
     def peer_chain(self) -> list[bytes]:
-        """The same certificates as :attr:`peer_certificates`, as DER."""
-        ...
+        """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified.
 
-    @property
-    def peer_certificates(self) -> tuple[x509.Certificate | None, list[x509.Certificate]]:
-        """The certificate whose key the peer holds, and the rest of its chain; unverified."""
+        If a ticket replaced them, those behind the ticket, or none.
+        """
         ...
 
     @property

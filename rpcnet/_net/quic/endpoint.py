@@ -326,14 +326,22 @@ class QuicEndpoint(ABC):
     def _begin_early(self, link: QuicLink, event: object) -> None:
         """Handle the first event of a link whose peer sends before the handshake is complete."""
         has_place = link.place is None or self._admission.has_place(link.place)
-        if self._accept_early is None or link.ticket is None or not has_place:
+        name = self._early_name(link) if has_place and not link.held else None
+        if self._accept_early is None or name is None:
             link.held.append(event)
             return
-        link.peer_name, link.is_early = link.ticket.proof.name, True
+        link.peer_name, link.is_early = name, True
         self._count.early += 1
         link.handler = handler = self._accept_early(link)
         handler.link_early(link)
         self._hand_on(link, handler, event)
+
+    def _early_name(self, link: QuicLink) -> str | None:
+        """Return the name behind the ticket that came with early data; None if it does not prove one any more."""
+        try:
+            return self._identity.prove(link).name
+        except Exception:  # noqa: BLE001 - the end of the handshake reports why
+            return None
 
     def _authenticate(self, link: QuicLink) -> None:
         try:
@@ -398,6 +406,8 @@ class QuicEndpoint(ABC):
             self.on_dirty()
 
     def _flush(self, link: QuicLink, now: float) -> int:
+        if link.touched and link.proof is None and link.closing is None:
+            return 0  # its input may have completed the handshake; ``settle`` verifies the peer first, and flushes
         engine = link.engine
         sent = 0
         try:

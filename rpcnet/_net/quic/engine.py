@@ -6,7 +6,7 @@ The rules of this file:
   ``first.py``. Their tests fail if one of the private names changes its meaning.
 * A private switch requests client certificates, and the engine only checks that the peer holds their key (RFC 8446,
   4.4.3). It does not check server certificates either (``CERT_NONE``). So nothing that a connection receives may be
-  used before :attr:`Engine.peer_certificates` has been verified.
+  used before :attr:`Engine.peer_chain` has been verified.
 * An unverified peer can make a connection buffer 32 KiB of handshake per direction, instead of the engine's 512.
 * With a ticket, the peer presents no certificate: knowing the ticket's secret proves its identity. If a server does not
   know a ticket, it asks for the certificate as usual.
@@ -60,7 +60,6 @@ from aioquic.quic.packet import (
 )
 from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.tls import SessionTicket
-from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from rpcnet._net.security.certificates import Credentials
@@ -156,14 +155,9 @@ class Engine(FastConnection):
     # --- for the rest of rpcnet
 
     @property
-    def peer_certificates(self) -> tuple[x509.Certificate | None, list[x509.Certificate]]:
-        """The certificate whose key the peer holds, and the rest of its chain; unverified."""
-        return self.tls._peer_certificate, self.tls._peer_certificate_chain
-
-    @property
     def peer_chain(self) -> list[bytes]:
-        """The same certificates, as DER."""
-        certificate, chain = self.peer_certificates
+        """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified."""
+        certificate, chain = self.tls._peer_certificate, self.tls._peer_certificate_chain
         return [] if certificate is None else [one.public_bytes(Encoding.DER) for one in (certificate, *chain)]
 
     @property

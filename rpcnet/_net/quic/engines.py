@@ -10,7 +10,6 @@ The rules of this file:
 
 Both pass the same tests. The native engine differs in this:
 
-* A server verifies the certificates behind a ticket again instead of storing what they proved.
 * A peer may open 80 bidirectional and 16 unidirectional streams at first, and more as it uses them, up to the same
   limit, but at least 147.
 * Early data is limited to six datagrams; the rest follows with the end of the handshake.
@@ -41,7 +40,7 @@ from .identity import EndpointIdentity
 from .link import EarlyLinkHandler, LinkHandler, QuicLink
 
 _VARIABLE = "RPCNET_ENGINE"
-_VERSION = "0.2"
+_VERSION = "0.3"
 """The version of the native engine that rpcnet needs; the last part may be any number."""
 _NOT_INSTALLED = "is not installed"
 _SEED_BYTES = 32

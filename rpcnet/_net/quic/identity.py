@@ -2,6 +2,8 @@
 
 The rules of this file:
 
+* A peer's identity comes from the TLS state of its own connection: the certificates that it has shown there, or those
+  behind the ticket that TLS has accepted. Either way they are verified, against the authorities that are trusted now.
 * A new connection uses the current credentials. When keys, certificates or authorities have changed, all tickets are
   invalid, so that a peer that is no longer trusted cannot reconnect with one.
 * A ticket is used only for the address and name that it was obtained for, and stands for the name verified then.
@@ -18,9 +20,10 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from rpcnet import _attrs as attrs
 from rpcnet._core.bounded_dict import BoundedDict
-from rpcnet._net.security.certificates import Credentials, validity_of
+from rpcnet._net.security.certificates import Credentials, parse_certificate, validity_of
 from rpcnet._net.security.identity import Security
 from rpcnet.config import RpcConfig
+from rpcnet.errors import SecurityError
 
 from .connection import SessionTicket
 from .tickets import Memory, Proof, Ticket, TicketStore
@@ -141,36 +144,48 @@ class EndpointIdentity(Generic[C_co]):
         return configuration
 
     def prove(self, link: QuicLink) -> Proof:
-        """Return the identity of a link's peer, after the handshake, and recall the data stored for its process.
+        """Return the identity of a link's peer, and recall the data stored for its process.
+
+        Call it after the handshake, or when TLS has accepted early data.
 
         Raises:
             SecurityError: the peer did not prove to be a node of the cluster.
         """
-        if link.engine.is_resumed and link.ticket is not None:
-            if link.is_client:
-                link.memory = link.ticket.memory
-            return link.ticket.proof
-        shown, now = tuple(link.engine.peer_chain), self.wall_clock()
-        process = self._processes.get(shown)
-        if process is None or not process.begins <= now < process.proof.expires_at:
-            process = self._verify(link, now, Memory() if process is None else process.memory)
-        if self.security.issues_per_process:
-            self._processes.renew(shown, process)
+        ticket = link.ticket if link.engine.is_resumed else None
+        shown = tuple(link.engine.peer_chain)
+        if not shown and ticket is not None:  # aioquic does not keep the certificates behind a ticket
+            shown = ticket.proof.chain
+        process = self._verify(shown)
         if link.is_client:
-            link.memory = process.memory
+            link.memory = ticket.memory if ticket is not None and ticket.proof.chain == shown else process.memory
         return process.proof
 
-    def _verify(self, link: QuicLink, now: float, memory: Memory) -> _Process:
-        certificate, chain = link.engine.peer_certificates
-        name = self.security.verify(certificate, chain, now)
-        dates = [validity_of(one) for one in (certificate, *chain) if one is not None]
-        return _Process(Proof(name, min(end for _, end in dates)), max(begin for begin, _ in dates), memory)
+    def _verify(self, shown: tuple[bytes, ...]) -> _Process:
+        now = self.wall_clock()
+        process = self._processes.get(shown)
+        if process is None or not process.begins <= now < process.proof.expires_at:
+            certificates = [parse_certificate(one) for one in shown]
+            name = self.security.verify(certificates[0] if shown else None, certificates[1:], now)
+            begins, ends = zip(*map(validity_of, certificates), strict=True)
+            process = _Process(Proof(name, min(ends), shown), max(begins), process.memory if process else Memory())
+        if self.security.issues_per_process:
+            self._processes.renew(shown, process)
+        return process
 
     # --- tickets of others, for dialling again
 
     def ticket_for(self, key: DialKey) -> Ticket | None:
-        """Remove and return the ticket for a peer that this side is about to dial, if there is one."""
-        return self._obtained.take(key, self._clock(), self.wall_clock()) if self._config.resumption else None
+        """Remove and return the ticket for a peer that this side is about to dial, if there is one.
+
+        The peer can read early data before :meth:`prove` is called, so it must still be trusted.
+        """
+        ticket = self._obtained.take(key, self._clock(), self.wall_clock()) if self._config.resumption else None
+        if ticket is not None:
+            try:
+                self._verify(ticket.proof.chain)
+            except SecurityError:
+                return None
+        return ticket
 
     # --- tickets for others
 

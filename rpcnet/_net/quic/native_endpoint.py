@@ -18,23 +18,22 @@ from functools import partial
 from typing import Any, cast
 
 import rpcnet_engine as native
-from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from rpcnet import _attrs as attrs
 from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.ports import ProbingPort, SocketPort
-from rpcnet._net.security.certificates import Credentials, parse_certificate
+from rpcnet._net.security.certificates import Credentials
 
 from .admission import Verdict
 from .connection import Connection, Ended
 from .endpoint import SOON, QuicEndpoint
 from .engine import CID_BYTES, IDLE_MESSAGE, VERSION
 from .link import LinkHandler, QuicLink
-from .tickets import Memory, Ticket
+from .tickets import Ticket
 
-_DATA, _RESET, _STOPPED, _CONNECTED, _MORE_STREAMS, _CLOSED, _TICKETS = range(7)
+_DATA, _RESET, _STOPPED, _CONNECTED, _MORE_STREAMS, _CLOSED, _TICKET = range(7)
 _INTERNAL_ERROR = 0x01
 _ROUTE_SECONDS = 1.0
 _MAX_ROUTES = 1024
@@ -66,8 +65,7 @@ def configure_native(
 class NativeTicket:
     """A ticket that the native engine has received; it knows itself when it expires."""
 
-    session: native.Ticket | None
-    """None on a server, where the engine keeps it."""
+    session: native.Ticket
     ticket: bytes = b""
     is_valid: bool = True
 
@@ -81,12 +79,6 @@ class NativeConnection(native.Connection):
     """Called with every connection id that still leads here when the connection ends."""
     paced_until: None = None
     """The engine sends what the pacer allows, and sets its timer for the rest."""
-
-    @property
-    def peer_certificates(self) -> tuple[x509.Certificate | None, list[x509.Certificate]]:
-        """The certificate whose key the peer holds, and the rest of its chain; unverified."""
-        shown = [parse_certificate(one) for one in self.peer_chain]
-        return (shown[0], shown[1:]) if shown else (None, [])
 
     def close(self, error_code: int, frame_type: int | None, reason_phrase: str) -> None:
         """Close the connection with the next datagrams."""
@@ -361,12 +353,10 @@ class NativeEndpoint(QuicEndpoint):
                 connection.confirm_tickets(link.proof.expires_at)
         elif event[0] == _MORE_STREAMS:
             connection.allows_streams = True
-        elif event[0] == _TICKETS:
+        elif event[0] == _TICKET:
             keep = self._identity.keeper(link)
-            tickets = connection.take_tickets()
             if keep is not None:
-                for ticket in tickets:
-                    keep(NativeTicket(ticket))
+                keep(NativeTicket(event[1]))
         elif event[0] == _CLOSED:
             connection.keep_routes()
             if connection.ended is not None and not connection.ended.by_peer and not connection.ended.is_silent:
@@ -380,16 +370,6 @@ class NativeEndpoint(QuicEndpoint):
             handler.link_reset(link, event[1], event[2])
         elif event[0] == _STOPPED:
             handler.link_stopped(link, event[1], event[2])
-
-    def _begin_early(self, link: QuicLink, event: object) -> None:
-        if link.ticket is None:
-            try:
-                proof = self._identity.prove(link)
-            except Exception:  # noqa: BLE001 - the handshake's end reports why
-                link.held.append(event)
-                return
-            link.ticket = Ticket(NativeTicket(None), proof, link.deadline, Memory())
-        super()._begin_early(link, event)
 
     # --- output
 

@@ -2,8 +2,8 @@
 
 The rules of this file:
 
-* A ticket stands for the certificate that was verified last. It becomes invalid when that certificate expires, however
-  often the ticket was exchanged for a new one.
+* A ticket stands for the certificates that the peer showed last, and they are verified again whenever it is used. So it
+  becomes invalid when they expire or lose their trust, however often the ticket was exchanged for a new one.
 * A ticket is used once. So early data sent with it is processed at most once per ticket (RFC 8446, 8.1), and observers
   cannot use it to link two connections of a node (RFC 8446, C.4).
 * A store is bounded: the oldest ticket is dropped first. It is cleared when keys or authorities change.
@@ -29,6 +29,8 @@ class Proof:
     name: str
     expires_at: float
     """The time, in seconds since 1970, until which this holds without seeing the certificates again."""
+    chain: tuple[bytes, ...] = attrs.field(default=(), repr=False)
+    """The certificates, as DER, the peer's own first."""
 
 
 @attrs.define(eq=False)

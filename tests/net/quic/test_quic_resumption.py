@@ -16,6 +16,7 @@ from _pki import GOSSIP_KEY, Files, root
 from rpcnet._net.quic.endpoint import CloseKind, QuicEndpoint, QuicLink
 from rpcnet._net.quic.identity import EndpointIdentity
 from rpcnet._net.quic.tickets import Proof, Ticket, TicketStore
+from rpcnet._net.security.certificates import parse_certificate
 from rpcnet.config import RpcConfig
 
 DAY = 86400.0
@@ -76,7 +77,7 @@ def test_a_restarted_server_requires_certificates() -> None:
     assert client.log == [("ready", "b")]
     assert server.log == [("ready", "a")]
     assert resumed(pair) == (0, 0)
-    assert link.engine.peer_certificates[0] is not None
+    assert link.engine.peer_chain
     again(pair)
     assert resumed(pair) == (1, 1)
 
@@ -300,9 +301,7 @@ def test_changed_certificate_files_invalidate_all_tickets_and_keep_open_connecti
     assert resumed(pair) == (1, 1)
     other = renewed if side == "server" else accepted.link
     assert other is not None
-    shown, _ = other.engine.peer_certificates
-    assert shown is not None
-    assert shown.issuer == new.own.certificate.subject
+    assert parse_certificate(other.engine.peer_chain[0]).issuer == new.own.certificate.subject
     link.send(link.open_stream(), b"still here")
     pair.run(0.05)
     assert list(server.received.values()) == [b"still here"]
