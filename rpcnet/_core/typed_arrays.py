@@ -286,13 +286,13 @@ class ReceivedParts:
     """A long message in the parts in which it arrived, which are joined when it is decoded.
 
     Args:
-        parts: the parts, of which the first is not empty.
+        parts: the parts; some may be empty, but not all.
     """
 
     __slots__ = ("_joined", "_parts", "_size")
 
     def __init__(self, parts: list[bytes | memoryview]) -> None:
-        self._parts = parts
+        self._parts = [part for part in parts if part]
         self._size = sum(map(len, parts))
         self._joined: LongBody | None = None
 
