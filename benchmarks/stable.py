@@ -194,7 +194,7 @@ def _environment() -> dict[str, str]:
 
 def engine() -> str:
     """Return the QUIC engine whose calls are counted: the native one if it is installed, unless the user says which."""
-    return os.environ.get("RPCNET_ENGINE") or ("native" if find_spec("rpcnet_engine") else "aioquic")
+    return os.environ.get("RPCNET_ENGINE") or ("native" if find_spec("rpcnet._net.quic._native") else "aioquic")
 
 
 def measure(count: Counter) -> dict[str, int]:

@@ -63,7 +63,7 @@ TARGETS: Mapping[str, Target] = {
     "client-session": Target(functools.partial(_play, against_a_client), _PROGRAMS, max_bytes=600, weight=5),
     **(
         {"native-engine": Target(_native_calls, _PROGRAMS, max_bytes=600, weight=5)}
-        if find_spec("rpcnet_engine")
+        if find_spec("rpcnet._net.quic._native")
         else {}
     ),
 }

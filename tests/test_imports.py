@@ -22,7 +22,7 @@ MODULES = [
     ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
     for file in FILES
     if file.name != "__main__.py"  # which is for running
-    and (file.name != "native_endpoint.py" or find_spec("rpcnet_engine"))  # which is optional
+    and (file.name != "native_endpoint.py" or find_spec("rpcnet._net.quic._native"))  # which is optional
 ]
 
 PROBE = """

@@ -244,7 +244,7 @@ impl Link {
     }
 }
 
-/// The kinds of events, as `rpcnet_engine.pyi` lists them.
+/// The kinds of events, as `_native.pyi` lists them.
 mod kind {
     pub const DATA: u8 = 0;
     pub const RESET: u8 = 1;

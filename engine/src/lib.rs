@@ -17,7 +17,7 @@ mod tls;
 use pyo3::prelude::*;
 
 #[pymodule]
-fn rpcnet_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {
+fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<endpoint::Endpoint>()?;
     module.add_class::<endpoint::Incoming>()?;

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import TypeVar
 
-import rpcnet_engine as native
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from rpcnet._net.quic import _native as native
 from rpcnet._net.security.identity import Security
 
 T = TypeVar("T")

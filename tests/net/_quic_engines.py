@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import pytest
 
-ENGINES = ["aioquic", *(["native"] if find_spec("rpcnet_engine") else [])]
+ENGINES = ["aioquic", *(["native"] if find_spec("rpcnet._net.quic._native") else [])]
 F = TypeVar("F", bound=Callable[..., None])
 
 

@@ -148,7 +148,7 @@ def test_the_arguments_of_a_long_call_can_be_read_again() -> None:
     play(scenario)
 
 
-@pytest.mark.parametrize("engine", ["aioquic", *(["native"] if find_spec("rpcnet_engine") else [])])
+@pytest.mark.parametrize("engine", ["aioquic", *(["native"] if find_spec("rpcnet._net.quic._native") else [])])
 def test_buffers_stay_in_the_memory_where_they_arrived(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_ENGINE", engine)
 

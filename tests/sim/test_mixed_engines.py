@@ -7,7 +7,7 @@ from _world import World, stub
 
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
-pytest.importorskip("rpcnet_engine", exc_type=ImportError)
+pytest.importorskip("rpcnet._net.quic._native", exc_type=ImportError)
 
 
 async def start_mixed(world: World, monkeypatch: pytest.MonkeyPatch, count: int) -> list[SimulatedNode]:

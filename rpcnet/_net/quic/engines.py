@@ -21,6 +21,7 @@ Both pass the same tests. The native engine differs in this:
 from __future__ import annotations
 
 import functools
+import importlib
 import logging
 import os
 from collections.abc import Callable
@@ -83,12 +84,12 @@ def _best_engine() -> str:
 def _native_problem() -> str:
     """Return why the native engine cannot be used; an empty string if it can."""
     try:
-        import rpcnet_engine  # noqa: PLC0415 - optional
+        native = importlib.import_module("rpcnet._net.quic._native")
     except ModuleNotFoundError:
         return _NOT_INSTALLED
     except ImportError as error:
         return f"does not load: {error}"
-    version = rpcnet_engine.__version__
+    version: str = native.__version__
     if version.rpartition(".")[0] != _VERSION:
         return f"has version {version}, and this version of rpcnet needs {_VERSION}"
     return ""

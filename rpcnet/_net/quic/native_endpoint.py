@@ -1,4 +1,4 @@
-"""The endpoint on the native engine, ``rpcnet_engine``: quinn-proto and rustls (``engine/``).
+"""The endpoint on the native engine, ``_native``: quinn-proto and rustls (``engine/``).
 
 The rules of this file:
 
@@ -17,7 +17,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-import rpcnet_engine as native
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from rpcnet import _attrs as attrs
@@ -26,6 +25,7 @@ from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.ports import ProbingPort, SocketPort
 from rpcnet._net.security.certificates import Credentials
 
+from . import _native as native
 from .admission import Verdict
 from .connection import Connection, Ended
 from .endpoint import SOON, QuicEndpoint

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-pytest.importorskip("rpcnet_engine", exc_type=ImportError)
+pytest.importorskip("rpcnet._net.quic._native", exc_type=ImportError)
 
 from _native_calls import CLIENT, SERVER, Calls, survive
 from _quic_pair import Pair

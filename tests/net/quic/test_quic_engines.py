@@ -25,7 +25,7 @@ MIXED = pytest.mark.parametrize("client", ["aioquic", "native"])
 
 def mixed(client: str, **settings: object) -> Pair:
     """Return two endpoints: a client with the given engine, and a server with the other one."""
-    pytest.importorskip("rpcnet_engine", exc_type=ImportError)
+    pytest.importorskip("rpcnet._net.quic._native", exc_type=ImportError)
     other = {"aioquic": "native", "native": "aioquic"}[client]
     pair = Pair(engines={CLIENT: client, SERVER: other}, **settings)  # type: ignore[arg-type]
     assert [pair.client.engine, pair.server.engine] == [client, other]
@@ -116,7 +116,7 @@ class Echo:
 async def test_clients_and_servers_with_different_engines_can_call_each_other(
     monkeypatch: pytest.MonkeyPatch, client: str
 ) -> None:
-    pytest.importorskip("rpcnet_engine", exc_type=ImportError)
+    pytest.importorskip("rpcnet._net.quic._native", exc_type=ImportError)
     monkeypatch.setenv("RPCNET_ENGINE", client)
     with trio.fail_after(30):
         async with rpcnet.Server([Echo()]) as server:
@@ -160,7 +160,7 @@ def test_simulations_do_not_depend_on_which_engines_are_installed(monkeypatch: p
 def test_an_engine_of_another_version_is_reported_once_and_not_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setitem(sys.modules, "rpcnet_engine", SimpleNamespace(__version__="0.1.9"))
+    monkeypatch.setitem(sys.modules, "rpcnet._net.quic._native", SimpleNamespace(__version__="0.1.9"))
     problem = f"the package rpcnet-engine has version 0.1.9, and this version of rpcnet needs {_VERSION}"
     assert [engine_name(), engine_name()] == ["aioquic", "aioquic"]
     assert caplog.messages == [f"using aioquic, which is slower, because {problem}"]
@@ -173,9 +173,9 @@ def test_an_engine_of_another_version_is_reported_once_and_not_used(
 def test_an_engine_that_does_not_load_is_reported_once_and_not_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    (tmp_path / "rpcnet_engine.py").write_text("raise ImportError('GLIBC_2.34 not found')", encoding="utf-8")
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.delitem(sys.modules, "rpcnet_engine", raising=False)
+    (tmp_path / "_native.py").write_text("raise ImportError('GLIBC_2.34 not found')", encoding="utf-8")
+    monkeypatch.setattr("rpcnet._net.quic.__path__", [str(tmp_path)])
+    monkeypatch.delitem(sys.modules, "rpcnet._net.quic._native", raising=False)
     assert [engine_name(), engine_name()] == ["aioquic", "aioquic"]
     [message] = caplog.messages
     assert message.endswith("because the package rpcnet-engine does not load: GLIBC_2.34 not found")
@@ -196,7 +196,7 @@ def test_an_unknown_engine_is_rejected_with_the_names_of_the_others(monkeypatch:
 
 def test_a_missing_engine_is_reported_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_ENGINE", " native ")
-    monkeypatch.setitem(sys.modules, "rpcnet_engine", None)
+    monkeypatch.setitem(sys.modules, "rpcnet._net.quic._native", None)
     with pytest.raises(ConfigError, match="RPCNET_ENGINE=native: the package rpcnet-engine is not installed"):
         engine_name()
 
