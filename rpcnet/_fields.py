@@ -20,6 +20,7 @@ from typing import Any
 
 from rpcnet import _attrs as attrs
 
+from ._util.introspection import signature_of
 from .errors import ApplicationError
 
 _HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
@@ -211,7 +212,7 @@ def _is_generated(function: Any) -> bool:
 def _written_constructor(cls: Any, fields: Iterable[Field]) -> Callable[[Any], object]:
     if cls.__init__ is object.__init__:
         return lambda _: None
-    parameters = list(inspect.signature(cls.__init__).parameters.values())[1:]
+    parameters = list(signature_of(cls.__init__).parameters.values())[1:]
     names = {field.argument or field.name: field.name for field in fields}
     for parameter in parameters:
         is_required = parameter.default is parameter.empty and parameter.kind not in (

@@ -14,13 +14,13 @@ The rules of this file:
 # subclass inherits could not be resolved.
 import dis
 import enum
-import inspect
 import types
 import typing
 from collections.abc import Mapping
 from typing import Any, ClassVar, dataclass_transform
 
 from rpcnet import _attrs as attrs
+from rpcnet._util.introspection import own_annotations, signature_of
 
 __all__ = [
     "Aborted",
@@ -319,7 +319,7 @@ class ApplicationError(StatusError):
         if not isinstance(status, Status) or status is Status.OK:
             raise ConfigError(f"{cls.__name__}.status = {status!r}: must be a Status other than OK")
         for name, annotation in _kept_parameters(cls).items():
-            cls.__annotations__ = {**vars(cls).get("__annotations__", {}), name: annotation}
+            cls.__annotations__ = {**own_annotations(cls), name: annotation}
             setattr(cls, name, attrs.field(init=False, default=None))
         attrs.define(cls, slots=False, init=False, eq=False, auto_exc=False, getstate_setstate=False)
         cls.__attrs_init__.__qualname__ = cls.__qualname__  # type: ignore[attr-defined] # for TypeErrors about calls
@@ -353,12 +353,12 @@ def _kept_parameters(cls: type) -> dict[str, Any]:
     if not isinstance(function, types.FunctionType):
         return {}
     kept = [step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"]
-    known = {"message", *_RESERVED}.union(*(vars(base).get("__annotations__", ()) for base in cls.__mro__))
+    known = {"message", *_RESERVED}.union(*map(own_annotations, cls.__mro__))
     try:
         hints = typing.get_type_hints(function)
     except Exception:  # noqa: BLE001 - a name that only exists for type checkers, or that is defined later
         hints = {}
-    names = [name for name in inspect.signature(function).parameters if name in kept and name not in known]
+    names = [name for name in signature_of(function).parameters if name in kept and name not in known]
     return {name: hints.get(name, _Plain) for name in names}
 
 

@@ -41,6 +41,8 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "rpcnet.quorum",
         "rpcnet._signals",
         "rpcnet._version",
+        "rpcnet._util",
+        "rpcnet._services",
         "rpcnet._attrs",
         "rpcnet._annotations",
         "rpcnet._arrays",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import datetime as dt
 import pickle
+import sys
 from typing import Any, ClassVar
 
 import attrs
@@ -304,3 +305,49 @@ def test_an_error_can_be_rebuilt_from_everything_that_is_sent(status: int, kind:
     assert error.message == ("lost" if status < 17 else "status 99: lost")
     plain = error_for_status(status, "lost")
     assert (plain.call_id, plain.never_ran, plain.hops, plain.remote_traceback) == (None, False, (), None)
+
+
+# --- annotations that are not strings
+
+EVALUATED = """
+class OutOfToner(ApplicationError):
+    color: str
+
+    def __init__(self, color: str, tray: int, missing: int) -> None:
+        super().__init__("out of toner")
+        self.color, self.tray, self.missing = color, tray, missing
+"""
+DEFERRED = """
+class Failed(ApplicationError):
+    def __init__(self, code: int, database: Database | None = None) -> None:
+        self.code = code
+"""
+
+
+def defined(source: str, name: str) -> Any:
+    """Define a class as a module does that has no ``from __future__ import annotations``."""
+    names: dict[str, Any] = {"ApplicationError": ApplicationError, "__name__": __name__}
+    exec(compile(source, "errors.py", "exec", dont_inherit=True), names)
+    return names[name]
+
+
+def codec_that_raises(error: type[ApplicationError]) -> MethodCodec:
+    @service
+    class Raising:
+        @rpc(raises=[error])
+        async def run(self) -> None: ...
+
+    return compile_method(definition_of(Raising).methods["run"], max_depth=64, max_bytes=LIMIT)
+
+
+def test_an_error_with_evaluated_annotations_keeps_all_its_fields() -> None:
+    cls = defined(EVALUATED, "OutOfToner")
+    read: Any = arrived(cls("red", 3, 20), codec_that_raises(cls))
+    assert (read.color, read.tray, read.missing) == ("red", 3, 20)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
+def test_the_init_of_an_error_may_name_classes_that_only_type_checkers_know() -> None:
+    cls = defined(DEFERRED, "Failed")
+    read: Any = arrived(cls(7), codec_that_raises(cls))
+    assert read.code == 7

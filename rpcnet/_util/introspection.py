@@ -1,0 +1,27 @@
+"""Reads classes and functions in the same way on all versions of Python.
+
+Python 3.14 evaluates annotations when they are first read, and no longer keeps them in the ``__dict__`` of a class.
+These functions do not fail on names that are defined later, or only for type checkers.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+if sys.version_info >= (3, 14):  # pragma: no cover: coverage is measured on Python 3.11
+    import annotationlib
+
+    def own_annotations(cls: type) -> dict[str, Any]:
+        """Return the annotations of a class, without those of its bases."""
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+
+    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+        """Return the signature of a function."""
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+
+else:
+    own_annotations = inspect.get_annotations
+    signature_of = inspect.signature
