@@ -6,17 +6,21 @@ VENV := .venv
 BIN := $(VENV)/bin
 CONSTRAINTS ?= constraints.txt
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet
-INSTALL := $(PIP) $(if $(CONSTRAINTS),--constraint $(CONSTRAINTS)) --editable
+# The engine is built by a rule of its own, while pip installs.
+INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CONSTRAINTS)) --editable
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
+ENGINE := rpcnet/_net/quic/_native.abi3.so
 
-.PHONY: prepare packages try-engine demo quick test test-all coverage coverage-core determinism large test-net test-aioquic test-pythons flood soak check format engine wheels bench bench-stable fuzz sim campaign mutations docs site clean
+.PHONY: prepare demo quick test test-all coverage coverage-core determinism large test-net test-aioquic test-pythons flood soak check check-engine format engine wheels bench bench-stable fuzz sim campaign mutations docs site python clean
 
 # The demo needs a tenth of what the tests need, so it does not wait for the rest.
-demo: $(or $(wildcard $(VENV)/.installed),$(VENV)/.installed-demo)
+demo:
+	@$(MAKE) --silent --jobs 2 $(ENGINE) $(or $(wildcard $(VENV)/.installed),$(VENV)/.installed-demo)
 	$(BIN)/python -m rpcnet demo $(ARGS)
 
 # The most important tests of each folder, in less than a minute: those marked quick.
-quick: $(VENV)/.installed
+# They do not wait for a first build of the engine, but never run on an outdated one.
+quick: $(VENV)/.installed $(wildcard $(ENGINE))
 	$(PYTEST) --short -m quick $$(grep -rl --include='test_*.py' 'pytest.mark.quick' tests) $(ARGS)
 
 # The tests to run before each commit: all but those marked slow.
@@ -40,7 +44,7 @@ coverage-core: prepare
 	$(BIN)/python -m coverage report --include='rpcnet/_core/*' --fail-under=100
 
 # Without the native engine, the file that uses it does not count.
-NATIVE := $(BIN)/python -c 'import rpcnet_engine' 2>/dev/null
+NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
 coverage: coverage-core
 	$(BIN)/python -m coverage run --omit='*/rpcnet/_core/*' -m pytest -n 2 --dist worksteal --ignore=tests/core $(ARGS)
@@ -51,14 +55,14 @@ coverage: coverage-core
 determinism: prepare
 	RPCNET_CHECK_DETERMINISM=1 $(BIN)/python -m pytest -n 2 --dist worksteal tests/sim $(ARGS)
 
-large: $(VENV)/.installed
+large: prepare
 	$(BIN)/python -m pytest tests/large $(ARGS)
 
 # Hosts mostly wait for each other, so two networks stand beside each other; what loads or measures the machine has it
 # for itself. Exit code 5 says that ARGS selects nothing there.
 NET := tests/realnet
 BESIDE := $(NET)/test_killed_processes.py $(NET)/test_stopped_callee.py $(NET)/test_real_dns.py $(NET)/test_runbooks.py
-test-net: $(VENV)/.installed
+test-net: prepare
 	$(BIN)/python -m pytest -n 2 $(NET)/test_real_networks.py $(ARGS) || [ $$? = 5 ]
 	$(BIN)/python -m pytest -n 2 $(BESIDE) $(ARGS) || [ $$? = 5 ]
 	$(BIN)/python -m pytest $(NET) $(addprefix --ignore=,$(NET)/test_real_networks.py $(BESIDE)) $(ARGS) || [ $$? = 5 ]
@@ -78,69 +82,63 @@ test-aioquic-%: $(VENV)/.installed
 test-pythons: $(VENV)/.installed-release
 	$(BIN)/python -m pytest tests/packages $(ARGS)
 
-flood: $(VENV)/.installed
+flood: prepare
 	$(BIN)/python benchmarks/flood.py $(ARGS)
 
-soak: $(VENV)/.installed
+soak: prepare
 	$(BIN)/python benchmarks/soak.py $(if $(SOAK_SECONDS),--seconds $(SOAK_SECONDS)) $(ARGS)
 
-check: $(VENV)/.installed
+check: $(VENV)/.installed check-engine
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy rpcnet
-	$(BIN)/mypy examples campaign docs/_site
+	$(BIN)/mypy examples campaign docs/_site hatch_build.py
 	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_exports.py tests/test_released_api.py
+
+# The Rust code, if cargo is available. The tests link to the library of the Python in .venv.
+LIBPYTHON = $(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("LIBDIR"))')
+check-engine: export PYO3_PYTHON = $(CURDIR)/$(BIN)/python
+check-engine: | $(BIN)/pip
+ifneq ($(shell command -v cargo),)
+	cd engine && cargo fmt --check
+	cd engine && cargo clippy --quiet --locked --all-targets -- -D warnings
+	cd engine && LD_LIBRARY_PATH=$(LIBPYTHON) cargo test --quiet --locked
+else
+	@echo "The Rust code is not checked, because cargo is not on the PATH."
+endif
 
 format: $(VENV)/.installed
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 	$(BIN)/python docs/_site/tables.py
 
-# The native QUIC engine, which is optional. Building it needs cargo and a C compiler.
-engine: $(VENV)/.installed-engine
+# Tests and benchmarks use the native QUIC engine if it can be built, which needs cargo and a C compiler.
+prepare:
+	@$(MAKE) --silent --jobs 2 $(ENGINE) $(VENV)/.installed
 
-# Tests and benchmarks use the engine if it can be built, which happens while the Python packages are installed.
-prepare: | $(BIN)/pip
-	@$(MAKE) --no-print-directory --jobs 2 packages try-engine
-	@if [ -e $(VENV)/.built-engine ]; then $(MAKE) --silent $(VENV)/.installed-engine; \
-		elif [ -e $(VENV)/.installed-engine ]; then rm $(VENV)/.installed-engine; \
-		$(BIN)/python -m pip uninstall --quiet --yes rpcnet-engine; fi
+# The same build, but a failure is an error.
+engine: python
+	RPCNET_BUILD_ENGINE=required $(PYTHON) hatch_build.py
 
-packages: $(VENV)/.installed
-	@:
+$(ENGINE): hatch_build.py $(wildcard engine/Cargo.* engine/*.rs engine/src/*.rs engine/src/*/*.rs) | python
+	@$(PYTHON) hatch_build.py
 
-try-engine:
-	@$(MAKE) --silent $(VENV)/.built-engine 2>/dev/null || true
-
-# Wheels for users without Rust: rpcnet, and its engine for this system and Python 3.11 or newer.
+# A wheel for users without Rust: rpcnet with its engine, for this system and Python 3.11 or newer.
 WHEELS := dist
-wheels: $(VENV)/.built-engine
-	$(BIN)/python -m pip --disable-pip-version-check wheel --quiet --no-deps --wheel-dir $(WHEELS) .
-	cp $(VENV)/engine/wheels/*.whl $(WHEELS)
+wheels: | $(BIN)/pip
+	RPCNET_BUILD_ENGINE=required $(BIN)/python -m pip --disable-pip-version-check wheel --no-deps --wheel-dir $(WHEELS) .
 	@ls $(WHEELS)/*.whl
-
-$(VENV)/.built-engine: $(shell find engine -name target -prune -o -type f ! -name '*.md' -print 2>/dev/null) | $(BIN)/pip
-	@rm -rf $(VENV)/engine/wheels $@
-	@command -v cargo >/dev/null || { echo "no native engine, only aioquic: building it needs cargo, see https://rustup.rs"; exit 1; }
-	@CARGO_TARGET_DIR=$(CURDIR)/$(VENV)/engine MATURIN_PEP517_ARGS=--locked $(BIN)/python -m pip --disable-pip-version-check \
-		wheel --verbose --no-deps --wheel-dir $(VENV)/engine/wheels ./engine >$(VENV)/engine.log 2>&1 || \
-		{ echo "no native engine, only aioquic: the build failed, see $(VENV)/engine.log"; exit 1; }
-	@touch $@
-
-$(VENV)/.installed-engine: $(VENV)/.built-engine
-	@$(PIP) --force-reinstall --no-deps $(VENV)/engine/wheels/*.whl
-	@touch $@
 
 bench: prepare $(VENV)/.installed-bench
 	$(BIN)/python benchmarks/bench.py $(ARGS)
 
-bench-stable: $(VENV)/.installed
+bench-stable: prepare
 	$(BIN)/python benchmarks/stable.py $(ARGS)
 
 sim: $(VENV)/.installed
 	$(BIN)/python -m rpcnet sim all $(ARGS)
 
-fuzz: $(VENV)/.installed-fuzz
+fuzz: prepare $(VENV)/.installed-fuzz
 	$(BIN)/python fuzz/run.py $(ARGS)
 
 campaign: $(VENV)/.installed
@@ -157,17 +155,22 @@ docs: $(VENV)/.installed-docs
 site: $(VENV)/.installed-docs
 	$(MKDOCS) build $(ARGS)
 
-# pip before 23.3 takes several times as long to choose among the files of a package.
-$(BIN)/pip:
+python:
 	@test -n "$(PYTHON)" || { echo "rpcnet needs Python 3.11 or newer on the PATH"; exit 1; }
+
+# pip before 23.3 takes several times as long to choose among the files of a package.
+$(BIN)/pip: | python
+	@echo "Creating a virtual environment in $(VENV)."
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) --no-compile 'pip>=23.3'
 
 $(VENV)/.installed-demo: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
+	@echo "Installing the packages that the demo needs."
 	$(INSTALL) '.[cli]'
 	@touch $@
 
 $(VENV)/.installed: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
+	@echo "Installing the packages that the tests need."
 	$(INSTALL) '.[dev]'
 	@touch $@
 
@@ -188,4 +191,4 @@ $(VENV)/.installed-fuzz: $(VENV)/.installed
 	@touch $@
 
 clean:
-	rm -rf $(VENV) .site .pytest_cache .mypy_cache .ruff_cache .hypothesis .fuzz .coverage
+	rm -rf $(VENV) engine/target $(ENGINE) $(dir $(ENGINE))_native_missing.txt .site .pytest_cache .mypy_cache .ruff_cache .hypothesis .fuzz .coverage

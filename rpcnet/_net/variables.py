@@ -28,9 +28,9 @@ VARIABLES = (
     *("RPCNET_NAME", "RPCNET_BIND", "RPCNET_ADVERTISE", "RPCNET_SEEDS", "RPCNET_TAGS", "RPCNET_PROFILE"),
     *("RPCNET_CONFIG", "RPCNET_DRAIN_TIMEOUT", "RPCNET_METRICS", "RPCNET_NODE", "RPCNET_ENGINE"),
     *(SECRET_VARIABLE, "RPCNET_CA", "RPCNET_CERT", "RPCNET_KEY", "RPCNET_GOSSIP_KEYS", "RPCNET_DASHBOARD_TOKEN"),
-    *("RPCNET_CHECK_DETERMINISM", "RPCNET_TRACE_DIR"),
+    *("RPCNET_CHECK_DETERMINISM", "RPCNET_TRACE_DIR", "RPCNET_BUILD_ENGINE"),
 )
-"""Every variable that the library, the command line and the pytest plugin read."""
+"""Every variable that the library, the command line, the pytest plugin and the build read."""
 
 _PREFIX = "RPCNET_"
 _OURS = re.compile(r"\W*(?:export\s+)?RPCNET_?(\w+)\W*", re.IGNORECASE)

@@ -18,6 +18,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 HELLO = ROOT / "examples" / "hello.py"
+ONE_BUILD = {"CARGO_TARGET_DIR": os.environ.get("CARGO_TARGET_DIR", str(ROOT / "engine" / "target"))}
+"""Lets all builds of the engine share cargo's work."""
+WITHOUT_RUST = {"PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("cargo", path=each))}
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "gateway", "media"}
 EXTRAS = {
@@ -73,9 +76,13 @@ class Place:
         subprocess.run([interpreter, "-m", "venv", "--without-pip", directory / "venv"], check=True)
         self.bin = directory / "venv" / "bin"
 
-    def install(self, *what: str) -> None:
-        pip = [sys.executable, "-m", "pip", "--python", str(self.bin / "python"), "install", "--quiet"]
-        subprocess.run([*pip, "--constraint", str(ROOT / "constraints.txt"), *what], check=True)
+    def install(self, *what: str, installer: str = "pip", **variables: str) -> None:
+        target = ["--python", str(self.bin / "python")]
+        words = ["pip", *target, "install"] if installer == "pip" else ["uv", "pip", "install", *target]
+        command = [sys.executable, "-m", *words, "--quiet", "--constraint", str(ROOT / "constraints.txt"), *what]
+        done = self.run(*command, **{"RPCNET_BUILD_ENGINE": "auto", **variables})
+        print(done.stderr)
+        done.check_returncode()
 
     def run(self, *command: str | Path, **variables: str) -> subprocess.CompletedProcess[str]:
         path = f"{self.bin}{os.pathsep}{os.environ['PATH']}"
@@ -85,9 +92,10 @@ class Place:
 
 @pytest.fixture(scope="session")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build both, the wheel from the source distribution."""
+    """Build the source distribution, and from it the wheel without the engine."""
     directory = tmp_path_factory.mktemp("dist")
-    subprocess.run([sys.executable, "-m", "build", "--outdir", directory, ROOT], check=True, capture_output=True)
+    command = [sys.executable, "-m", "build", "--outdir", directory, ROOT]
+    subprocess.run(command, check=True, capture_output=True, env={**os.environ, "RPCNET_BUILD_ENGINE": "off"})
     return directory
 
 
@@ -98,38 +106,101 @@ def test_it_installs_and_runs(version: str, kind: str, dist: Path, tmp_path: Pat
     if interpreter is None:
         pytest.skip(f"no Python {version} on this machine")
     place = Place(tmp_path, interpreter)
-    place.install(f"{next(dist.glob(kind))}[{','.join(EXTRAS)}]")
-    done = place.run(place.bin / "python", HELLO)
-    assert (done.stdout, done.returncode) == ("Hello, world!\n", 0), done.stderr
+    place.install(f"{next(dist.glob(kind))}[{','.join(EXTRAS)}]", **ONE_BUILD)
+    check_example(place, "native" if kind == "*.tar.gz" and shutil.which("cargo") else "aioquic")
     for name, program in EXTRAS.items():
         done = place.run(place.bin / "python", "-c", program)
         assert done.returncode == 0, f"{name}: {done.stderr}"
 
 
 @pytest.fixture(scope="session")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+def native_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build what `make wheels` gives to users without Rust."""
     if shutil.which("cargo") is None:
         pytest.skip("cargo is not installed")
     directory = tmp_path_factory.mktemp("wheels")
-    subprocess.run(["make", "-C", ROOT, "wheels", f"WHEELS={directory}"], check=True, capture_output=True)
-    return sorted(map(str, directory.glob("*.whl")))
+    command = ["make", "-C", ROOT, "wheels", f"WHEELS={directory}"]
+    subprocess.run(command, check=True, capture_output=True, env={**os.environ, **ONE_BUILD})
+    [wheel] = directory.iterdir()
+    return wheel
+
+
+@pytest.fixture(scope="session")
+def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a git repository with the files of this checkout, including changes that are not committed."""
+    directory = tmp_path_factory.mktemp("repository")
+    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.run(listing, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines():
+        if (ROOT / name).is_file():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy2(ROOT / name, directory / name)
+    author = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for command in (["init"], ["add", "."], [*author, "commit", "--message", "Test"]):
+        subprocess.run(["git", *command], cwd=directory, capture_output=True, check=True)
+    return directory
+
+
+def check_example(place: Place, engine: str) -> str:
+    """Run the README's example on an engine, which has to be the default; return the advice of ``--version``."""
+    shutil.copy(HELLO, place.directory)
+    done = place.run(place.bin / "python", "hello.py", RPCNET_ENGINE=engine, **WITHOUT_RUST)
+    assert (done.stdout, done.stderr, done.returncode) == ("Hello, world!\n", "", 0)
+    done = place.run(place.bin / "rpcnet", "--version", **WITHOUT_RUST)
+    assert done.stdout.endswith(f" (QUIC engine: {engine})\n"), done.stderr
+    return done.stderr
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_native_engine_installs_and_runs_without_rust(version: str, wheels: list[str], tmp_path: Path) -> None:
+def test_the_native_engine_installs_and_runs_without_rust(version: str, native_wheel: Path, tmp_path: Path) -> None:
     interpreter = python(version)
     if interpreter is None:
         pytest.skip(f"no Python {version} on this machine")
     place = Place(tmp_path, interpreter)
-    place.install("--only-binary=rpcnet,rpcnet-engine", *wheels, "typer", "rich")
-    without_rust = {"PATH": f"{place.bin}:/usr/bin:/bin"}
-    assert shutil.which("cargo", path=without_rust["PATH"]) is None
-    done = place.run(place.bin / "python", HELLO, **without_rust)
-    assert (done.stdout, done.returncode) == ("Hello, world!\n", 0), done.stderr
-    done = place.run(place.bin / "rpcnet", "demo", "--input", ROOT / "rpcnet", **without_rust)
+    place.install(f"{native_wheel}[cli]", **WITHOUT_RUST)
+    assert check_example(place, "native") == ""
+    done = place.run(place.bin / "rpcnet", "demo", "--input", ROOT / "rpcnet", **WITHOUT_RUST)
     assert done.returncode == 0, done.stderr
     assert "QUIC engine native" in done.stdout
+
+
+def test_uv_installs_the_wheel(native_wheel: Path, tmp_path: Path) -> None:
+    place = Place(tmp_path)
+    place.install(f"{native_wheel}[cli]", installer="uv", **WITHOUT_RUST)
+    assert check_example(place, "native") == ""
+
+
+@pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
+@pytest.mark.parametrize("installer", ["pip", "uv"])
+def test_a_git_url_installs_with_the_native_engine(installer: str, repository: Path, tmp_path: Path) -> None:
+    place = Place(tmp_path)
+    place.install(f"rpcnet[cli] @ git+{repository.as_uri()}", installer=installer, **ONE_BUILD)
+    assert check_example(place, "native") == ""
+
+
+@pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
+def test_an_editable_install_builds_the_engine_into_the_clone(repository: Path, tmp_path: Path) -> None:
+    place = Place(tmp_path)
+    place.install("--editable", f"{repository}[cli]", **ONE_BUILD)
+    assert check_example(place, "native") == ""
+    assert list(repository.glob("rpcnet/_net/quic/_native*.so"))
+
+
+@pytest.mark.parametrize("installer", ["pip", "uv"])
+def test_without_cargo_a_clone_installs_on_aioquic(installer: str, repository: Path, tmp_path: Path) -> None:
+    place = Place(tmp_path)
+    place.install(f"{repository}[cli]", installer=installer, **WITHOUT_RUST)
+    assert "was not built: cargo was not on the PATH" in check_example(place, "aioquic")
+
+
+@pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
+def test_a_failed_build_installs_on_aioquic_unless_the_engine_is_required(repository: Path, tmp_path: Path) -> None:
+    place = Place(tmp_path)
+    offline = {"CARGO_HOME": str(tmp_path / "no-crates"), "CARGO_NET_OFFLINE": "true"}
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        place.install(f"{repository}[cli]", RPCNET_BUILD_ENGINE="required", **offline)
+    assert "the native QUIC engine was not built: cargo failed: " in failure.value.stderr
+    place.install(f"{repository}[cli]", **offline)
+    assert "was not built: cargo failed: " in check_example(place, "aioquic")
 
 
 def test_every_extra_is_tried() -> None:

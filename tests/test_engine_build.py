@@ -1,0 +1,175 @@
+"""What ``hatch_build.py`` puts into packages and into the source tree.
+
+A crate of a few lines takes the place of the engine, which takes minutes to build; ``tests/packages`` builds that.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import zipfile
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parent.parent
+ENGINE = "rpcnet/_net/quic/_native.abi3.so"
+REASON = "rpcnet/_net/quic/_native_missing.txt"
+COPIED = (
+    *("pyproject.toml", "hatch_build.py", "README.md", "LICENSE-MIT", "LICENSE-APACHE", "_rpcnet_pytest.py"),
+    *("rpcnet/_version.py", "rpcnet/_net/quic/__init__.py", "rpcnet/_dashboard/assets/uplot/LICENSE"),
+)
+MANIFEST = """
+package = { name = "tiny", version = "0.1.0", edition = "2021", rust-version = "1.85" }
+lib = { name = "_native", crate-type = ["cdylib"] }
+"""
+LOCK = 'version = 3\n[[package]]\nname = "tiny"\nversion = "0.1.0"\n'
+EMPTY_MODULE = """
+extern "C" { fn PyModuleDef_Init(definition: *mut usize) -> usize; }
+
+#[no_mangle]
+pub unsafe extern "C" fn PyInit__native() -> usize {
+    let definition = Box::leak(Box::new([0; 13]));
+    definition[5] = c"_native".as_ptr() as usize;
+    PyModuleDef_Init(definition.as_mut_ptr())
+}
+"""
+
+pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform == "win32", reason="uses the names of POSIX")]
+needs_cargo = pytest.mark.skipif(shutil.which("cargo") is None, reason="needs cargo")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """Return a source tree with what earlier builds have left in it."""
+    files = {name: (ROOT / name).read_text(encoding="utf-8") for name in COPIED}
+    files |= {"engine/Cargo.toml": MANIFEST, "engine/Cargo.lock": LOCK, "engine/src/lib.rs": EMPTY_MODULE}
+    files |= {ENGINE: "outdated", REASON: "outdated", "engine/target/left": "outdated"}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    return tmp_path
+
+
+def python(project: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    inherited = {name: value for name, value in os.environ.items() if name != "RPCNET_BUILD_ENGINE"}
+    environment = {**inherited, "CARGO_TARGET_DIR": str(project / "engine" / "target"), **variables}
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False)
+
+
+def build_wheel(project: Path, **variables: str) -> tuple[str, dict[str, bytes]]:
+    """Return the tag of a new wheel, and its files."""
+    done = python(project, "-m", "hatchling", "build", "--target", "wheel", **variables)
+    assert done.returncode == 0, done.stderr
+    [wheel] = (project / "dist").iterdir()
+    with zipfile.ZipFile(wheel) as archive:
+        assert len(archive.namelist()) == len(set(archive.namelist()))
+        return wheel.stem.split("-", 2)[2], {name: archive.read(name) for name in archive.namelist()}
+
+
+def reason_in_wheel(project: Path, **variables: str) -> str:
+    tag, files = build_wheel(project, **variables)
+    assert tag == "py3-none-any"
+    assert ENGINE not in files
+    return files[REASON].decode().rstrip()
+
+
+@needs_cargo
+def test_a_wheel_contains_the_new_engine_and_serves_all_later_pythons(project: Path) -> None:
+    tag, files = build_wheel(project)
+    assert tag.startswith(f"cp311-abi3-{sysconfig.get_platform().partition('-')[0]}")
+    assert b"PyInit__native" in files[ENGINE]
+    assert REASON not in files
+    assert any(b"Root-Is-Purelib: false" in content for name, content in files.items() if name.endswith("/WHEEL"))
+    assert (project / ENGINE).read_text(encoding="utf-8") == "outdated"
+
+
+def test_without_cargo_the_wheel_is_pure_and_says_why(project: Path) -> None:
+    assert reason_in_wheel(project, PATH="") == "cargo was not on the PATH"
+
+
+@pytest.mark.slow
+def test_the_build_can_be_turned_off(project: Path) -> None:
+    assert reason_in_wheel(project, RPCNET_BUILD_ENGINE="off") == "RPCNET_BUILD_ENGINE was 'off'"
+    assert [file.name for file in (project / "engine" / "target").iterdir()] == ["left"]
+
+
+@needs_cargo
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("file", "text", "reason"),
+    [
+        ("src/lib.rs", 'compile_error!("not today");', "cargo failed: not today"),
+        ("src/lib.rs", "", "Python could not load it: dynamic module does not define module export function"),
+        ("Cargo.toml", MANIFEST.replace("1.85", "1.1000"), "it needs Rust 1.1000 or newer, and cargo had version 1."),
+        ("Cargo.toml", MANIFEST.replace("cdylib", "rlib"), "cargo made no shared library"),
+    ],
+    ids=["error", "not loadable", "old Rust", "static"],
+)
+def test_after_a_failed_build_the_wheel_is_pure_and_says_why(project: Path, file: str, text: str, reason: str) -> None:
+    (project / "engine" / file).write_text(text, encoding="utf-8")
+    assert reason_in_wheel(project).startswith(reason)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ("required", "RPCNET_BUILD_ENGINE=required, but the native QUIC engine was not built: cargo was not on the"),
+        ("yes", "RPCNET_BUILD_ENGINE='yes': use 'auto', 'required' or 'off'"),
+    ],
+)
+def test_no_wheel_is_built_against_the_variable(project: Path, value: str, message: str) -> None:
+    done = python(project, "-m", "hatchling", "build", "--target", "wheel", PATH="", RPCNET_BUILD_ENGINE=value)
+    assert done.returncode != 0
+    assert message in done.stderr
+    assert not list(project.glob("dist/*.whl"))
+
+
+@pytest.mark.slow
+def test_the_source_distribution_has_the_sources_of_the_engine_and_nothing_built(project: Path) -> None:
+    assert python(project, "-m", "hatchling", "build", "--target", "sdist").returncode == 0
+    with tarfile.open(next(project.glob("dist/*.tar.gz"))) as archive:
+        names = {name.partition("/")[2] for name in archive.getnames()}
+    assert names == {*COPIED, "PKG-INFO", "engine/Cargo.toml", "engine/Cargo.lock", "engine/src/lib.rs"}
+
+
+@needs_cargo
+def test_the_script_replaces_the_engine_in_the_source_tree_and_says_what_it_waits_for(project: Path) -> None:
+    with (project / ENGINE).open(encoding="utf-8") as in_use:
+        done = python(project, "-S", "hatch_build.py")
+        assert in_use.read() == "outdated"
+    assert done.stderr.startswith("Building the native QUIC engine, about two minutes")
+    assert b"PyInit__native" in (project / ENGINE).read_bytes()
+    assert not (project / REASON).exists()
+
+
+def test_the_script_removes_an_engine_that_it_cannot_rebuild(project: Path) -> None:
+    done = python(project, "-S", "hatch_build.py", PATH="")
+    assert done.returncode == 0
+    assert "was not built: cargo was not on the PATH. rpcnet will use aioquic" in done.stderr
+    assert not (project / ENGINE).exists()
+    assert (project / REASON).read_text(encoding="utf-8") == "cargo was not on the PATH\n"
+
+
+def test_the_script_changes_nothing_if_the_build_is_turned_off(project: Path) -> None:
+    assert python(project, "-S", "hatch_build.py", RPCNET_BUILD_ENGINE="off").returncode == 0
+    assert (project / ENGINE).read_text(encoding="utf-8") == "outdated"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "import sysconfig; sysconfig.get_config_vars()['Py_GIL_DISABLED'] = 1",
+        "import platform; platform.python_implementation = lambda: 'PyPy'",
+    ],
+    ids=["free-threaded", "PyPy"],
+)
+def test_a_python_without_the_stable_abi_gets_no_engine(project: Path, change: str) -> None:
+    assert python(project, "-c", f"{change}; import hatch_build; hatch_build.build_in_place()").returncode == 0
+    assert (project / REASON).read_text(encoding="utf-8") == "it needs CPython with the GIL\n"
