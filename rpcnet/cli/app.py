@@ -40,9 +40,20 @@ app: typer.Typer = typer.Typer(
 
 
 def _print_version(wanted: bool) -> None:  # noqa: FBT001 - typer passes it by position
-    if wanted:
+    if not wanted:
+        return
+    from rpcnet._net.quic.engines import engine_advice, engine_name  # noqa: PLC0415 - help does not need them
+    from rpcnet.errors import ConfigError  # noqa: PLC0415
+
+    try:
+        typer.echo(f"rpcnet {__version__} (QUIC engine: {engine_name()})")
+    except ConfigError as error:
         typer.echo(f"rpcnet {__version__}")
-        raise typer.Exit
+        typer.echo(f"rpcnet: {error}", err=True)
+        raise typer.Exit(2) from None
+    if advice := engine_advice():
+        typer.echo(advice, err=True)
+    raise typer.Exit
 
 
 @app.callback()
@@ -51,7 +62,9 @@ def rpcnet(
     debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks of errors.")] = False,
     _version: Annotated[
         bool,
-        typer.Option("--version", "-V", help="Print the version and exit.", callback=_print_version, is_eager=True),
+        typer.Option(
+            "--version", "-V", help="Print the version and the QUIC engine.", callback=_print_version, is_eager=True
+        ),
     ] = False,
 ) -> None:
     """Distributed programs in the style of Trio."""

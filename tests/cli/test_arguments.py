@@ -10,6 +10,7 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
+from rpcnet._net.quic.engines import engine_name
 from rpcnet._version import __version__
 from rpcnet.cli import _asking
 from rpcnet.cli._commands import SUMMARIES, Commands
@@ -98,13 +99,13 @@ def test_a_command_does_not_import_other_commands() -> None:
 
 
 def test_the_help_keeps_text_in_brackets() -> None:
-    assert "'rpcnet[reload]'" in CliRunner().invoke(app, ["run", "--help"]).output
+    assert "[reload]" in CliRunner().invoke(app, ["run", "--help"]).output
 
 
 @pytest.mark.parametrize("words", ["--version", "-V", "version"])
 def test_the_version_is_shown(words: str) -> None:
     result = CliRunner().invoke(app, [words])
-    assert (result.exit_code, result.stdout) == (0, f"rpcnet {__version__}\n")
+    assert (result.exit_code, result.stdout) == (0, f"rpcnet {__version__} (QUIC engine: {engine_name()})\n")
 
 
 @pytest.mark.parametrize("words", ["help", "-h", "help cert issue", "cert issue -h"])

@@ -2,10 +2,11 @@
 
 The rules of this file:
 
-* The native engine, the optional package ``rpcnet-engine``, is used if it is installed, and aioquic otherwise.
+* The native engine, the module ``_native`` that ``hatch_build.py`` builds, is used if it exists, and aioquic otherwise.
   ``RPCNET_ENGINE`` overrides this: ``aioquic`` or ``native``.
 * Simulations use aioquic unless ``RPCNET_ENGINE`` is set: the same seed gives another run with the other engine.
 * An installed engine that does not load, or has another version, is reported once, and aioquic is used.
+* A missing engine is reported once, when a port has moved so much data that it matters.
 * One cluster may mix engines.
 
 Both pass the same tests. The native engine differs in this:
@@ -25,6 +26,7 @@ import importlib
 import logging
 import os
 from collections.abc import Callable
+from pathlib import Path
 
 import trio
 
@@ -43,7 +45,11 @@ from .link import EarlyLinkHandler, LinkHandler, QuicLink
 _VARIABLE = "RPCNET_ENGINE"
 _VERSION = "0.3"
 """The version of the native engine that rpcnet needs; the last part may be any number."""
-_NOT_INSTALLED = "is not installed"
+_NOT_BUILT = "was not built"
+_REASON = Path(__file__).with_name("_native_missing.txt")
+"""Where the build records why it made no engine."""
+_MUCH_BYTES = 50_000_000
+"""aioquic takes a second or two of CPU time for so much data."""
 _SEED_BYTES = 32
 
 log = logging.getLogger("rpcnet.quic")
@@ -64,20 +70,41 @@ def engine_name(usual: str | None = None) -> str:
     if name not in {"aioquic", "native"}:
         raise ConfigError(f"{_VARIABLE}={name!r}: there is no such engine; use 'aioquic' or 'native'")
     if name == "native" and (problem := _native_problem()):
-        raise ConfigError(f"{_VARIABLE}=native: the package rpcnet-engine {problem}")
+        raise ConfigError(f"{_VARIABLE}=native: the native engine {problem}")
     return name
 
 
-def is_native_installed() -> bool:
-    """Return whether the package of the native engine is installed, usable or not."""
-    return _native_problem() != _NOT_INSTALLED
+def engine_advice() -> str:
+    """Return why :func:`engine_name` is aioquic, and how to get the native engine; an empty string if it is native."""
+    if engine_name() == "native":
+        return ""
+    if read_variable(_VARIABLE):
+        return f"{_VARIABLE} selects aioquic, which is much slower for large values than the native engine."
+    return (
+        f"The native engine, which is much faster for large values, {_native_problem()}. To get it, install Rust "
+        "(https://rustup.rs) and a C compiler, and install rpcnet again with RPCNET_BUILD_ENGINE=required, as "
+        "docs/install.md describes."
+    )
+
+
+def report_traffic(engine: str, port: DatagramPort) -> None:
+    """Log once per process how to get the native engine, if a port has moved much data without it."""
+    if engine == "aioquic":
+        counts = port.statistics()
+        if counts.bytes_sent + counts.bytes_received >= _MUCH_BYTES and not read_variable(_VARIABLE):
+            _warn_of_slow_engine()
+
+
+@functools.cache
+def _warn_of_slow_engine() -> None:
+    log.warning("this process has moved more than %d MB with aioquic. %s", _MUCH_BYTES // 10**6, engine_advice())
 
 
 @functools.cache
 def _best_engine() -> str:
     problem = _native_problem()
-    if problem and problem != _NOT_INSTALLED:
-        log.warning("using aioquic, which is slower, because the package rpcnet-engine %s", problem)
+    if problem and not problem.startswith(_NOT_BUILT):
+        log.warning("using aioquic, which is slower, because the native engine %s", problem)
     return "aioquic" if problem else "native"
 
 
@@ -86,7 +113,10 @@ def _native_problem() -> str:
     try:
         native = importlib.import_module("rpcnet._net.quic._native")
     except ModuleNotFoundError:
-        return _NOT_INSTALLED
+        try:
+            return f"{_NOT_BUILT}: {_REASON.read_text(encoding='utf-8').strip()}"
+        except OSError:
+            return _NOT_BUILT
     except ImportError as error:
         return f"does not load: {error}"
     version: str = native.__version__
@@ -130,7 +160,7 @@ def open_endpoint(
         identity = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure)
         return AioquicEndpoint(port, identity, config, accept, accept_early=accept_early, clock=clock)
 
-    from .native_endpoint import NativeEndpoint, configure_native  # noqa: PLC0415 - needs an optional package
+    from .native_endpoint import NativeEndpoint, configure_native  # noqa: PLC0415 - needs the optional module
 
     proved = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure_native)
     seed = token_bytes(_SEED_BYTES)

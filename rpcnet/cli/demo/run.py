@@ -18,7 +18,7 @@ import trio
 import rpcnet
 from rpcnet import _attrs as attrs
 from rpcnet._builtin.event_forms import as_line
-from rpcnet._net.quic.engines import engine_name, is_native_installed
+from rpcnet._net.quic.engines import engine_advice, engine_name
 from rpcnet._version import __version__
 
 from .job import FileReport, Snapshot, Totals, compare, merge, serial
@@ -182,7 +182,7 @@ class _Demo:
             DemoFailed: the workers did not join; in a group.
         """
         *first, self._replacement = names
-        hint = "" if is_native_installed() else "; `make engine` installs a faster one, if cargo is available"
+        hint = "; `rpcnet --version` says how to get the faster native one" if engine_advice() else ""
         self._say(f"rpcnet {__version__}, QUIC engine {engine_name()}{hint}")
         async with trio.open_nursery() as nursery:
             await nursery.start(self._follow_events)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tomllib
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -15,11 +16,12 @@ from _quic_pair import CLIENT, SERVER, EarlyRecorder, Pair, security
 
 import rpcnet
 from rpcnet._net.quic.close import CloseKind
-from rpcnet._net.quic.engines import _VERSION, _best_engine, engine_name, is_native_installed
+from rpcnet._net.quic.engines import _VERSION, _best_engine, engine_name
 from rpcnet.errors import ConfigError
 from rpcnet.testing import SimulatedCluster, run
 
 ROOT = Path(__file__).resolve().parents[3]
+IS_BUILT = find_spec("rpcnet._net.quic._native") is not None
 MIXED = pytest.mark.parametrize("client", ["aioquic", "native"])
 
 
@@ -138,7 +140,7 @@ def default_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("default_engine")
 def test_the_native_engine_is_the_default_if_it_is_installed(caplog: pytest.LogCaptureFixture) -> None:
-    assert engine_name() == ("native" if is_native_installed() else "aioquic")
+    assert engine_name() == ("native" if IS_BUILT else "aioquic")
     assert caplog.messages == []
 
 
@@ -150,7 +152,7 @@ def test_simulations_do_not_depend_on_which_engines_are_installed(monkeypatch: p
 
     used: list[str] = []
     run(scenario)
-    if is_native_installed():
+    if IS_BUILT:
         monkeypatch.setenv("RPCNET_ENGINE", "native")
         run(scenario)
     assert used == ["aioquic", "native"][: len(used)]
@@ -161,7 +163,7 @@ def test_an_engine_of_another_version_is_reported_once_and_not_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(sys.modules, "rpcnet._net.quic._native", SimpleNamespace(__version__="0.1.9"))
-    problem = f"the package rpcnet-engine has version 0.1.9, and this version of rpcnet needs {_VERSION}"
+    problem = f"the native engine has version 0.1.9, and this version of rpcnet needs {_VERSION}"
     assert [engine_name(), engine_name()] == ["aioquic", "aioquic"]
     assert caplog.messages == [f"using aioquic, which is slower, because {problem}"]
     monkeypatch.setenv("RPCNET_ENGINE", "native")
@@ -178,7 +180,7 @@ def test_an_engine_that_does_not_load_is_reported_once_and_not_used(
     monkeypatch.delitem(sys.modules, "rpcnet._net.quic._native", raising=False)
     assert [engine_name(), engine_name()] == ["aioquic", "aioquic"]
     [message] = caplog.messages
-    assert message.endswith("because the package rpcnet-engine does not load: GLIBC_2.34 not found")
+    assert message.endswith("because the native engine does not load: GLIBC_2.34 not found")
 
 
 def test_rpcnet_accepts_the_version_of_the_engine_in_this_repository() -> None:
@@ -197,7 +199,7 @@ def test_an_unknown_engine_is_rejected_with_the_names_of_the_others(monkeypatch:
 def test_a_missing_engine_is_reported_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_ENGINE", " native ")
     monkeypatch.setitem(sys.modules, "rpcnet._net.quic._native", None)
-    with pytest.raises(ConfigError, match="RPCNET_ENGINE=native: the package rpcnet-engine is not installed"):
+    with pytest.raises(ConfigError, match="RPCNET_ENGINE=native: the native engine was not built"):
         engine_name()
 
 
