@@ -11,6 +11,7 @@ strict: true
 nav:
   - Start:
       - Home: index.md
+      - install.md
       - start.md
       - concepts.md
       - comparison.md

@@ -1,12 +1,20 @@
 # rpcnet in an image: docker build -f deploy/Dockerfile -t rpcnet .
 # Build your application on top of it: FROM rpcnet, COPY shop.py ., CMD ["run", "shop:Shop"]
-FROM python:3.13-slim AS build
+FROM rust:1-slim AS rust
+
+# The native engine needs Rust and a C compiler, which stay in this stage.
+FROM python:3.13 AS build
+COPY --from=rust /usr/local/cargo /usr/local/cargo
+COPY --from=rust /usr/local/rustup /usr/local/rustup
+ENV CARGO_HOME=/usr/local/cargo RUSTUP_HOME=/usr/local/rustup PATH=/usr/local/cargo/bin:$PATH
+ARG RPCNET_BUILD_ENGINE=required
 WORKDIR /source
 COPY . .
 RUN python -m venv /opt/rpcnet && /opt/rpcnet/bin/pip install --no-cache-dir --constraint constraints.txt '.[cli,dns,prometheus]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/rpcnet /opt/rpcnet
+RUN /opt/rpcnet/bin/rpcnet --version
 RUN useradd --uid 10001 --create-home --home-dir /app rpcnet
 WORKDIR /app
 USER 10001

@@ -60,7 +60,7 @@ class Node(Lifecycle):
         bind: the UDP address for gossip and QUIC; port 0 picks a free one.
         advertise: the address that others connect to, if it differs from ``bind``.
         seeds: where to find nodes to join through: addresses, ``"host:port"``; DNS names, ``"dns://name:port"``, with
-            all their addresses; DNS services, ``"dns+srv://_rpcnet._udp.example.org"``, with the extra ``rpcnet[dns]``;
+            all their addresses; DNS services, ``"dns+srv://_rpcnet._udp.example.org"``, with the extra ``dns``;
             files with one address per line, ``"file:///path"``; and objects with the method of :class:`SeedSource`.
             Seeds other than plain addresses are re-resolved periodically. The node's own address is skipped; a node
             whose seeds contain no other address is the first one of its cluster.
@@ -72,7 +72,7 @@ class Node(Lifecycle):
         security: who may join; default :meth:`Security.default`.
         config: settings; default :meth:`NodeConfig.lan`.
         dashboard: the address of a web page that shows the cluster as this node sees it, ``"127.0.0.1:8400"``; requires
-            the extra ``rpcnet[dashboard]``. If other machines can reach it, ``RPCNET_DASHBOARD_TOKEN`` must be set.
+            the extra ``dashboard``. If other machines can reach it, ``RPCNET_DASHBOARD_TOKEN`` must be set.
         snapshot: the path of a small file that stores the known nodes and the boot id. With it, a restarted node finds
             its cluster without seeds, and is recognized as restarted even if the clock was set back. Requires ``name``.
             A missing or damaged file is logged and replaced.

@@ -27,5 +27,5 @@ def dashboard_task(bind: str) -> Callable[..., Awaitable[None]]:
     try:
         from .server import check_dashboard, serve_dashboard  # noqa: PLC0415 - an extra
     except ModuleNotFoundError as error:
-        raise ConfigError(f"the dashboard needs {error.name}: pip install 'rpcnet[dashboard]'") from None
+        raise ConfigError(f"the dashboard needs {error.name}: pip install h11 starlette") from None
     return functools.partial(serve_dashboard, bind, check_dashboard(bind))

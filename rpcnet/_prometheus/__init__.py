@@ -28,7 +28,8 @@ async def metrics_endpoint(setting: str, bind: str) -> AsyncGenerator[Callable[.
     try:
         from .exporter import HttpListener, serve_at  # noqa: PLC0415 - an extra
     except ModuleNotFoundError as error:
-        raise rpcnet.ConfigError(f"{setting} needs {error.name}: pip install 'rpcnet[prometheus]'") from None
+        text = f"{setting} needs {error.name}: pip install prometheus-client h11 starlette"
+        raise rpcnet.ConfigError(text) from None
     listener = await HttpListener.open(setting, bind)
     try:
         yield functools.partial(serve_at, listener)

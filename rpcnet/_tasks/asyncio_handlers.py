@@ -88,7 +88,7 @@ class AsyncioLoop:
         try:
             import trio_asyncio  # noqa: PLC0415 - an extra
         except ImportError as error:
-            raise ConfigError(f"{method} runs under asyncio, for which rpcnet[asyncio] has to be installed") from error
+            raise ConfigError(f"{method} runs under asyncio: pip install trio-asyncio") from error
         self._open: Callable[[], Any] = trio_asyncio.open_loop
         self._current: Any = trio_asyncio.current_loop
         self._loop: Any = None

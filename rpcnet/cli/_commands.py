@@ -70,7 +70,7 @@ class Commands(MutableMapping[str, Any]):
 
 def _import(name: str) -> Any:
     found = getattr(importlib.import_module(f".{name}", __package__), name)
-    alone = typer.Typer(rich_markup_mode=None)  # otherwise the help drops words in brackets, as in rpcnet[reload]
+    alone = typer.Typer(rich_markup_mode=None)  # otherwise the help drops words in square brackets
     if isinstance(found, typer.Typer):
         alone.add_typer(found, name=name)
     else:

@@ -137,7 +137,7 @@ class NodeOptions:
             "--metrics",
             envvar="RPCNET_METRICS",
             metavar="HOST:PORT",
-            help="Serve metrics for Prometheus at this address, under /metrics; needs 'rpcnet[prometheus]'.",
+            help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
         ),
     ] = None
     as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object per line.")] = False

@@ -61,7 +61,7 @@ except ModuleNotFoundError as _error:
     if _error.name != "hypothesis":
         raise
     raise ModuleNotFoundError(
-        "rpcnet.testing.strategies needs Hypothesis, which comes with an extra: pip install 'rpcnet[testing]'",
+        "rpcnet.testing.strategies needs Hypothesis: pip install hypothesis",
         name="hypothesis",
     ) from None
 

@@ -73,4 +73,4 @@ def test_without_a_dashboard_its_packages_are_not_imported() -> None:
         "except rpcnet.ConfigError as error: print(error)\n"
     )
     told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert "pip install 'rpcnet[dashboard]'" in told.stdout
+    assert "pip install h11 starlette" in told.stdout

@@ -88,6 +88,15 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     assert "rpcnet.service" not in done.stderr, done.stderr
 
 
+def test_the_image_and_the_systemd_instructions_require_the_native_engine() -> None:
+    build_stage = (DEPLOY / "Dockerfile").read_text(encoding="utf-8").partition(" AS build\n")[2]
+    assert "ARG RPCNET_BUILD_ENGINE=required" in build_stage.partition("pip install")[0]
+    context = (DEPLOY / "Dockerfile.dockerignore").read_text(encoding="utf-8").split()
+    assert {"!engine", "!hatch_build.py", "engine/target"} <= set(context)
+    page = (DEPLOY.parent / "docs" / "production.md").read_text(encoding="utf-8")
+    assert "RPCNET_BUILD_ENGINE=required /opt/rpcnet/bin/pip install" in page
+
+
 def cpus(quantity: str) -> float:
     return float(quantity.removesuffix("m")) / (1000 if quantity.endswith("m") else 1)
 

@@ -205,7 +205,5 @@ def test_a_handler_under_asyncio_knows_its_call_and_what_it_calls_inherits_the_d
 
 def test_the_error_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "trio_asyncio", None)
-    with pytest.raises(
-        rpcnet.ConfigError, match=r"Knot\.\w+ runs under asyncio, for which rpcnet\[asyncio\] has to be"
-    ):
+    with pytest.raises(rpcnet.ConfigError, match=r"Knot\.\w+ runs under asyncio: pip install trio-asyncio"):
         rpcnet.Node(services=[Knot()])

@@ -157,5 +157,5 @@ def test_a_race_between_two_faults_is_reported_with_the_minimal_schedule() -> No
 def test_without_hypothesis_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "hypothesis", None)
     monkeypatch.delitem(sys.modules, "rpcnet.testing.strategies")
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'rpcnet\[testing\]'"):
+    with pytest.raises(ModuleNotFoundError, match="pip install hypothesis"):
         runpy.run_module("rpcnet.testing.strategies")

@@ -46,7 +46,7 @@ def require_dnspython(setting: str) -> None:
     try:
         import dns.asyncresolver  # noqa: F401, PLC0415 - an extra
     except ImportError as error:
-        raise ConfigError(f"{setting}: queries DNS, for which rpcnet[dns] has to be installed") from error
+        raise ConfigError(f"{setting}: queries DNS, which needs dnspython: pip install dnspython") from error
 
 
 class DnsResolver:

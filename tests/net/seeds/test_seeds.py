@@ -132,7 +132,7 @@ def test_dns_seeds_without_dnspython_are_rejected_with_the_name_of_the_extra(
 ) -> None:
     monkeypatch.setitem(sys.modules, "dns", None)
     monkeypatch.setitem(sys.modules, "dns.asyncresolver", None)
-    with pytest.raises(rpcnet.ConfigError, match=r"rpcnet\[dns\] has to be installed") as caught:
+    with pytest.raises(rpcnet.ConfigError, match="pip install dnspython") as caught:
         rpcnet.Node("a", seeds=[seed])
     assert seed in str(caught.value)
     rpcnet.Node("a", seeds=[A, "file:///seeds", Source(list)])
