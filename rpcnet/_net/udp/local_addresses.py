@@ -69,6 +69,7 @@ class LocalAddresses:
         Raises:
             OSError: what ``recvmsg`` raises.
         """
+        assert sys.platform == "linux"  # noqa: S101 - for type checkers; see `of`
         data, ancillary, _, name = self._socket.recvmsg(size, _ANCILLARY_BYTES)
         return data, self.learn(name if self._is_ipv4 else from_socket(name), ancillary)
 
@@ -89,7 +90,7 @@ class LocalAddresses:
             OSError: what ``sendto`` raises.
         """
         source = address if isinstance(address, _Source) else self._latest.get(address)
-        if source is not None:
+        if sys.platform == "linux" and source is not None:
             try:
                 return self._socket.sendmsg((data,), source.control, 0, address)
             except OSError as error:

@@ -51,12 +51,12 @@ from .routes import max_payload_bytes, route_problem, scope_problem
 
 T = TypeVar("T")
 _BUFFER_BYTES = 4 << 20
+_MIN_BUFFER_BYTES = 1 << 16
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33  # Linux, socket(7); not in the socket module of Python 3.11
 _SO_MEMINFO = 55  # Linux, not in the socket module
 _MEMORY_INFO = struct.Struct("=9I")  # the last one is SK_MEMINFO_DROPS
 _IP_RECVERR, _IPV6_RECVERR = 11, 25  # Linux, ip(7) and ipv6(7); not in the socket module of Python 3.11
 _ERRORS = (_IP_RECVERR, _IPV6_RECVERR)
-_ERROR_QUEUE: int = getattr(socket, "MSG_ERRQUEUE", 0)
 _EXTENDED_ERROR = struct.Struct("=IB11x2x")  # sock_extended_err: errno and origin; the offender's address follows
 _ORIGINS_OF_NETWORK = (2, 3)  # ICMP and ICMPv6
 _OFFENDERS_IPV4, _OFFENDERS_IPV6 = slice(20, 24), slice(24, 40)  # in sockaddr_in and sockaddr_in6 after it
@@ -237,9 +237,11 @@ class UdpPort:
 
     def _read_errors(self) -> None:
         """Read the error queue, up to a limit; if more is left, the socket becomes readable again."""
-        for _ in range(_MAX_ERRORS_AT_ONCE if self._has_error_queue else 0):
+        if sys.platform != "linux" or not self._has_error_queue:
+            return
+        for _ in range(_MAX_ERRORS_AT_ONCE):
             try:
-                _, ancillary, _, destination = self._socket.recvmsg(0, _ANCILLARY_BYTES, _ERROR_QUEUE)
+                _, ancillary, _, destination = self._socket.recvmsg(0, _ANCILLARY_BYTES, socket.MSG_ERRQUEUE)
             except OSError:
                 return
             if not any(_is_refusal(data, destination[0]) for _, kind, data in ancillary if kind in _ERRORS):
@@ -381,17 +383,29 @@ def _open_socket(ip: str) -> socket.socket:
     sock.settimeout(0.0)
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    if sys.platform == "win32":  # otherwise another socket could bind the same port and take its datagrams
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
     for forced, plain in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
-        sock.setsockopt(socket.SOL_SOCKET, plain, _BUFFER_BYTES)
-        if _LOOPBACK_MTU_FILE.exists():  # Linux: with the privilege, beyond the system's limit
+        _enlarge_buffer(sock, plain)
+        if sys.platform == "linux":  # with the privilege, beyond the system's limit
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, forced, _BUFFER_BYTES)
     return sock
 
 
+def _enlarge_buffer(sock: socket.socket, option: int) -> None:
+    """Ask for a large buffer. Linux reduces a size above its limit; macOS and the BSDs refuse it."""
+    size = _BUFFER_BYTES
+    while size >= _MIN_BUFFER_BYTES:
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, option, size)
+            return
+        size = size * 3 // 4
+
+
 def _enable_error_queue(sock: socket.socket) -> bool:
     """Enable the error queue, with the address of each error; return whether the platform supports it."""
-    if not _ERROR_QUEUE:
+    if sys.platform != "linux":  # Windows has MSG_ERRQUEUE too, but the numbers of the options mean something else
         return False
     is_ipv6 = sock.family == socket.AF_INET6
     level, option = (socket.IPPROTO_IPV6, _IPV6_RECVERR) if is_ipv6 else (socket.IPPROTO_IP, _IP_RECVERR)

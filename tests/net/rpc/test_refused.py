@@ -263,7 +263,7 @@ def test_only_port_unreachable_errors_from_the_host_itself_count(
 
 
 async def test_a_socket_without_an_error_queue_reports_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rpcnet._net.udp.udp._ERROR_QUEUE", 0)
+    monkeypatch.setattr("rpcnet._net.udp.udp._enable_error_queue", lambda _: False)
     async with real_world() as world:
         world.port.send([(b"anybody", world.closed)] * 3)
         assert world.port.receive() is None
