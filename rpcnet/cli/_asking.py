@@ -36,7 +36,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
-from ._outcomes import NO_NODE_HINT, Declared, Misfit, keep_log_quiet, report_error
+from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, Misfit, keep_log_quiet, report_error
 from ._running import beside, ending_signals
 from ._versions import Member, Members, StubMaker
 
@@ -127,7 +127,7 @@ class Question:
         try:
             code = trio.run(self._until_signal, partial(self._in_time, reach), needs_reader)
         except BrokenPipeError:
-            code = 128 + signal.SIGPIPE
+            code = BROKEN_PIPE_CODE
         except KeyboardInterrupt:
             code = 128 + signal.SIGINT
         except (rpcnet.RpcNetError, Declared, Misfit, Unreadable, OSError) as error:
@@ -152,7 +152,7 @@ class Question:
                 nonlocal code
                 if needs_reader:
                     await wait_reader_gone()
-                    code = 128 + signal.SIGPIPE
+                    code = BROKEN_PIPE_CODE
                     scope.cancel()
 
             async with beside(listen), beside(notice_closed_pipe):

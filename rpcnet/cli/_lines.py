@@ -5,18 +5,20 @@ The rules of this file:
 * Threads read and write directly on the file descriptors, and are abandoned when the command is cancelled: no lock of
   Python's own streams can keep the process from ending.
 * A slow reader slows down a command that ends on its own, and through it the stream from the node. If the reader has
-  gone, the command ends, even if there is nothing to print.
+  gone, the command ends: on Linux even if there is nothing to print, elsewhere with the next line.
 * A serving command writes to a queue: no reader, slow or gone, affects its node.
 * Control characters in a node's data never reach a terminal.
 """
 
 from __future__ import annotations
 
+import errno
 import json
 import math
 import os
 import select
 import stat
+import sys
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import Any, Self
@@ -101,10 +103,25 @@ def write_all(descriptor: int, line: bytes) -> None:
     """Write all of it; blocks, also if the descriptor is non-blocking."""
     while line:
         try:
-            line = line[os.write(descriptor, line) :]
+            line = line[_write(descriptor, line) :]
         except BlockingIOError:  # the parent process may have made the descriptor non-blocking
             select.select([], [descriptor], [])
 
+
+if sys.platform == "win32":
+
+    def _write(descriptor: int, data: bytes) -> int:
+        """Write through a raw file, which converts UTF-8 for a console; ``os.write`` would use its code page."""
+        try:
+            with open(descriptor, "wb", buffering=0, closefd=False) as file:
+                return file.write(data)
+        except OSError as error:
+            if error.errno == errno.EINVAL:  # how Windows reports a pipe without a reader
+                raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
+            raise
+
+else:
+    _write = os.write
 
 _CHUNK = 65536
 
@@ -135,8 +152,8 @@ async def write_output(data: bytes) -> None:
 
 
 async def wait_reader_gone(output: int = 1) -> None:
-    """Wait until the reader of a pipe has gone, as after ``| head``; never returns for other files."""
-    if not stat.S_ISFIFO(os.fstat(output).st_mode):
+    """Wait until the reader of a pipe has gone, as after ``| head``; never returns for other files or systems."""
+    if sys.platform != "linux" or not stat.S_ISFIFO(os.fstat(output).st_mode):
         await trio.sleep_forever()
     await trio.lowlevel.wait_readable(output)  # the writing end becomes readable when the reader has gone
 

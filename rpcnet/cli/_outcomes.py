@@ -25,6 +25,8 @@ from rpcnet import _attrs as attrs
 from rpcnet.errors import ApplicationError, ConfigError, SecurityError, StatusError
 
 _NOWHERE = logging.NullHandler()
+BROKEN_PIPE_CODE = 141
+"""The exit code if the reader of standard output has gone: 128 + SIGPIPE, also on Windows, which has no such signal."""
 
 debugging: ContextVar[bool] = ContextVar("debugging", default=False)
 """Whether ``--debug`` was given."""

@@ -23,7 +23,7 @@ from rpcnet._net.security.secrets_file import check_strength, derive_key, read_k
 from rpcnet._net.variables import read_variable, secret_from_environment
 from rpcnet.errors import ConfigError, RpcNetError, Unavailable
 
-from ._outcomes import NO_NODE_HINT, report_error, to_line
+from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, report_error, to_line
 
 LOCAL = "127.0.0.1:7946"
 _CLUSTER = "rpcnet"
@@ -83,7 +83,7 @@ def quick_ping(words: list[str]) -> int | list[str]:
         check_flags(answer[0], ready=options.ready)
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # for Python's own flush at the end
-        return 128 + signal.SIGPIPE
+        return BROKEN_PIPE_CODE
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     except RpcNetError as error:
@@ -138,7 +138,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
             with socket.socket(family, kind, protocol) as port:
                 port.connect(place)
                 return _wait_for_answer(port, question, ends)
-        except ConnectionRefusedError:
+        except (ConnectionRefusedError, ConnectionResetError):  # the second on Windows
             continue
         except OSError:
             return None

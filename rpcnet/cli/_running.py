@@ -4,6 +4,7 @@ The rules of this file:
 
 * SIGTERM and SIGINT have the same effect on a node. A signal that was ignored when the process began stays ignored, as
   usual for processes started with ``nohup`` or in the background.
+* Windows cannot send SIGTERM to another process. Ctrl-Break, which process managers send there, counts as SIGTERM.
 * The second signal ends the process in the signal handler itself, so that it works even if the event loop is blocked,
   for instance by the RPC handler that delays the drain.
 * Errors are raised without an exception group.
@@ -13,14 +14,25 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from types import FrameType
 from typing import Any
 
 import trio
 
 _ENDING = (signal.SIGTERM, signal.SIGINT)
+
+
+@contextmanager
+def receive_signals(*numbers: int) -> Iterator[AsyncIterator[int]]:
+    """Receive signals like :func:`trio.open_signal_receiver`, with Ctrl-Break as SIGTERM."""
+    with trio.open_signal_receiver(*numbers) as signals, ExitStack() as stack:
+        if sys.platform == "win32":
+            before = signal.signal(signal.SIGBREAK, lambda *_: signal.raise_signal(signal.SIGTERM))
+            stack.callback(signal.signal, signal.SIGBREAK, before)
+        yield signals
 
 
 @contextmanager
@@ -31,7 +43,7 @@ def ending_signals() -> Iterator[AsyncIterator[int] | None]:
         an iterator with a single element; None if all these signals are ignored.
     """
     obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
-    with trio.open_signal_receiver(*obeyed) if obeyed else nullcontext() as signals:
+    with receive_signals(*obeyed) if obeyed else nullcontext() as signals:
         receivers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
         has_come = False
 

@@ -27,6 +27,7 @@ import math
 import os
 import signal
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
@@ -243,6 +244,8 @@ class _Manager:
 
     async def tell(self, message: bytes) -> None:
         """Send a message; wait while the queue is full."""
+        if sys.platform == "win32":  # it has neither systemd nor such sockets
+            return
         try:
             with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
                 await manager.connect(f"\0{self._path[1:]}" if self._path.startswith("@") else self._path)

@@ -10,8 +10,7 @@ The rules of this file:
 from __future__ import annotations
 
 import os
-import termios
-import tty
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -22,6 +21,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ._keyboard import read_keys, unbuffered_keys
 from ._lines import print_raw, printable
 from ._running import beside
 
@@ -56,6 +56,8 @@ def text_of(value: object) -> Text:
 def rendered(shown: RenderableType) -> str:
     """Return a table as text, with colours if standard output is a terminal."""
     is_terminal = os.isatty(1)
+    if sys.platform == "win32":
+        is_terminal = is_terminal and not Console().legacy_windows  # an old console would print the escape codes
     console = Console(force_terminal=is_terminal, width=None if is_terminal else _WIDE)
     with console.capture() as captured:
         console.print(shown)
@@ -119,22 +121,13 @@ async def until_q(terminal: int = 0) -> AsyncGenerator[None, None]:
     if not os.isatty(terminal):
         yield
         return
-    before = termios.tcgetattr(terminal)
-    tty.setcbreak(terminal, termios.TCSADRAIN)  # delivers keys without Enter; Ctrl-C still sends a signal
-    try:
-        with trio.CancelScope() as scope:
-            async with beside(partial(_wait_for_q, terminal, scope)):
-                yield
-    finally:
-        termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+    with unbuffered_keys(terminal), trio.CancelScope() as scope:
+        async with beside(partial(_wait_for_q, terminal, scope)):
+            yield
 
 
 async def _wait_for_q(terminal: int, scope: trio.CancelScope) -> None:
-    while True:
-        await trio.lowlevel.wait_readable(terminal)
-        keys = os.read(terminal, 64)
-        if not keys:  # the terminal is closed, and a signal will end the process
-            return
+    while keys := await read_keys(terminal):  # if the terminal is closed, a signal will end the process
         if {*keys} & {*b"qQ"}:
             scope.cancel()
 

@@ -7,12 +7,14 @@ The rules of ``--reload``:
 * The child has a process group of its own. So Ctrl-C reaches only this process, which forwards every signal: the first
   one drains, the second one ends the child immediately, as without reloading.
 * The child also drains if this process dies unexpectedly; it notices that the other end of a pipe is closed.
+* Windows has no signals between processes, so there each one is written to that pipe, and the child raises it itself.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
@@ -30,7 +32,11 @@ from rpcnet import _attrs as attrs
 
 from ._application import ApplicationMistake, Server, import_application, make_application
 from ._node_options import NodeOptions, running_node
+from ._running import receive_signals
 from ._serving import run_until_signal, serve
+
+if sys.platform == "win32":
+    import msvcrt
 
 __all__ = ["run"]
 
@@ -96,11 +102,18 @@ def _refuse_options(context: typer.Context, application: str, server: Server) ->
 
 
 def _end_with(pipe: int) -> None:
-    """Send SIGTERM to this process when the other end of a pipe is closed."""
+    """Send SIGTERM to this process when the other end of a pipe is closed, and the signals that are written to it."""
 
     def wait() -> None:
-        os.read(pipe, 1)
-        os.kill(os.getpid(), signal.SIGTERM)
+        if sys.platform == "win32":
+            descriptor = msvcrt.open_osfhandle(pipe, os.O_RDONLY)
+            with open(descriptor, "rb", buffering=0) as numbers:  # noqa: PTH123 - a descriptor
+                while number := numbers.read(1):
+                    signal.raise_signal(number[0])
+            signal.raise_signal(signal.SIGTERM)
+        else:
+            os.read(pipe, 1)
+            os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=wait, name="rpcnet reload", daemon=True).start()
 
@@ -115,9 +128,8 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
         import watchfiles  # noqa: PLC0415 - an extra
     except ModuleNotFoundError:
         raise rpcnet.ConfigError("--reload needs watchfiles: pip install 'rpcnet[reload]'") from None
-    reader, _ = os.pipe()  # the other end is closed when this process ends, for whatever reason
-    running = _Running([sys.executable, "-m", "rpcnet", *arguments, "--ends-with", str(reader)], reader)
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+    running = _Running([sys.executable, "-m", "rpcnet", *arguments])
+    with receive_signals(signal.SIGINT, signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(running.obey, signals)
             nursery.start_soon(running.look, watchfiles.awatch(".", watch_filter=watchfiles.PythonFilter()))
@@ -131,7 +143,8 @@ class _Running:
     """The command, and its state since the last start."""
 
     command: Sequence[str]
-    pipe: int
+    _pipe: int | None = None
+    """The writing end of the pipe to the child. It is closed when this process ends, for whatever reason."""
     _process: trio.Process | None = None
     _is_over: bool = False
     _is_stale: trio.Event = attrs.field(factory=trio.Event)
@@ -154,8 +167,31 @@ class _Running:
                     self._send(signal.SIGTERM)
 
     def _send(self, number: int) -> None:
-        if self._process is not None:
+        if sys.platform == "win32":
+            if self._pipe is not None:
+                with suppress(OSError):  # the child has ended
+                    os.write(self._pipe, bytes([number]))
+        elif self._process is not None:
             self._process.send_signal(number)
+
+    async def _start(self) -> trio.Process:
+        """Start the child in a process group of its own, with the reading end of a new pipe."""
+        if self._pipe is not None:
+            os.close(self._pipe)
+        reader, self._pipe = os.pipe()
+        try:
+            if sys.platform == "win32":
+                handle = msvcrt.get_osfhandle(reader)
+                os.set_handle_inheritable(handle, True)  # noqa: FBT003 - positional only
+                return await trio.lowlevel.open_process(
+                    [*self.command, "--ends-with", str(handle)],
+                    creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
+                    close_fds=False,
+                )
+            command = [*self.command, "--ends-with", str(reader)]
+            return await trio.lowlevel.open_process(command, process_group=0, pass_fds=[reader])
+        finally:
+            os.close(reader)
 
     def _remove_bytecode(self) -> None:
         """Remove the bytecode of changed files: Python misses an edit of the same size within the same second."""
@@ -169,7 +205,7 @@ class _Running:
             while True:
                 self._remove_bytecode()
                 self._is_stale = trio.Event()
-                self._process = await trio.lowlevel.open_process(self.command, process_group=0, pass_fds=[self.pipe])
+                self._process = await self._start()
                 code = await self._process.wait()
                 if not self._is_stale.is_set():
                     typer.echo(f"ended with {code}; it restarts when a Python file changes", err=True)

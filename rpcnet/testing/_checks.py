@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -88,7 +89,7 @@ def checked_call(method: Any, is_right: Callable[[Any], object], rule: str, *arg
 @contextmanager
 def promptly(where: str, rule: str) -> Iterator[None]:
     """Interrupt code that does not return, and raise the error for a broken rule. For synchronous functions only."""
-    if not _can_interrupt():
+    if sys.platform == "win32" or not _can_interrupt():
         yield
         return
 
@@ -107,6 +108,6 @@ def promptly(where: str, rule: str) -> Iterator[None]:
 
 
 def _can_interrupt() -> bool:
-    if not hasattr(signal, "setitimer") or threading.current_thread() is not threading.main_thread():
+    if sys.platform == "win32" or threading.current_thread() is not threading.main_thread():
         return False
     return signal.getitimer(signal.ITIMER_REAL)[0] == 0.0

@@ -207,7 +207,10 @@ class Watchdog(trio.abc.Instrument):
             sys.__stderr__.write(text)
             sys.__stderr__.flush()
         if self._watched is threading.main_thread() and callable(signal.getsignal(signal.SIGINT)):
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            if sys.platform == "win32":
+                signal.raise_signal(signal.SIGINT)
+            else:
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
 
 class _Look(trio.abc.Instrument):

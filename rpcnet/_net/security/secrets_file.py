@@ -10,6 +10,8 @@ The rules of this file:
 * The user's own file must not be a link, and only that user may read it. Files that an administrator names may be
   links, belong to root and be readable by their group: this is how Kubernetes Secrets and systemd's ``LoadCredential=``
   reach processes that do not run as root. The same rule applies to private keys and gossip keys.
+* Windows has no modes, and its access control lists are not checked. There, the user's file is in ``%LOCALAPPDATA%``,
+  which other users cannot read.
 * A byte-order mark, which some editors add, is not part of the secret.
 """
 
@@ -20,6 +22,7 @@ import os
 import secrets
 import stat
 import string
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,6 +38,7 @@ MAX_FILE_BYTES = 1 << 20
 _NEEDED_BITS = 128
 _NEEDED_KINDS = 8
 _ROOT = 0
+_O_NOFOLLOW, _O_NONBLOCK = getattr(os, "O_NOFOLLOW", 0), getattr(os, "O_NONBLOCK", 0)  # not on Windows
 _ADVICE = 'use what `python -c "import secrets; print(secrets.token_urlsafe(32))"` prints'
 _DIGITS, _HEXADECIMAL = frozenset(string.digits), frozenset(string.hexdigits)
 _LOWER, _UPPER = frozenset(string.ascii_lowercase), frozenset(string.ascii_uppercase)
@@ -93,8 +97,12 @@ def _alphabet_size(used: set[str]) -> int:
 
 
 def secret_path() -> Path:
-    base = os.environ.get("XDG_DATA_HOME", "")
-    directory = Path(base) if base.startswith("/") else Path.home() / ".local" / "share"
+    directory = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not directory.is_absolute():
+        if sys.platform == "win32":
+            directory = Path(os.environ.get("LOCALAPPDATA") or Path.home() / "AppData" / "Local")
+        else:
+            directory = Path.home() / ".local" / "share"
     return directory / "rpcnet" / "secret"
 
 
@@ -123,17 +131,22 @@ def _create(place: Path) -> None:
             file.flush()
             os.fsync(file.fileno())
         try:
-            os.link(draft, place)
+            if sys.platform == "win32":  # renaming never replaces a file there, and an open link cannot be removed
+                draft.rename(place)
+            else:
+                os.link(draft, place)
         except FileExistsError:
             return  # another process was faster; its secret is used
     finally:
-        draft.unlink()
+        draft.unlink(missing_ok=True)
 
 
 def _read(place: Path) -> bytes:
-    descriptor = os.open(place, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    if sys.platform == "win32" and place.is_symlink():
+        raise SecurityError(f"secret file {place}: must be a regular file")
+    descriptor = os.open(place, os.O_RDONLY | _O_NOFOLLOW | _O_NONBLOCK)
     forbidden = stat.S_IRWXG | stat.S_IRWXO
-    found = _read_checked(descriptor, f"secret file {place}", place, {os.geteuid()}, forbidden)
+    found = _read_checked(descriptor, f"secret file {place}", place, forbidden, allows_root=False)
     return without_bom(found).strip()
 
 
@@ -150,9 +163,9 @@ def read_private(place: Path, what: str) -> bytes:
             the content.
         OSError: it cannot be read.
     """
-    descriptor = os.open(place, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    descriptor = os.open(place, os.O_RDONLY | _O_NONBLOCK)
     forbidden = stat.S_IRWXO | stat.S_IWGRP | stat.S_IXGRP
-    return _read_checked(descriptor, what, place, {os.geteuid(), _ROOT}, forbidden)
+    return _read_checked(descriptor, what, place, forbidden, allows_root=True)
 
 
 def read_key_lines(path: Path) -> Iterator[tuple[str, str]]:
@@ -181,15 +194,16 @@ def without_bom(data: bytes) -> bytes:
         return data
 
 
-def _read_checked(descriptor: int, what: str, place: Path, owners: set[int], forbidden: int) -> bytes:
+def _read_checked(descriptor: int, what: str, place: Path, forbidden: int, *, allows_root: bool) -> bytes:
     try:
         about = os.fstat(descriptor)
         if not stat.S_ISREG(about.st_mode):
             raise SecurityError(f"{what}: must be a regular file")
-        if about.st_uid not in owners:
-            raise SecurityError(f"{what}: must belong to the user who runs this process")
-        if about.st_mode & forbidden:
-            raise SecurityError(f"{what}: must not be accessible to others; {_how_to_close(place, forbidden)}")
+        if sys.platform != "win32":
+            if about.st_uid != os.geteuid() and not (allows_root and about.st_uid == _ROOT):
+                raise SecurityError(f"{what}: must belong to the user who runs this process")
+            if about.st_mode & forbidden:
+                raise SecurityError(f"{what}: must not be accessible to others; {_how_to_close(place, forbidden)}")
         with open(descriptor, "rb", closefd=False) as file:
             return file.read(MAX_FILE_BYTES)
     finally:

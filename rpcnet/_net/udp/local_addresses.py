@@ -69,7 +69,8 @@ class LocalAddresses:
         Raises:
             OSError: what ``recvmsg`` raises.
         """
-        assert sys.platform == "linux"  # noqa: S101 - for type checkers; see `of`
+        if sys.platform != "linux":  # for the type checker: there is no instance on other systems
+            raise NotImplementedError
         data, ancillary, _, name = self._socket.recvmsg(size, _ANCILLARY_BYTES)
         return data, self.learn(name if self._is_ipv4 else from_socket(name), ancillary)
 

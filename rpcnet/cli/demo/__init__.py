@@ -13,13 +13,17 @@ import typer
 from rich.console import Console
 
 import rpcnet
+from rpcnet.cli._outcomes import BROKEN_PIPE_CODE
+from rpcnet.cli._running import receive_signals
 
 from .job import Snapshot, snapshot, standard_library
 from .run import DemoFailed, Summary, as_text, run, worker_names
 from .view import View
-from .workers import ENDING_SIGNALS, Workers, messages
+from .workers import Workers, messages
 
 __all__ = ["demo"]
+
+_ENDING_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 
 
 def demo(
@@ -50,8 +54,8 @@ def demo(
     if not files.files:
         raise typer.BadParameter(f"there is no file under {files.root}", param_hint="--input")
     result = _run(files, workers, _PipedConsole(quiet=as_json))
-    if isinstance(result, signal.Signals):
-        raise typer.Exit(128 + result)
+    if isinstance(result, int):
+        raise typer.Exit(result)
     typer.echo(json.dumps(result.as_data(), indent=2) if as_json else "\n" + as_text(result))
     raise typer.Exit(0 if result.ok else 1)
 
@@ -63,7 +67,8 @@ class _PipedConsole(Console):
         raise BrokenPipeError
 
 
-def _run(files: Snapshot, workers: int, console: Console) -> Summary | signal.Signals:
+def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
+    """Return the summary, or the exit code if the demo was interrupted."""
     problems = ""
     try:
         with Workers(worker_names(workers), files.root) as processes, View(console) as view:
@@ -73,20 +78,20 @@ def _run(files: Snapshot, workers: int, console: Console) -> Summary | signal.Si
     except* BrokenPipeError:
         pass
     if not problems:
-        return signal.SIGPIPE
+        return BROKEN_PIPE_CODE
     typer.echo(problems, err=True)
     raise typer.Exit(1)
 
 
-async def _run_until_signal(files: Snapshot, workers: int, view: View, processes: Workers) -> Summary | signal.Signals:
-    """Run the demo. On SIGINT, SIGTERM or SIGHUP, unless ignored, end it in order and return the signal."""
-    result: list[Summary | signal.Signals] = []
-    obeyed = [number for number in ENDING_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
-    with trio.open_signal_receiver(*obeyed) as signals:
+async def _run_until_signal(files: Snapshot, workers: int, view: View, processes: Workers) -> Summary | int:
+    """Run the demo. On SIGINT, SIGTERM or SIGHUP, unless ignored, end it in order and return the exit code."""
+    result: list[Summary | int] = []
+    obeyed = [number for number in _ENDING_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    with receive_signals(*obeyed) as signals:
         async with trio.open_nursery() as nursery:
 
             async def obey() -> None:
-                result.append(signal.Signals(await anext(signals)))
+                result.append(128 + await anext(signals))
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(obey)

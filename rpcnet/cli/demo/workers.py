@@ -2,24 +2,25 @@
 
 The rules of this file:
 
-* Workers are forked from the demo, which has already imported everything that they need: a new import would take a
-  second per worker. They are forked before Trio starts, while the process has only one thread, and then wait for the
-  address of the coordinator.
-* Each worker is connected to the demo by a pipe. When the demo ends, for whatever reason, the pipe closes, and the
-  worker leaves the cluster and ends.
+* Each worker is a new interpreter: Windows cannot fork, and on macOS a forked process may crash in system libraries.
+  All of them start at once, the replacement too, and then wait for the address of the coordinator.
+* A worker reads its orders from standard input, so the secret is not in its arguments. When the demo ends, for whatever
+  reason, that pipe closes, and the worker leaves the cluster and ends.
+* A worker that fails writes the reason to standard output.
+* Ctrl-C in the terminal reaches only the demo, which then ends the workers in order.
 """
 
 from __future__ import annotations
 
-import multiprocessing
+import json
 import os
 import secrets
-import signal
+import subprocess
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Self
+from typing import BinaryIO, Self
 
 import trio
 
@@ -28,9 +29,8 @@ from rpcnet import _attrs as attrs
 
 from .job import FileReport, analyse
 
-__all__ = ["ENDING_SIGNALS", "Analyser", "Workers", "config", "messages", "security"]
+__all__ = ["Analyser", "Workers", "config", "messages", "security", "work"]
 
-ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 GOODBYE_SECONDS = 4.0
 """Seconds that workers get to leave before they are killed."""
 
@@ -89,32 +89,27 @@ class Workers:
     """
 
     def __init__(self, names: Iterable[str], root: Path) -> None:
-        rpcnet.Node()  # imports the networking code, which the workers then share
         self.secret = secrets.token_urlsafe(32)
         """The secret of the cluster."""
-        self._pipes: dict[str, Connection] = {}
-        self._processes: dict[str, multiprocessing.context.ForkProcess] = {}
-        context = multiprocessing.get_context("fork")
-        for name in names:
-            self._pipes[name], pipe = context.Pipe()
-            arguments = (name, root, self.secret, pipe, list(self._pipes.values()))
-            self._processes[name] = context.Process(target=_work, args=arguments, daemon=True)
-            self._processes[name].start()
-            pipe.close()
+        self._root = root
+        self._processes = {name: _spawn() for name in names}
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         for process in self._processes.values():
-            process.kill()
-            process.join()
+            with process:  # closes the pipes, and waits
+                process.kill()
 
-    def start(self, name: str, seed: str) -> int | None:
+    def start(self, name: str, seed: str) -> int:
         """Make a worker join a node, and return its process id."""
-        with suppress(BrokenPipeError):  # it has ended, and the demo will notice
-            self._pipes[name].send(seed)
-        return self._processes[name].pid
+        process = self._processes[name]
+        orders = json.dumps([name, seed, str(self._root), self.secret])
+        if process.stdin is not None:
+            with suppress(OSError):  # it has ended, and the demo will notice
+                process.stdin.write(f"{orders}\n".encode())
+        return process.pid
 
     def kill(self, name: str) -> None:
         """Kill one worker with SIGKILL, as the kernel does when memory runs out."""
@@ -122,47 +117,58 @@ class Workers:
 
     def failures(self) -> dict[str, str]:
         """Return why workers have ended, by name."""
-        return {name: _reason(self._pipes[name]) for name, each in self._processes.items() if not each.is_alive()}
+        return {name: _reason(process) for name, process in self._processes.items() if process.poll() is not None}
 
     async def end(self) -> None:
         """Ask all workers to leave, and wait for them for a limited time. Cannot be cancelled."""
-        for pipe in self._pipes.values():
-            pipe.close()
+        for process in self._processes.values():
+            if process.stdin is not None:
+                process.stdin.close()
         with trio.CancelScope(shield=True, deadline=trio.current_time() + GOODBYE_SECONDS):
             for process in self._processes.values():
-                await trio.lowlevel.wait_readable(process.sentinel)
+                await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True)
 
 
-def _reason(pipe: Connection) -> str:
-    try:
-        return str(pipe.recv())
-    except (EOFError, OSError):
-        return "it said nothing"
+def _spawn() -> subprocess.Popen[bytes]:
+    """Start a worker that finds its modules where this process does."""
+    return subprocess.Popen(  # noqa: S603 - a fixed command
+        [sys.executable, "-P", "-c", f"from {__name__} import work; work()"],
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+        bufsize=0,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+        creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # the same on Windows
+    )
 
 
-def _work(name: str, root: Path, secret: str, pipe: Connection, inherited: Iterable[Connection]) -> None:
-    """Wait for the address of the coordinator in a newly forked process, join, and serve until the pipe closes."""
-    for other in inherited:
-        other.close()  # otherwise these pipes would stay open after the demo has ended
-    os.setsid()  # Ctrl-C in the terminal reaches only the demo, which then ends the workers in order
-    for number in ENDING_SIGNALS:
-        signal.signal(number, signal.SIG_DFL)
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 1)
-    os.dup2(nowhere, 2)
-    try:
-        trio.run(_serve, name, pipe.recv(), root, secret, pipe.fileno())
-    except EOFError:  # the demo ended before it needed this worker
-        return
-    except Exception as error:  # noqa: BLE001 - the demo reports it
-        pipe.send(messages(error))
+def _reason(process: subprocess.Popen[bytes]) -> str:
+    said = process.stdout.read().decode(errors="replace") if process.stdout else ""
+    return said or f"it ended with code {process.returncode}"
 
 
-async def _serve(name: str, seed: str, root: Path, secret: str, pipe: int) -> None:
+def work() -> None:
+    """Be a worker: wait for the address of the coordinator, join, and serve until standard input closes."""
+    rpcnet.Node(security=security(secrets.token_urlsafe(32)))  # imports the networking code while there is time
+    # On Windows, loading a library can hang while another thread reads standard input, so the pipe is moved away.
+    pipe = open(os.dup(0), "rb", buffering=0)  # noqa: PTH123, SIM115 - a thread may read it until the process ends
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    if orders := pipe.readline():  # empty if the demo ended before it needed this worker
+        name, seed, root, secret = json.loads(orders)
+        try:
+            trio.run(_serve, name, seed, Path(root), secret, pipe)
+        except Exception as error:  # noqa: BLE001 - the demo reports it
+            sys.stdout.buffer.write(messages(error).encode(errors="backslashreplace"))
+            sys.stdout.flush()
+    os._exit(0)  # does not wait for the thread that reads the pipe
+
+
+async def _serve(name: str, seed: str, root: Path, secret: str, pipe: BinaryIO) -> None:
     async with trio.open_nursery() as nursery:
 
         async def end_with_demo() -> None:
-            await trio.lowlevel.wait_readable(pipe)
+            await trio.to_thread.run_sync(pipe.read, 1, abandon_on_cancel=True)
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(end_with_demo)
