@@ -5,7 +5,7 @@ The rules of this file:
 * A value is sent as its annotation says, so an annotation that is too vague is rejected when the service is declared;
   the error names the place.
 * :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
-  classes that contain themselves.
+  classes and aliases that contain themselves.
 * The members of a union must have different Python types, because the type of a value selects the member.
 * A stream is not a value: it can only be one parameter or the result, and its items are values.
 """
@@ -29,6 +29,7 @@ from rpcnet import _attrs as attrs
 from ._arrays import TypedArray, read_array_type
 from ._fields import Field, Unsupported, own_code, read_fields
 from ._models import is_model, is_text_class, is_typed_dict, read_model, without_pydantic
+from ._services.aliases import MAX_NESTING, filled, is_alias, nesting, without_alias
 from .errors import ConfigError
 
 __all__ = [
@@ -117,7 +118,7 @@ _KEY_FORMS = (Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
 
 def strip(annotation: Any) -> Any:
-    """Return what is inside NewType, Annotated and a ``type`` alias."""
+    """Return what is inside NewType, Annotated and a ``type`` alias; an invalid alias is returned as it is."""
     while True:
         if annotation is None:
             return type(None)
@@ -125,8 +126,11 @@ def strip(annotation: Any) -> Any:
             annotation = annotation.__supertype__
         elif typing.get_origin(annotation) is typing.Annotated:
             annotation = annotation.__origin__
-        elif type(annotation).__name__ == "TypeAliasType":  # pragma: no cover: Python 3.11, which CI has, knows none
-            annotation = annotation.__value__
+        elif is_alias(annotation):
+            try:
+                annotation = without_alias(annotation)
+            except Unsupported:
+                return annotation  # describe() reports the reason
         else:
             return without_pydantic(annotation)
 
@@ -173,7 +177,7 @@ def describe(annotation: Any) -> Description:
     Raises:
         Unsupported: the annotation is too vague, or is a type that cannot be sent.
     """
-    annotation = strip(annotation)
+    annotation = without_alias(strip(annotation))
     if annotation is Any:
         return Description(Form.ANY, Any)
     origin = typing.get_origin(annotation)
@@ -201,6 +205,8 @@ def describe(annotation: Any) -> Description:
         return _describe_class(annotation)
     if isinstance(annotation, typing.TypeVar):
         raise Unsupported("a type variable is not a type; use a type, also for inherited fields")
+    if isinstance(annotation, (str, typing.ForwardRef)):
+        raise Unsupported("an alias that contains itself must be declared with `type` or TypeAliasType")
     raise Unsupported("its values cannot be sent")
 
 
@@ -239,17 +245,9 @@ def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Description:
         origin = typing.get_origin(base)
         if origin not in (None, typing.Generic) and typing.get_args(base) != getattr(origin, "__parameters__", ()):
             raise Unsupported(f"it derives from {show(base)}; a generic class must keep the type variables of its base")
-    if _nesting(arguments) > _MAX_NESTING:
+    if nesting(arguments) > MAX_NESTING:
         raise Unsupported("its type arguments nest too deep; a class must contain itself with the same arguments")
     return Description(Form.CLASS, cls, arguments)
-
-
-_MAX_NESTING = 16
-
-
-def _nesting(annotations: Sequence[Any]) -> int:
-    """Return how deep the arguments of annotations nest."""
-    return max((1 + _nesting(typing.get_args(each)) for each in annotations), default=0)
 
 
 def _arity(cls: Any) -> int:
@@ -281,16 +279,21 @@ def _describe_tuple(annotation: Any) -> Description:
     return Description(Form.TUPLE, tuple, arguments)
 
 
+def _members(union: Any, above: tuple[Any, ...] = ()) -> Iterator[Any]:
+    """Yield the members of a union, including those of the unions among them."""
+    if union in above:
+        raise Unsupported("an alias can contain itself only inside a list, tuple, dict or class")
+    for member in typing.get_args(union):
+        if typing.get_origin(strip(member)) in (typing.Union, types.UnionType):
+            yield from _members(strip(member), (*above, union))
+        else:
+            yield member
+
+
 def _describe_union(annotation: Any) -> Description:
-    members = tuple(strip(member) for member in typing.get_args(annotation))
-    if Any in members:
+    flat = list(dict.fromkeys(map(strip, _members(annotation))))
+    if Any in flat:
         return Description(Form.ANY, Any)
-    flat: list[Any] = []
-    for member in members:
-        inner = describe(member)
-        if inner.form is Form.ANY:
-            return inner
-        flat.extend(inner.arguments if inner.form is Form.UNION else [member])
     claimed: dict[type, Any] = {}
     for member in flat:
         for runtime in runtime_types(member):
@@ -364,15 +367,7 @@ def fields_of(described: Description) -> Mapping[str, Field]:
     if not described.arguments:
         return fields
     types_of = dict(zip(described.type.__parameters__, described.arguments, strict=True))
-    return {name: attrs.evolve(field, annotation=_filled(field.annotation, types_of)) for name, field in fields.items()}
-
-
-def _filled(annotation: Any, types_of: Mapping[Any, Any]) -> Any:
-    """Replace the type variables in an annotation."""
-    if isinstance(annotation, typing.TypeVar):
-        return types_of.get(annotation, annotation)
-    parameters = () if isinstance(annotation, type) else getattr(annotation, "__parameters__", ())
-    return annotation[tuple([types_of.get(each, each) for each in parameters])] if parameters else annotation
+    return {name: attrs.evolve(field, annotation=filled(field.annotation, types_of)) for name, field in fields.items()}
 
 
 def class_fields(cls: type) -> Mapping[str, Field]:
@@ -434,7 +429,7 @@ def show(annotation: Any) -> str:
 
 
 def parts(annotation: Any) -> Iterator[Description]:
-    """Yield the description of an annotation and of everything inside it, each class once.
+    """Yield the description of an annotation and of everything inside it, going into each part once.
 
     Raises:
         Unsupported: a part of it is not supported.
@@ -464,15 +459,17 @@ def _walk(where: str, annotation: Any, seen: dict[Any, None]) -> Iterator[tuple[
     except Unsupported as error:
         raise ConfigError(f"{where}: {show(annotation)} is not supported: {error}") from None
     yield where, described
+    if described in seen:
+        return
+    seen[described] = None
     if described.form is Form.CLASS:
-        seen[described] = None
         for name, field in fields.items():
             yield from _walk(f"{where}, field {described.type.__name__}.{name}", field.annotation, seen)
     elif described.form not in (Form.LITERAL, Form.ARRAY):
         if described.form is Form.DICT:
             _check_key(where, described.arguments[0])
         if described.form is Form.SET:
-            _check_hashable(where, described.arguments[0])
+            _check_hashable(where, described.arguments[0], ())
         for inner in described.arguments:
             yield from _walk(where, inner, seen)
 
@@ -486,13 +483,13 @@ def _check_key(where: str, key: Any) -> None:
         raise ConfigError(f"{where}: {show(key)} is not supported: a dict's key must be a scalar")
 
 
-def _check_hashable(where: str, element: Any) -> None:
+def _check_hashable(where: str, element: Any, above: tuple[Description, ...]) -> None:
     try:
         described = describe(element)
     except Unsupported:
         return  # as above
     if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
-        for argument in described.arguments:
-            _check_hashable(where, argument)
+        for argument in () if described in above else described.arguments:
+            _check_hashable(where, argument, (*above, described))
     elif described.form in (Form.ANY, Form.BUFFER) or getattr(described.type, "__hash__", None) is None:
         raise ConfigError(f"{where}: {show(element)} is not supported: the elements of a set must be hashable")

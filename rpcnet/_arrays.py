@@ -21,6 +21,7 @@ from typing import Any
 from rpcnet import _attrs as attrs
 
 from ._fields import Unsupported
+from ._services.aliases import MAX_NESTING, without_alias
 
 ELEMENTS = {
     **{f"uint{8 * size}": f"u{size}" for size in (1, 2, 4, 8)},
@@ -108,7 +109,7 @@ def read_array_type(annotation: Any) -> tuple[type, ArrayType] | None:
     numpy = sys.modules.get("numpy")
     if numpy is None or origin is not numpy.ndarray:
         return None
-    shape, dtype = (*arguments, Any, Any)[:2]
+    shape, dtype = map(without_alias, (*arguments, Any, Any)[:2])
     return numpy.ndarray, ArrayType(_elements_of(numpy, dtype), _shape_of(shape))
 
 
@@ -125,7 +126,7 @@ def _shape_of(annotation: Any) -> tuple[int | None, ...] | None:
     sizes = typing.get_args(annotation)
     if typing.get_origin(annotation) is not tuple or Ellipsis in sizes:
         return None
-    return tuple(_size_of(size) for size in sizes)
+    return tuple(_size_of(without_alias(size)) for size in sizes)
 
 
 def _size_of(annotation: Any) -> int | None:
@@ -140,9 +141,8 @@ def _size_of(annotation: Any) -> int | None:
 def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
     """Return the types of elements that ``numpy.dtype[...]`` accepts; empty for all."""
     (scalar,) = typing.get_args(dtype) or (Any,)
-    kinds = typing.get_args(scalar) if isinstance(scalar, types.UnionType) else (scalar,)
     found: dict[str, None] = {}
-    for kind in kinds:
+    for kind in _kinds_of(scalar):
         cls = typing.get_origin(kind) or kind
         if not isinstance(cls, type) or cls in (Any, numpy.generic):
             return ()
@@ -151,6 +151,16 @@ def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
             raise Unsupported(f"arrays of {cls.__name__} cannot be sent{_ADVICE}")
         found |= dict.fromkeys(names)
     return tuple(name for name in ELEMENTS if name in found)
+
+
+def _kinds_of(scalar: Any, depth: int = MAX_NESTING) -> list[Any]:
+    """Return the members of a union, or the annotation alone."""
+    scalar = without_alias(scalar)
+    if typing.get_origin(scalar) not in (typing.Union, types.UnionType):
+        return [scalar]
+    if not depth:
+        raise Unsupported("the type of its elements contains itself")
+    return [kind for member in typing.get_args(scalar) for kind in _kinds_of(member, depth - 1)]
 
 
 def _names_of(numpy: Any, cls: type) -> Iterator[str]:

@@ -95,6 +95,8 @@ class Maker:
         described = describe(annotation)
         key = (described.form, described.type, described.arguments, depth)
         if key not in self._made:
+            # An alias that contains itself finds this, and so nests less deeply each time.
+            self._made[key] = self._st.deferred(lambda: self.of(annotation, depth - 1))
             self._made[key] = self._make(described, depth)
         return self._made[key]
 
@@ -218,8 +220,8 @@ class Maker:
         return st.lists(st.sampled_from(members), min_size=1).map(lambda some: functools.reduce(operator.or_, some))
 
 
-def _height(annotation: Any, above: Mapping[type, None]) -> float:
-    """Return how deeply classes are nested in the smallest value of an annotation."""
+def _height(annotation: Any, above: Mapping[Any, None]) -> float:
+    """Return how deeply classes and tuples are nested in the smallest value of an annotation."""
     described = describe(annotation)
     match described.form:
         case Form.CLASS if described.type in above:
@@ -228,8 +230,10 @@ def _height(annotation: Any, above: Mapping[type, None]) -> float:
             within = {**above, described.type: None}
             required = [field for field in fields_of(described).values() if not field.is_optional]
             return 1 + max((_height(field.annotation, within) for field in required), default=0)
+        case Form.TUPLE if described in above:
+            return math.inf
         case Form.TUPLE:
-            return max((_height(inner, above) for inner in described.arguments), default=0)
+            return 1 + max((_height(inner, {**above, described: None}) for inner in described.arguments), default=0)
         case Form.UNION:
             return min(_height(inner, above) for inner in described.arguments)
     return 0

@@ -52,8 +52,7 @@ class Conversions:
         described = describe(annotation)
         key = (described.form, described.type, described.arguments)
         if key not in self._made:
-            if described.form is Form.CLASS:
-                self._made[key] = self._forward(key)  # used by classes that contain themselves
+            self._made[key] = self._forward(key)  # used by classes and aliases that contain themselves
             self._made[key] = self._make(described)
         return self._made[key]
 

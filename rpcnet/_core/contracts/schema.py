@@ -7,6 +7,7 @@ The rules of this file:
 * Classes and enums are listed by name under ``definitions``, and types refer to them, so a class may contain itself. If
   two classes have the same name, they get different ones, consistently in all methods of a service.
 * Descriptions are self-contained: that of a service has one for each method, with its own definitions.
+* Where an alias contains itself, the repetition is described as ``any``. The conversion still checks its values.
 * Types that released versions do not know are described as ``str`` with a format, which those ignore.
 * The same classes write and read descriptions, including those from peers. Invalid ones are rejected with the place of
   the error.
@@ -290,8 +291,13 @@ class _Describer:
             definitions=self._definitions,
         )
 
-    def read(self, annotation: Any) -> TypeDescription:
+    def read(self, annotation: Any, above: tuple[Description, ...] = ()) -> TypeDescription:
+        """Describe an annotation, which is a part of the containers and unions in ``above``."""
         described = describe(annotation)
+        members = map(describe, described.arguments) if described.form is Form.UNION else ()
+        if any(one in above for one in (described, *members)):
+            return TypeDescription("any")
+        inner = functools.partial(self.read, above=(*above, described))
         match described.form:
             case Form.ANY:
                 return TypeDescription("any")
@@ -309,18 +315,10 @@ class _Describer:
             case Form.LITERAL:
                 return TypeDescription("literal", values=tuple(map(_literal, described.arguments)))
             case Form.UNION:
-                return self._union(described)
+                return _union(described, tuple(map(inner, described.arguments)))
             case form:
                 word = "list" if form is Form.RUN else form.value
-                return TypeDescription(word, items=tuple(map(self.read, described.arguments)))
-
-    def _union(self, described: Description) -> TypeDescription:
-        tags = union_tags(described.arguments)
-        return TypeDescription(
-            "union",
-            items=tuple(map(self.read, described.arguments)),
-            tags=tuple(tags.get(member, "") for member in described.arguments) if tags else (),
-        )
+                return TypeDescription(word, items=tuple(map(inner, described.arguments)))
 
     def _named(self, described: Description) -> str:
         if described not in self._names:
@@ -360,6 +358,12 @@ class _Describer:
             )
             for field in fields.values()
         )
+
+
+def _union(described: Description, items: tuple[TypeDescription, ...]) -> TypeDescription:
+    tags = union_tags(described.arguments)
+    names = tuple(tags.get(member, "") for member in described.arguments) if tags else ()
+    return TypeDescription("union", items=items, tags=names)
 
 
 def _describe_array(array: ArrayType) -> TypeDescription:
