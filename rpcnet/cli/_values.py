@@ -4,7 +4,8 @@ The rules of this file:
 
 * JSON represents the transmitted values: bytes are base64; dates, times, durations, decimals and UUIDs are strings; a
   class is an object; a set is a list; a float that is not finite is ``"NaN"``, ``"Infinity"`` or ``"-Infinity"``. Keys
-  that are not strings are written as JSON within the key. An array is nested lists, which needs numpy.
+  that are not strings are written as JSON within the key. An array is nested lists, which needs numpy; it gets
+  a type of elements that holds the numbers.
 * An enum is written as its value; its name is accepted too, and for a flag ``"READ|WRITE"``. A union member that is
   sent with a name is ``[name, value]``; the value alone is accepted if only one member fits.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
@@ -26,10 +27,11 @@ import json
 import math
 import operator
 import uuid
+import warnings
 from collections.abc import Callable
 from typing import Any
 
-from rpcnet._arrays import is_array
+from rpcnet._arrays import ELEMENTS, is_array
 from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side
@@ -325,9 +327,12 @@ def _float(value: Any, kind: TypeDescription) -> float:
     if type(value) not in (int, float, decimal.Decimal):
         raise _misfit(value, kind)
     try:
-        return float(value)
+        number = float(value)
     except OverflowError:
         raise Misfit("expected float, got an int that is too large for one") from None
+    if math.isinf(number) and isinstance(value, decimal.Decimal):
+        raise Misfit("expected float, got a number that is too large for one")
+    return number
 
 
 def _decimal(value: Any, kind: TypeDescription) -> str:
@@ -356,15 +361,46 @@ def _array(value: Any, kind: TypeDescription) -> Any:
     except ImportError:
         raise Misfit("an array needs numpy: install rpcnet[numpy]") from None
     try:
-        return numpy.array(_any(value, _ANY), kind.elements[0] if kind.elements else None)
-    except (ValueError, TypeError, OverflowError):
+        typed = numpy.array(value, object)
+        numbers = [_element(one) for one in typed.flat]
+        usual = numpy.array(numbers).dtype.name
+    except (ValueError, TypeError, OverflowError, RuntimeError):
         raise _misfit(value, kind) from None
+    elements = sorted(kind.elements or ("int64", "uint64", "float64"), key=lambda name: -numpy.dtype(name).itemsize)
+    for element in (usual, *elements) if usual in (kind.elements or ELEMENTS) else elements:
+        with (
+            contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning),
+            warnings.catch_warnings(action="error"),
+        ):
+            found = numpy.array(numbers, element)
+            if found.dtype.kind in "mM" or all(map(_holds, found, numbers)):
+                return found.reshape(typed.shape)
+    raise Misfit(f"expected {show(kind)}, got elements that it cannot hold")
+
+
+def _element(value: Any) -> Any:
+    """Return an element of an array as a number, or as the text of a date or of a complex number."""
+    if isinstance(value, decimal.Decimal) or value in _NOT_FINITE.values():
+        return _float(value, TypeDescription("float"))
+    if not isinstance(value, (int, float, str)):
+        raise TypeError("not an element")
+    return value
+
+
+def _holds(stored: Any, typed: Any) -> bool:
+    """Return whether an element is the number that was typed. A float32 holds 0.1, because it is printed as 0.1."""
+    if isinstance(typed, str):
+        return bool(stored.dtype.kind == "c" and complex(str(stored)) == complex(typed))
+    if stored.item() == typed or (math.isnan(typed) and stored != stored):  # noqa: PLR0124 - NaN
+        return True
+    is_whole = isinstance(typed, int) or (typed.is_integer() and abs(typed) < 1 << 53)
+    return not is_whole and stored.dtype.kind in "fc" and complex(str(stored)) == typed
 
 
 def _any(value: Any, _: TypeDescription) -> Any:
     match value:
         case decimal.Decimal():
-            return float(value)
+            return _float(value, _ANY)
         case list():
             return [_any(item, _ANY) for item in value]
         case dict():

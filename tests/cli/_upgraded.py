@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import AsyncIterator
 
 import rpcnet
 
+OldMode = enum.Enum("Mode", "KEEP ARCHIVE")
+NewMode = enum.Enum("Mode", "KEEP DELETE ARCHIVE")
+
 
 @rpcnet.service(name="shop")
 class Old:
+    @rpcnet.rpc
+    async def clear(self, mode: OldMode) -> None: ...
+
+    @rpcnet.rpc
+    async def close(self, dry_run: bool) -> None: ...
+
     @rpcnet.rpc
     async def price(self, item: str) -> str:
         return f"1: {item}"
@@ -30,6 +40,12 @@ class Old:
 
 @rpcnet.service(name="shop", version=2)
 class New:
+    @rpcnet.rpc
+    async def clear(self, mode: NewMode) -> None: ...
+
+    @rpcnet.rpc
+    async def close(self, force: bool) -> None: ...
+
     @rpcnet.rpc
     async def price(self, item: str, discount: float = 0.0) -> str:
         return f"2: {item}"

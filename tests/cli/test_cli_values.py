@@ -507,6 +507,55 @@ def test_arrays_are_nested_lists() -> None:
     assert plain([np.array([math.nan]), np.array(["2030-01-02"], "M8[D]")]) == [["NaN"], ["2030-01-02"]]
 
 
+FLOATS = ("float16", "float32", "float64")
+
+
+def array_from(text: str, elements: tuple[str, ...]) -> Any:
+    array = TypeDescription("str", format="array", elements=elements)
+    return Values(method_of("s.m", needed("a", array))).from_text(text, array)
+
+
+@pytest.mark.parametrize(
+    ("text", "elements", "sent"),
+    [
+        ("[1234.5, 50001.0]", FLOATS, "float64 [1234.5, 50001.0]"),
+        ("[50001]", FLOATS[:2], "float32 [50001.0]"),
+        ("[[0.1], [NaN]]", ("float32",), "float32 [[0.10000000149011612], [nan]]"),
+        ('["-Infinity", 1]', (), "float64 [-inf, 1.0]"),
+        ("[-1, 300]", ("uint8", "uint16", "int16"), "int16 [-1, 300]"),
+        ("[2.0]", ("int32",), "int32 [2]"),
+        ("[1, 2]", (), "int64 [1, 2]"),
+        ("[true]", (), "bool [True]"),
+        ('["(1+2j)", 3]', ("complex64",), "complex64 [(1+2j), (3+0j)]"),
+        ('["2030-01-02"]', ("datetime64",), "datetime64[D] [datetime.date(2030, 1, 2)]"),
+    ],
+)
+def test_an_array_gets_a_type_that_holds_its_numbers(text: str, elements: tuple[str, ...], sent: str) -> None:
+    found = array_from(text, elements)
+    assert f"{found.dtype} {found.tolist()}" == sent
+
+
+@pytest.mark.parametrize(
+    ("text", "elements"),
+    [
+        ("[1.9, -2.7]", ("int32",)),
+        ("[300]", ("uint8",)),
+        ("[-1]", ("uint8",)),
+        ("[50000.0]", ("float16",)),
+        ("[1e10]", ("float16",)),
+        ("[0.123456789012]", ("float32",)),
+        ("[9007199254740993, 0.5]", ()),
+        ("[2]", ("bool",)),
+        ('["7"]', ("int32",)),
+        ("[null]", FLOATS),
+        ("[1e999]", FLOATS),
+    ],
+)
+def test_numbers_that_an_array_cannot_hold_are_rejected(text: str, elements: tuple[str, ...]) -> None:
+    with pytest.raises(Misfit, match="expected "):
+        array_from(text, elements)
+
+
 def test_an_array_needs_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "numpy", None)
     array = TypeDescription("str", format="array")
