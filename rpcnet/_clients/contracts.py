@@ -7,11 +7,13 @@ The rules of this file:
 * Incompatible calls are rejected here, before anything is sent; the error names the method and each difference. A
   caller that can choose another server does so: see :class:`Incompatible`.
 * A server that knows fewer parameters accepts calls that do not use the others.
+* Compatible changes that may change what a value means are logged, once for each contract.
 * Without reflection, the contract is assumed to match: the server still checks the values itself.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -19,8 +21,8 @@ from rpcnet._builtin_contracts import Reflection
 from rpcnet._core.calls.bodies import MethodEntry
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._core.contracts.compatibility import ANY_NUMBER, Limit, count_arguments
-from rpcnet._core.contracts.contracts import contract_of
-from rpcnet._core.contracts.fitting import differences
+from rpcnet._core.contracts.contracts import Contract, contract_of
+from rpcnet._core.contracts.fitting import changes
 from rpcnet._core.contracts.schema import read_description
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet.errors import InvalidArgument, NoWorkers, Status, StatusError, Unavailable, Unimplemented
@@ -28,6 +30,8 @@ from rpcnet.service import definition_of
 
 if TYPE_CHECKING:
     from .targets import Target
+
+logger = logging.getLogger("rpcnet.client")
 
 _MAX_DEPTH = 64
 _MAX_VERDICTS = 4096
@@ -136,10 +140,7 @@ async def _compare(session: ClientSession, target: Target, timeout_ms: int) -> L
     if theirs is None:
         return Limit(ANY_NUMBER, version, "")
     ours = None if target.contract is None else target.contract.descriptions[target.name[1]]
-    try:
-        found = [] if ours is None else differences(ours, theirs)
-    except ValueError as error:
-        found = [f"its description cannot be read: {error}"]
+    found = [] if target.contract is None else _problems(session, target.contract, target.name[1], theirs)
     if found:
         return Limit(-1, version, "; ".join(found))
     known = len(theirs.get("parameters", ()))
@@ -147,6 +148,19 @@ async def _compare(session: ClientSession, target: Target, timeout_ms: int) -> L
         return Limit(ANY_NUMBER, version, "")
     reason = f"{target.name[1]!r} takes {known} argument{'' if known == 1 else 's'}"
     return Limit(known, version, reason, Status.INVALID_ARGUMENT)
+
+
+def _problems(session: ClientSession, contract: Contract, method: str, theirs: Mapping[str, Any]) -> list[str]:
+    """Return the differences that prevent calls, and log the warnings that are new."""
+    try:
+        found = changes(contract.descriptions[method], theirs)
+    except ValueError as error:
+        return [f"its description cannot be read: {error}"]
+    for warning in found.warnings:
+        if warning not in contract.reported:
+            contract.reported[warning] = None
+            logger.warning("%s serves another version of %s", session.peer_name, warning)
+    return found.problems
 
 
 async def _describe(session: ClientSession, target: Target, timeout_ms: int) -> dict[str, Any] | None:

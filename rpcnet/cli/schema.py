@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any
 
 import typer
 
 import rpcnet
 from rpcnet._core.contracts.cddl import to_cddl
+from rpcnet._core.contracts.fitting import changes
 
 from ._asking import Question, asking
 from ._description import Unreadable, read_service, service_text
@@ -35,23 +38,48 @@ def schema(
 ) -> None:
     """Show the services of a cluster, with their methods and the classes that they use.
 
-    If nodes serve different versions of a service, each version is shown with its nodes. With --node, only that node is
-    asked. With --json, each version is one line. Built-in services are shown by name: 'rpcnet schema rpcnet.Health'.
+    If nodes serve different versions of a service, each version is shown with its nodes, followed by the changes that
+    prevent calls or may change what a value means. With --node, only that node is asked. With --json, each version is
+    one line. Built-in services are shown by name: 'rpcnet schema rpcnet.Health'.
     The exit codes are those of 'rpcnet call'.
     """
 
     async def ask(members: Members) -> None:
         if as_cddl and question.as_json:
             raise rpcnet.ConfigError("--cddl, --json: name one of the two")
-        for number, version in enumerate(await members.versions(name)):
+        versions = await members.versions(name)
+        for number, version in enumerate(versions):
             nodes = version.nodes if question.node is None else []
             if question.as_json:
                 await print_json({**version.description, "nodes": nodes} if nodes else version.description)
             else:
                 text = await _text(version, nodes, as_cddl=as_cddl)
                 await print_text(f"\n{text}" if number else text)
+        if not question.as_json and not as_cddl:
+            for client, server in itertools.permutations(versions, 2):
+                if client.name == server.name and (lines := list(_changes(client, server))):
+                    sides = f"the version on {', '.join(client.nodes)} calls that on {', '.join(server.nodes)}"
+                    await print_text("\n".join([f"\nif a client with {sides}:", *lines]))
 
     question.ask_members(ask, where=where)
+
+
+def _changes(client: Version, server: Version) -> Iterator[str]:
+    """Yield a line for each change that matters to a client with one version, if it calls a server with another."""
+    theirs = _methods(server)
+    for name, ours in _methods(client).items():
+        if name in theirs:
+            try:
+                found = changes(ours, theirs[name])
+            except ValueError as error:
+                raise Unreadable(str(error)) from None
+            yield from (f"  incompatible: {problem}" for problem in found.problems)
+            yield from (f"  warning: {warning}" for warning in found.warnings)
+
+
+def _methods(version: Version) -> Mapping[str, Any]:
+    methods: Mapping[str, Any] = version.description.get("methods", {version.name: version.description})
+    return methods
 
 
 async def _text(version: Version, nodes: list[str], *, as_cddl: bool) -> str:

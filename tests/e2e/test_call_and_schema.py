@@ -301,6 +301,13 @@ def test_a_member_whose_version_accepts_the_arguments_is_selected(run: Runner) -
             shown = run("schema", "shop.price", *join).said
             assert "service shop, version 1, on old\n  price(item: str) -> str\n" in shown
             assert "service shop, version 2, on new\n  price(item: str, discount: float = 0.0) -> str\n" in shown
+            assert "if a client" not in shown
+            changed = run("schema", "shop", *join).said
+            assert (
+                "if a client with the version on old calls that on new:\n"
+                "  incompatible: shop.clear: parameter 'mode': Mode.ARCHIVE is 2 at the client and 3 at the server\n"
+                "  warning: shop.close: parameter 'dry_run' arrives as 'force' at the server\n"
+            ) in changed
             left = run("leave", "--node", "new", *join)
             assert (left.code, left.said) == (0, "left\n")
 

@@ -268,3 +268,27 @@ def test_the_contract_of_a_previous_process_does_not_affect_early_calls() -> Non
             assert await client.stub(New, wait_for_worker=60).stock() == "n1"
 
     run(scenario, limit=300)
+
+
+def test_a_change_that_may_alter_a_meaning_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    @rpcnet.service(name="disk")
+    class Before:
+        @rpcnet.rpc
+        async def clean(self, dry_run: bool) -> str: ...
+
+    @rpcnet.service(name="disk")
+    class After:
+        @rpcnet.rpc
+        async def clean(self, force: bool) -> str:
+            return name()
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(2, services=lambda _: [After()])
+        [caller] = await cluster.start(1)
+        await cluster.converged()
+        assert {await caller.node.stub(Before).clean(True) for _ in range(20)} == {"n0", "n1"}
+
+    run(scenario, seed=0, limit=300)
+    [logged] = [record for record in caplog.records if "dry_run" in record.getMessage()]
+    assert logged.levelname == "WARNING"
+    assert logged.getMessage().endswith("version of disk.clean: parameter 'dry_run' arrives as 'force' at the server")

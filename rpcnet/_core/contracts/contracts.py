@@ -4,10 +4,12 @@ The rules of this file:
 
 * A contract is created once per class and cached as long as the class exists, so ``node.stub(Service)`` may be called
   in a loop.
-* Hashes are equal if the wire formats are the same. Anything that is not sent is left out: the names of methods,
-  services, classes and enum members, and defaults. The names of parameters are not sent either, but are included, so
-  that swapped parameters are noticed. Anything without an order on the wire is sorted. Classes are numbered in order of
-  appearance, so a class may contain itself.
+* Hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services and
+  classes are left out. The names of parameters and enum members are not sent either, but are included, so that swapped
+  ones are noticed; so are the defaults of values that may be left out. Anything without an order on the wire is sorted.
+  Classes are numbered in order of appearance, so a class may contain itself.
+* Equal hashes only save the comparison of the descriptions. Released versions hash neither the names of members nor
+  defaults, so they compare the descriptions of such methods.
 * A contract that a server has described uses the server's descriptions unchanged, so it matches that server without
   further checks. Its values are not converted: every annotation is Any, and the caller knows from the description what
   they mean.
@@ -28,6 +30,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from rpcnet import _attrs as attrs
+from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet.errors import ApplicationError, ConfigError, Status
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
 
@@ -41,11 +44,13 @@ from .schema import (
     read_description,
 )
 from .values import MethodCodec, compile_service
-from .wire_forms import VALUE_KINDS, Side, mask_of
+from .wire_forms import VALUE_KINDS, Side
+
+_MAX_REPORTED = 256
 
 
 def schema_hash(description: Mapping[str, Any]) -> str:
-    """Return 16 hex digits that are the same for all descriptions with the same wire format.
+    """Return 16 hex digits that are the same for all descriptions with the same wire format and meaning.
 
     Two descriptions with equal hashes are compatible; those with different hashes may be, too.
 
@@ -71,7 +76,7 @@ class _Canon:
         method = self._side.method
         return {
             "shape": method.shape,
-            "parameters": [[one.name, one.required, self._type(one.type)] for one in method.parameters],
+            "parameters": [self._field(one, may_be_absent=True) for one in method.parameters],
             "requests": None if method.requests is None else self._type(method.requests),
             "result": self._type(method.result),
             "errors": {name: self._fields(error.fields) for name, error in sorted(method.errors.items())},
@@ -79,7 +84,11 @@ class _Canon:
 
     def _fields(self, fields: Iterable[FieldDescription]) -> Any:
         ordered = sorted(fields, key=lambda field: field.name)
-        return [[field.name, field.required, self._type(field.type)] for field in ordered]
+        return [self._field(field, may_be_absent=field.may_be_absent) for field in ordered]
+
+    def _field(self, field: FieldDescription, *, may_be_absent: bool) -> Any:
+        default = [repr(field.default)] if may_be_absent and field.default is not ABSENT else []
+        return [field.name, field.required, self._type(field.type), *default]
 
     def _type(self, found: TypeDescription) -> Any:
         match found.type:
@@ -88,10 +97,10 @@ class _Canon:
                     return ["class", self._numbers[found.name]]
                 self._numbers[found.name] = len(self._numbers)
                 return ["class", self._fields(self._side.named(found).fields)]
-            case "enum" if self._side.is_flag(found):
-                flag = self._side.named(found)
-                return ["flag", mask_of(flag), flag.open]
-            case "enum" | "literal":
+            case "enum":
+                named = self._side.named(found)
+                return [named.kind, named.values, named.open]
+            case "literal":
                 values = self._side.finite(found) or ()
                 return ["one of", sorted({f"{VALUE_KINDS[type(value)]} {value!r}" for value in values})]
             case "union" if found.tags:
@@ -111,6 +120,8 @@ class Contract:
 
     definition: ServiceDefinition
     """The service as declared by its class."""
+    reported: BoundedDict[str, None] = attrs.field(factory=lambda: BoundedDict(_MAX_REPORTED), init=False)
+    """The warnings about other versions that have been logged."""
     _codecs: dict[tuple[int, int], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
     _described: Mapping[str, Mapping[str, Any]] | None = None
 

@@ -10,6 +10,9 @@ The rules of this file:
   it. A field that only the reader knows must be optional; one that only the writer knows is ignored.
 * The reader may accept more than the writer sends. Types are compared by their encoding: a date or an enum can be read
   as ``str``, and an int as a float. A union whose members are sent with names does not match a single member.
+* An enum member is sent as its value, so one that both sides know must have the same value on both.
+* Some changes are allowed, but may change what a value means: a renamed parameter or enum member, a field that the
+  reader ignores, another default, another type with the same encoding. Each gives a warning.
 * An error that only one side declares is no difference, because its status arrives. One that both declare must be
   readable.
 * Descriptions are untrusted: the work only grows with their length, and at most ``MAX_PROBLEMS`` are reported.
@@ -22,14 +25,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from .schema import FieldDescription, NamedDescription, TypeDescription, read_description
-from .wire_forms import KINDS, Side, alternatives, mask_of, show, tag_of
+from rpcnet import _attrs as attrs
+
+from .schema import ABSENT, FieldDescription, TypeDescription, read_description
+from .wire_forms import KINDS, Side, alternatives, flatten, mask_of, show, tag_of
 
 MAX_PROBLEMS = 20
 """How many differences are reported per direction; contracts that differ more have little in common."""
 
 _MAX_SHOWN = 200
 """How many characters of a type are shown in a message."""
+
+_MAX_WARNING = 1000
+"""How many characters a warning has at most; it is logged, and contains names from a peer."""
 
 _SCALARS_READ = {
     "str": ("str", "datetime", "date", "time", "timedelta", "decimal"),
@@ -46,15 +54,50 @@ _SCALARS_READ = {
 """For each type that is read, the types whose encoding it accepts; flags count as ints."""
 
 
+_PLAIN_DATA = (
+    "any",
+    "none",
+    "bool",
+    "int",
+    "float",
+    "str",
+    "bytes",
+    "array",
+    "literal",
+    "list",
+    "set",
+    "tuple",
+    "dict",
+    "union",
+)
+"""The types whose values arrive as they were sent, whichever of these types accepts them."""
+
+
+@attrs.frozen
+class Changes:
+    """How two versions of a method differ. Each sentence names the method, the place and both sides."""
+
+    problems: list[str]
+    """The differences that prevent calls."""
+    warnings: list[str]
+    """The differences that allow calls, but may change what a value means; empty if there are problems."""
+
+
 def differences(client: Mapping[str, Any], server: Mapping[str, Any]) -> list[str]:
     """Return the differences that prevent a client with one description of a method from calling a server with another.
+
+    Raises:
+        ValueError: one of them is not the description of a method.
+    """
+    return changes(client, server).problems
+
+
+def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
+    """Compare a client's description of a method with a server's.
 
     Args:
         client: the result of ``describe_method`` at the client.
         server: the result at the server.
-
-    Returns:
-        One sentence for each difference, with the method, the place and both sides; empty if they are compatible.
 
     Raises:
         ValueError: one of them is not the description of a method.
@@ -62,14 +105,14 @@ def differences(client: Mapping[str, Any], server: Mapping[str, Any]) -> list[st
     one, other = Side("client", read_description(client)), Side("server", read_description(server))
     if one.method.shape != other.method.shape:
         name, shape = one.method.full_name, one.method.shape
-        return [f"{name}: the client calls it as {shape}, the server serves it as {other.method.shape}"]
+        return Changes([f"{name}: the client calls it as {shape}, the server serves it as {other.method.shape}"], [])
     try:
         return _compare(one, other)
     except RecursionError:
         raise ValueError("not the descriptions of methods: they nest too deep") from None
 
 
-def _compare(client: Side, server: Side) -> list[str]:
+def _compare(client: Side, server: Side) -> Changes:
     towards = _Comparison(client, server, client.method.full_name)
     towards.parameters()
     sent, taken = client.method.requests, server.method.requests
@@ -80,7 +123,12 @@ def _compare(client: Side, server: Side) -> list[str]:
     for name, error in client.method.errors.items():
         if name in server.method.errors:
             back.fields(f"error {name}", name, server.method.errors[name].fields, error.fields)
-    return towards.problems + back.problems
+    problems = towards.problems + back.problems
+    return Changes(problems, [] if problems else towards.warnings + back.warnings)
+
+
+def _is_plain_data(found: TypeDescription) -> bool:
+    return all(not one.tags and one.exact_type in _PLAIN_DATA for one in flatten(found))
 
 
 def _is_single(found: TypeDescription) -> bool:
@@ -100,6 +148,7 @@ class _Comparison:
 
     def __init__(self, writer: Side, reader: Side, name: str) -> None:
         self.problems: list[str] = []
+        self.warnings: list[str] = []
         self._writer = writer
         self._reader = reader
         self._name = name
@@ -122,31 +171,52 @@ class _Comparison:
             else:
                 if taken[index].required and not parameter.required:
                     self._say(f"{place} may be left out by the client, the server requires it")
+                if taken[index].name != parameter.name:
+                    self._warn(f"{place} arrives as {taken[index].name!r} at the server")
+                if not parameter.required:
+                    self._defaults(place, parameter, taken[index])
                 self.compare(place, parameter.type, taken[index].type)
         for parameter in taken[len(sent) :]:
             if parameter.required:
                 self._say(f"parameter {parameter.name!r} is required by the server, the client does not know it")
 
     def compare(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
-        if read.type == "any" or len(self.problems) >= MAX_PROBLEMS:
+        if len(self.problems) >= MAX_PROBLEMS:
             return
-        for one in alternatives(written):
-            self._alternative(place, one, read)
+        if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
+            self._retyped(place, written, read)
+        if read.type != "any":
+            for one in alternatives(written):
+                self._alternative(place, one, read)
 
     def _alternative(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
         values = self._writer.finite(written)
         if values is not None:
-            fits = all(self._reader.takes(read, value) for value in values)
-        else:
-            (kind,) = self._writer.kinds(written)
-            readers = self._reader.readers(read, kind)
-            if read.tags and kind == "list":
-                readers = [one for one in readers if tag_of(one) == tag_of(written)]
-            if readers and self._one(place, written, readers[0]):
-                return
-            fits = False
-        if not fits:
-            self._say(f"{place}: {self._sides(written, read)}")
+            self._values(place, written, read, values)
+            return
+        (kind,) = self._writer.kinds(written)
+        readers = self._reader.readers(read, kind)
+        if read.tags and kind == "list":
+            readers = [one for one in readers if tag_of(one) == tag_of(written)]
+        if not readers or not self._one(place, written, readers[0]):
+            unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
+            self._say(f"{place}: {self._sides(written, read)}{unknown}")
+
+    def _values(self, place: str, written: TypeDescription, read: TypeDescription, values: tuple[Any, ...]) -> None:
+        """Compare a type whose values can be listed."""
+        if not all(self._reader.takes(read, value) for value in values):
+            self._say(f"{place}: {self._sides(written, read)}{self._unknown_members(written, read)}")
+            return
+        for kind in dict.fromkeys(self._writer.kinds(written)):
+            self._meaning(place, written, self._reader.readers(read, kind)[0])
+
+    def _unknown_members(self, written: TypeDescription, read: TypeDescription) -> str:
+        """Return the end of a sentence that names the members which the reader's enum lacks."""
+        if written.type != "enum" or all(one.type != "enum" for one in alternatives(read)):
+            return ""
+        members = self._writer.named(written).values.items()
+        unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
+        return f", which does not have {', '.join(unknown)[:_MAX_SHOWN]}" if unknown else ""
 
     def _one(self, place: str, written: TypeDescription, read: TypeDescription) -> bool:
         """Compare two types of the same kind, neither of them a union; return False if the types themselves differ."""
@@ -155,18 +225,42 @@ class _Comparison:
             return self._lists(place, written, read)
         if kind == "map":
             return self._maps(place, written, read)
-        if self._reader.is_flag(read):
-            flag = self._reader.named(read)
-            if not self._writer.is_flag(written):
-                return flag.open
-            return flag.open or self._flag_fits(self._writer.named(written), flag)
         if kind == "array":
             return _array_fits(written, read)
-        written_type = "int" if self._writer.is_flag(written) else written.exact_type
-        return written_type in _SCALARS_READ.get(read.exact_type, ())
+        if self._reader.is_flag(read):
+            fits = self._reader.named(read).open or (self._writer.is_flag(written) and self._flag_fits(written, read))
+        else:
+            written_type = "int" if self._writer.is_flag(written) else written.exact_type
+            fits = written_type in _SCALARS_READ.get(read.exact_type, ())
+        if fits:
+            self._meaning(place, written, read)
+        return fits
 
-    def _flag_fits(self, written: NamedDescription, read: NamedDescription) -> bool:
-        return not written.open and not mask_of(written) & ~mask_of(read)
+    def _flag_fits(self, written: TypeDescription, read: TypeDescription) -> bool:
+        flag = self._writer.named(written)
+        return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
+
+    def _meaning(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+        """Compare two types of single values, if the reader accepts the encoding of the writer."""
+        if written.type == read.type == "enum":
+            self._members(place, written, read)
+        elif written.exact_type != read.exact_type and not (_is_plain_data(written) and _is_plain_data(read)):
+            self._retyped(place, written, read)
+
+    def _members(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+        """Compare the members of two enums by their names."""
+        if (written.name, read.name) in self._seen:
+            return
+        self._seen[written.name, read.name] = None
+        known, writer, reader = self._reader.named(read).values, self._writer.who, self._reader.who
+        names = {value: name for name, value in reversed(known.items())}
+        for name, value in self._writer.named(written).values.items():
+            member = f"{place}: {written.name}.{name}"
+            if known.get(name, value) != value:
+                self._say(f"{member} is {value!r:.60} at the {writer} and {known[name]!r:.60} at the {reader}")
+            elif name not in known:
+                arrives = f"{read.name}.{names[value]}" if value in names else f"{value!r:.60}, without a name,"
+                self._warn(f"{member} arrives as {arrives} at the {reader}")
 
     def _lists(self, place: str, written: TypeDescription, read: TypeDescription) -> bool:
         if written.type == "tuple" and read.type == "tuple":
@@ -201,6 +295,7 @@ class _Comparison:
             fields = self._writer.named(written).fields
             for field in fields:
                 self.compare(f"{place}, field {written.name}.{field.name}", field.type, values)
+            self._retyped(place, written, read)
             return all(self._reader.takes(names, field.name) for field in fields)
         return self._dict_as_class(place, written, read)
 
@@ -211,6 +306,7 @@ class _Comparison:
             not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
         ):
             return False
+        self._warn(f"{place}: {self._sides(written, read)}, and ignores keys that are not its fields")
         for field in fields:
             if self._writer.takes(written.items[0], field.name):
                 self.compare(f"{place}, field {read.name}.{field.name}", written.items[1], field.type)
@@ -229,14 +325,28 @@ class _Comparison:
             if field.name in sent:
                 other = sent.pop(field.name)
                 self.compare(step, other.type, field.type)
+                if other.may_be_absent:
+                    self._defaults(step, other, field)
                 if other.may_be_absent and field.required:
                     self._say(f"{step} may be left out by the {self._writer.who}, the {self._reader.who} requires it")
             elif field.required:
                 self._say(f"{step} is required by the {self._reader.who}, the {self._writer.who} does not know it")
         for left, unknown in sent.items():
+            step = f"{place}, field {name}.{left} is not known to the {self._reader.who}"
             if not self._reads_keys and self._writer.has_other_keys(unknown.type, self._classes_with_keys):
-                step = f"{place}, field {name}.{left}"
-                self._say(f"{step} is not known to the {self._reader.who}, which reads no dict with such keys")
+                self._say(f"{step}, which reads no dict with such keys")
+            else:
+                self._warn(f"{step}, which ignores its value")
+
+    def _defaults(self, place: str, written: FieldDescription, read: FieldDescription) -> None:
+        """Compare the defaults of a value that the writer may leave out."""
+        if not read.required and repr(written.default) != repr(read.default):
+            ours, theirs = ("unknown" if one.default is ABSENT else f"{one.default!r:.60}" for one in (written, read))
+            sides = f"{ours} at the {self._writer.who} and {theirs} at the {self._reader.who}"
+            self._warn(f"{place}: its default is {sides}, whose default applies")
+
+    def _retyped(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+        self._warn(f"{place}: {self._sides(written, read)}")
 
     def _sides(self, written: TypeDescription, read: TypeDescription) -> str:
         sent, taken = show(written)[:_MAX_SHOWN], show(read)[:_MAX_SHOWN]
@@ -245,3 +355,8 @@ class _Comparison:
     def _say(self, problem: str) -> None:
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(f"{self._name}: {problem}")
+
+    def _warn(self, change: str) -> None:
+        text = f"{self._name}: {change}"[:_MAX_WARNING]
+        if len(self.warnings) < MAX_PROBLEMS and text not in self.warnings:
+            self.warnings.append(text)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import json
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
@@ -378,7 +379,7 @@ def _default(annotation: Any, default: Any) -> Any:
         packed = _conversions().of(annotation).pack(default)
     except (Mismatch, RecursionError):
         return ABSENT
-    return packed if _is_json(packed) else ABSENT
+    return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT  # without subclasses of builtins
 
 
 def _is_json(value: Any) -> bool:

@@ -273,25 +273,23 @@ def changed(**changes: Any) -> str:
 
 
 def test_the_hash_is_the_same_in_every_process() -> None:
-    assert schema_hash(SUBMIT) == "f96d3a253d3dd924"  # strings hash differently in each run of the tests
+    assert schema_hash(SUBMIT) == "75cb7d9568a03e66"  # strings hash differently in each run of the tests
 
 
 def test_the_hash_ignores_what_is_not_sent() -> None:
     page = {**PAGE, "fields": [{**field, "default": 0} for field in reversed(PAGE["fields"])]}
-    other_color = {"kind": "enum", "values": {"BLAU": "blue", "ROT": "red"}}
+    other_color = {"kind": "enum", "values": {"BLUE": "blue", "RED": "red"}}
     renamed = json.loads(json.dumps(SUBMIT).replace('"Page"', '"Sheet"'))
     for same in (
         changed(name="other", service="else", idempotent=False),
         changed(definitions={"Color": other_color, "Page": page, "Unused": page}),
         schema_hash(renamed),
-        changed(parameters=[{**parameter, "default": 7} for parameter in SUBMIT["parameters"]]),
         changed(errors={"OutOfPaper": {**SUBMIT["errors"]["OutOfPaper"], "status": "NOT_FOUND"}}),
     ):
         assert same == schema_hash(SUBMIT)
     for one, same_type in ((list[int], Sequence[int]), (int | str, str | int), (set[int], frozenset[int])):
         assert schema_hash(described(one)) == schema_hash(described(same_type))
     assert schema_hash(described(Page | Person | None)) == schema_hash(described(None | Person | Page))
-    assert schema_hash(described(Color)) == schema_hash(described(Literal["blue", "red"]))
 
 
 def test_the_hash_includes_everything_that_is_sent() -> None:
@@ -305,6 +303,8 @@ def test_the_hash_includes_everything_that_is_sent() -> None:
         changed(result={"type": "none"}),
         changed(requests={"type": "none"}),
         changed(errors={}),
+        changed(parameters=[{**parameter, "default": 7} for parameter in SUBMIT["parameters"]]),
+        changed(definitions={"Page": PAGE, "Color": {"kind": "enum", "values": {"RED": "blue", "BLUE": "red"}}}),
         changed(definitions={"Page": PAGE, "Color": {"kind": "enum", "values": {"RED": "red"}}}),
         changed(definitions={"Page": {**PAGE, "fields": [number]}, "Color": COLOR}),
         changed(definitions={"Page": {**PAGE, "fields": [{**number, "required": False}, words]}, "Color": COLOR}),

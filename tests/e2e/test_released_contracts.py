@@ -1,0 +1,72 @@
+"""A released node and a current one find an unchanged contract compatible, whichever of them calls."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from test_released_api import ROOT, unpack_release
+
+PROGRAM = """
+import dataclasses, datetime, enum, logging, sys
+from typing import Any
+
+import pydantic, rpcnet, trio
+
+Action = enum.Enum("Action", "KEEP ARCHIVE")
+Rights = enum.Flag("Rights", "READ WRITE")
+
+@dataclasses.dataclass
+class Options:
+    dry_run: bool = True
+    action: Action = Action.KEEP
+
+@dataclasses.dataclass
+class Mail:
+    sent: datetime.datetime
+    rights: dict[Action, Rights]
+    options: Options | None
+    rest: Any = None
+
+@rpcnet.service
+class Box:
+    @rpcnet.rpc
+    async def echo(self, mail: Mail, count: pydantic.PositiveInt = 1, action: Action = Action.ARCHIVE) -> Mail:
+        return mail
+
+async def serve():
+    async with rpcnet.Server([Box()]) as server:
+        print(rpcnet.__file__, server.address, sep="\\n", flush=True)
+        await trio.to_thread.run_sync(sys.stdin.read)
+
+async def call(address):
+    mail = Mail(datetime.datetime.now(datetime.UTC), {Action.ARCHIVE: Rights.READ}, Options(), {1: [2]})
+    async with rpcnet.connect(address) as connection:
+        assert await connection.stub(Box).echo(mail, 2) == mail
+    print(rpcnet.__file__)
+
+logging.basicConfig(level=logging.WARNING)
+trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", ["client", "server"])
+def test_an_unchanged_contract_with_enums_and_defaults_is_compatible(released: str, tmp_path: Path) -> None:
+    unpack_release(tmp_path)
+    client, server = (tmp_path, ROOT) if released == "client" else (ROOT, tmp_path)
+    command = [sys.executable, "-c", PROGRAM]
+    env = {**os.environ, "RPCNET_SECRET": "a secret for one test only, long enough", "RPCNET_ENGINE": "aioquic"}
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, cwd=server, env=env, stdin=pipe, stdout=pipe, text=True) as serving:
+        assert serving.stdout is not None
+        package, address = serving.stdout.readline().strip(), serving.stdout.readline().strip()
+        done = subprocess.run(
+            [*command, address], cwd=client, env=env, capture_output=True, text=True, timeout=60, check=False
+        )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert [Path(file).parent.parent for file in (done.stdout.strip(), package)] == [client, server]
