@@ -7,6 +7,8 @@ The rules of this file:
 * :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
   classes and aliases that contain themselves.
 * The members of a union must have different Python types, because the type of a value selects the member.
+* A container without the types of its content, such as ``dict``, contains ``Any``. As a key or in a set, ``Any`` is one
+  of the plain types.
 * A stream is not a value: it can only be one parameter or the result, and its items are values.
 """
 
@@ -27,9 +29,11 @@ from typing import Any
 from rpcnet import _attrs as attrs
 
 from ._arrays import TypedArray, read_array_type
-from ._fields import Field, Unsupported, own_code, read_fields
-from ._models import is_model, is_text_class, is_typed_dict, read_model, without_pydantic
-from ._services.aliases import MAX_NESTING, filled, is_alias, nesting, without_alias
+from ._fields import Field, Unsupported, own_code, read_fields, type_hints
+from ._models import is_model, is_typed_dict, read_model, without_pydantic
+from ._services.aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, without_alias
+from ._services.constraints import with_constraints
+from ._services.text_types import text_type
 from .errors import ConfigError
 
 __all__ = [
@@ -49,6 +53,7 @@ __all__ = [
     "show",
     "stream_item",
     "strip",
+    "union_members",
     "union_tags",
     "wire_types",
 ]
@@ -108,17 +113,19 @@ LEAF_TYPES: tuple[type, ...] = (dt.datetime, dt.date, dt.time, dt.timedelta, dec
 _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     list: (Form.LIST, list, 1),
     collections.abc.Sequence: (Form.LIST, collections.abc.Sequence, 1),
+    collections.abc.MutableSequence: (Form.LIST, list, 1),
     set: (Form.SET, set, 1),
     frozenset: (Form.SET, frozenset, 1),
     dict: (Form.DICT, dict, 2),
     collections.abc.Mapping: (Form.DICT, collections.abc.Mapping, 2),
+    collections.abc.MutableMapping: (Form.DICT, dict, 2),
 }
 
-_KEY_FORMS = (Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
+_KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
 
 def strip(annotation: Any) -> Any:
-    """Return what is inside NewType, Annotated and a ``type`` alias; an invalid alias is returned as it is."""
+    """Return what is inside NewType, Annotated, ReadOnly and the like, and an alias unless it is invalid."""
     while True:
         if annotation is None:
             return type(None)
@@ -126,6 +133,8 @@ def strip(annotation: Any) -> Any:
             annotation = annotation.__supertype__
         elif typing.get_origin(annotation) is typing.Annotated:
             annotation = annotation.__origin__
+        elif getattr(typing.get_origin(annotation), "_name", None) in QUALIFIERS:
+            (annotation,) = typing.get_args(annotation)
         elif is_alias(annotation):
             try:
                 annotation = without_alias(annotation)
@@ -185,11 +194,11 @@ def describe(annotation: Any) -> Description:
         return _describe_union(annotation)
     if origin is typing.Literal:
         return _describe_literal(annotation)
-    if origin is tuple:
+    if origin is tuple or annotation is tuple:
         return _describe_tuple(annotation)
-    if origin in _CONTAINERS:
-        form, runtime, _ = _CONTAINERS[origin]
-        return Description(form, runtime, typing.get_args(annotation))
+    if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
+        form, runtime, count = _CONTAINERS[origin or annotation]
+        return Description(form, runtime, typing.get_args(annotation) or (Any,) * count)
     array = read_array_type(annotation)
     if array is not None:
         return Description(Form.ARRAY, array[0], array[1:])
@@ -213,12 +222,10 @@ def describe(annotation: Any) -> Description:
 def _describe_class(cls: type) -> Description:
     if cls in PLAIN_TYPES:
         return Description(Form.PLAIN, cls)
-    if cls in LEAF_TYPES or is_text_class(cls):
+    if cls in LEAF_TYPES or text_type(cls) is not None:
         return Description(Form.LEAF, cls)
     if cls in (bytearray, memoryview):
         return Description(Form.BUFFER, cls)
-    if cls in _CONTAINERS or cls is tuple:
-        raise Unsupported(f"specify what it contains, as in {cls.__name__}[{', '.join(['str'] * _arity(cls))}]")
     if issubclass(cls, enum.Enum):
         return _describe_enum(cls)
     if _is_class(cls):
@@ -228,7 +235,7 @@ def _describe_class(cls: type) -> Description:
         return Description(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
-        "msgspec structs, pydantic models, IP addresses, URLs and arrays"
+        "msgspec structs, pydantic models, paths, IP addresses, URLs and arrays"
     )
 
 
@@ -250,10 +257,6 @@ def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Description:
     return Description(Form.CLASS, cls, arguments)
 
 
-def _arity(cls: Any) -> int:
-    return _CONTAINERS[cls][2] if cls in _CONTAINERS else 1
-
-
 def _describe_enum(cls: type[enum.Enum]) -> Description:
     members = list(cls.__members__.values())
     if not members:
@@ -273,25 +276,25 @@ def _describe_literal(annotation: Any) -> Description:
 
 
 def _describe_tuple(annotation: Any) -> Description:
-    arguments = typing.get_args(annotation)
+    arguments = (Any, ...) if annotation in (tuple, typing.Tuple) else typing.get_args(annotation)  # noqa: UP006
     if len(arguments) == 2 and arguments[1] is Ellipsis:
         return Description(Form.RUN, tuple, arguments[:1])
     return Description(Form.TUPLE, tuple, arguments)
 
 
-def _members(union: Any, above: tuple[Any, ...] = ()) -> Iterator[Any]:
+def union_members(union: Any, above: tuple[Any, ...] = ()) -> Iterator[Any]:
     """Yield the members of a union, including those of the unions among them."""
     if union in above:
         raise Unsupported("an alias can contain itself only inside a list, tuple, dict or class")
     for member in typing.get_args(union):
         if typing.get_origin(strip(member)) in (typing.Union, types.UnionType):
-            yield from _members(strip(member), (*above, union))
+            yield from union_members(strip(member), (*above, union))
         else:
             yield member
 
 
 def _describe_union(annotation: Any) -> Description:
-    flat = list(dict.fromkeys(map(strip, _members(annotation))))
+    flat = list(dict.fromkeys(map(strip, union_members(annotation))))
     if Any in flat:
         return Description(Form.ANY, Any)
     claimed: dict[type, Any] = {}
@@ -325,7 +328,8 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
         case Form.PLAIN:
             return (described.type,)
         case Form.LEAF:
-            return (bytes,) if described.type is uuid.UUID else (str,)
+            text = text_type(described.type)
+            return (bytes if described.type is uuid.UUID else str if text is None else text.wire,)
         case Form.BUFFER:
             return (bytes,)
         case Form.ARRAY:
@@ -345,6 +349,8 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
     described = describe(annotation)
     if described.form is Form.LITERAL:
         return tuple({type(value): None for value in described.arguments})
+    if described.form is Form.LEAF and (text := text_type(described.type)) is not None:
+        return text.classes
     if described.type is collections.abc.Sequence:
         return (list, tuple)
     if described.type is collections.abc.Mapping:
@@ -363,11 +369,31 @@ def fields_of(described: Description) -> Mapping[str, Field]:
     Raises:
         Unsupported: as :func:`class_fields`.
     """
-    fields = class_fields(described.type)
+    fields = _constrained(described.type, class_fields(described.type))
     if not described.arguments:
         return fields
     types_of = dict(zip(described.type.__parameters__, described.arguments, strict=True))
     return {name: attrs.evolve(field, annotation=filled(field.annotation, types_of)) for name, field in fields.items()}
+
+
+_CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+
+def _constrained(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
+    """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
+    if cls not in _CONSTRAINED:
+        is_checked = hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__struct_fields__")
+        try:
+            hints = {} if is_checked else type_hints(cls, include_extras=True)
+        except Unsupported:  # it got the name of another module after its fields were read
+            hints = {}
+        _CONSTRAINED[cls] = {
+            name: with_constraints(hint, f"{cls.__name__}.{name}", converts=False, default=fields[name].default)
+            for name, hint in hints.items()
+            if name in fields
+        }
+    found = _CONSTRAINED[cls]
+    return {name: attrs.evolve(one, annotation=found[name]) if found.get(name) else one for name, one in fields.items()}
 
 
 def class_fields(cls: type) -> Mapping[str, Field]:
@@ -491,5 +517,9 @@ def _check_hashable(where: str, element: Any, above: tuple[Description, ...]) ->
     if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
         for argument in () if described in above else described.arguments:
             _check_hashable(where, argument, (*above, described))
-    elif described.form in (Form.ANY, Form.BUFFER) or getattr(described.type, "__hash__", None) is None:
+    elif (
+        described.form is Form.BUFFER
+        or (described.form is Form.ANY and above)
+        or getattr(described.type, "__hash__", None) is None
+    ):
         raise ConfigError(f"{where}: {show(element)} is not supported: the elements of a set must be hashable")

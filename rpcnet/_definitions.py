@@ -79,12 +79,17 @@ class Parameter:
     annotation: Any
     """The resolved annotation."""
     default: Any = Requirement.REQUIRED
-    """The default, or ``Requirement.REQUIRED``."""
+    """The default, an ``attrs.Factory`` for it, or ``Requirement.REQUIRED``."""
 
     @property
     def is_required(self) -> bool:
         """Whether the caller must pass it."""
         return self.default is Requirement.REQUIRED
+
+    def make_default(self) -> Any:
+        """Return the default for one call."""
+        default = self.default
+        return default.factory() if isinstance(default, attrs.Factory) else default  # type: ignore[arg-type]
 
 
 @attrs.frozen
@@ -115,6 +120,21 @@ class MethodDefinition:
     """The name of the stream parameter."""
     requests_index: int | None = None
     """The position of the stream parameter."""
+    first_keyword: int | None = None
+    """The position of the first keyword-only parameter. Such arguments are sent by position, like the others."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all parameters after ``self``, in order, including a stream parameter."""
+        names = [parameter.name for parameter in self.parameters]
+        if self.requests_index is not None:
+            names.insert(self.requests_index, self.requests_name)
+        return tuple(names)
+
+    @property
+    def least_arguments(self) -> int:
+        """How many arguments every call sends: all up to the last required one."""
+        return max((number for number, one in enumerate(self.parameters, 1) if one.is_required), default=0)
 
     @property
     def full_name(self) -> str:

@@ -81,7 +81,7 @@ def is_covered(function: Callable[..., Any]) -> bool:
 
 def answers_with_stream(function: Callable[..., Any]) -> bool | None:
     """Return whether a function's result is a stream; None if its annotation contains an undefined name."""
-    if inspect.isasyncgenfunction(function) or inspect.isgeneratorfunction(function):
+    if inspect.isasyncgenfunction(_acting(function)) or inspect.isgeneratorfunction(_acting(function)):
         return True
     try:
         return is_stream(_result_of(function))
@@ -94,9 +94,15 @@ def streams_from_thread(function: Callable[..., Any]) -> bool:
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
         return False
     try:
-        return inspect.isgeneratorfunction(function) or is_plain_stream(_result_of(function))
+        return inspect.isgeneratorfunction(_acting(function)) or is_plain_stream(_result_of(function))
     except NameError:
         return False
+
+
+def _acting(function: Callable[..., Any]) -> Any:
+    """Return the function that shows whether a result is a stream: without an annotation, that below the decorators."""
+    is_known = "return" in function.__annotations__ or inspect.isgeneratorfunction(function)
+    return function if is_known or inspect.isasyncgenfunction(function) else inspect.unwrap(function)
 
 
 def _result_of(function: Callable[..., Any]) -> Any:
@@ -107,7 +113,7 @@ def _result_of(function: Callable[..., Any]) -> Any:
     """
     holder = SimpleNamespace(__annotations__={"return": function.__annotations__.get("return", Any)})
     try:
-        return typing.get_type_hints(holder, globalns=getattr(function, "__globals__", {}))["return"]
+        return typing.get_type_hints(holder, globalns=getattr(inspect.unwrap(function), "__globals__", {}))["return"]
     except (TypeError, SyntaxError):
         return None  # the class decorator reports what is wrong
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import re
 import types
 import typing
@@ -33,8 +34,12 @@ from ._annotations import (
 from ._definitions import Kind, MethodDefinition, Parameter, Requirement, Shape
 from ._direct import answers_with_stream, is_covered, streams_from_thread, written
 from ._fields import read_fields
+from ._services.binding import default_of, misplaced
+from ._services.constraints import is_dependency, is_field_info, with_constraints
 from .errors import ApplicationError, ConfigError
 from .selectors import Selector
+
+logger = logging.getLogger("rpcnet.rpc")
 
 MAX_NAME_LENGTH = 128
 """Maximum characters of a service's or method's name, because every call contains them."""
@@ -84,7 +89,10 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     if is_covered(member):
         raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
     function = written(member)
+    if function.__name__ != name and not function.__annotations__ and getattr(function, "__closure__", None):
+        raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
     hints = _resolve(function, names, where)
+    hints |= _constrained(function, names, where)
     result, streams_results = _result(function, hints, where)
     parameters, stream = _parameters(cls, function, hints, where)
     shape = Shape.of(requests=stream is not None, results=streams_results)
@@ -104,6 +112,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         requests=None if stream is None else stream[1].annotation,
         requests_name="" if stream is None else stream[1].name,
         requests_index=None if stream is None else stream[0],
+        first_keyword=_first_keyword(function),
     )
 
 
@@ -123,9 +132,11 @@ def is_ours(cls: type) -> bool:
 # --- annotations
 
 
-def _resolve(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
+def _resolve(
+    function: Callable[..., Any], names: Mapping[str, type], where: str, *, include_extras: bool = False
+) -> dict[str, Any]:
     try:
-        return typing.get_type_hints(function, localns=dict(names))
+        return typing.get_type_hints(function, localns=dict(names), include_extras=include_extras)
     except NameError as error:
         word = re.compile(rf"\b{re.escape(str(error.name))}\b")
         texts = function.__annotations__.items()
@@ -136,6 +147,23 @@ def _resolve(function: Callable[..., Any], names: Mapping[str, type], where: str
         ) from None
     except (TypeError, SyntaxError) as error:
         raise ConfigError(f"{where}: its annotations cannot be read: {error}") from None
+
+
+def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
+    """Return the annotations that have constraints, in themselves or in a default such as ``Field(ge=1)``."""
+    parameters = inspect.signature(function).parameters
+    found = {}
+    for name, hint in _resolve(function, names, where, include_extras=True).items():
+        place, parameter = _place(where, name), parameters.get(name)
+        declared, default = (None, None) if parameter is None else (parameter.default, default_of(parameter))
+        if any(map(is_dependency, (declared, *getattr(hint, "__metadata__", ())))):
+            logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", place)
+        full = typing.Annotated[hint, declared] if is_field_info(declared) else hint
+        try:
+            found[name] = with_constraints(full, place, converts=name != "return", default=default)
+        except Unsupported as error:
+            raise ConfigError(f"{place}: {show(hint)} is not supported: {error}") from None
+    return {name: annotation for name, annotation in found.items() if annotation is not None}
 
 
 def _place(where: str, name: str) -> str:
@@ -188,8 +216,12 @@ _KIND_RULES = {
     inspect.Parameter.VAR_POSITIONAL: "*args is not supported; take a list",
     inspect.Parameter.VAR_KEYWORD: "**kwargs is not supported; take a dict",
     inspect.Parameter.POSITIONAL_ONLY: "positional-only parameters are not supported; remove the '/'",
-    inspect.Parameter.KEYWORD_ONLY: "keyword-only parameters are not supported; remove the '*'",
 }
+
+
+def _first_keyword(function: Callable[..., Any]) -> int | None:
+    kinds = [parameter.kind for parameter in inspect.signature(function).parameters.values()][1:]
+    return kinds.index(inspect.Parameter.KEYWORD_ONLY) if inspect.Parameter.KEYWORD_ONLY in kinds else None
 
 
 def _parameters(
@@ -208,6 +240,8 @@ def _parameters(
         read = _parameter(parameter, hints, where)
         if not is_stream(hints[parameter.name]):
             values.append(read)
+        elif not all(value.is_required for value in values):
+            raise ConfigError(f"{_place(where, read.name)}: a stream must come before the parameters with defaults")
         elif stream is None:
             stream = index, read
         else:
@@ -224,13 +258,13 @@ def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: st
     if parameter.name not in hints:
         raise ConfigError(f"{place} has no annotation")
     annotation = hints[parameter.name]
-    missing = parameter.default is inspect.Parameter.empty
+    default = default_of(parameter)
     if is_stream(annotation):
         annotation = stream_item(annotation, place)
-        if not missing:
+        if default is not Requirement.REQUIRED:
             raise ConfigError(f"{place}: a stream cannot have a default")
     check_annotation(annotation, place)
-    return Parameter(parameter.name, annotation, Requirement.REQUIRED if missing else parameter.default)
+    return Parameter(parameter.name, annotation, default)
 
 
 # --- errors
@@ -279,6 +313,12 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
         raise ConfigError(f"{where}: must be a plain method, with no decorator above @rpc")
     function = written(member)
     _check_fit(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
+    name = misplaced(function, method)
+    if name is not None:
+        order = ", ".join(method.names)
+        raise ConfigError(
+            f"{_place(where, name)} is at another position than in {contract.__name__}, which has {order}"
+        )
     mark = marks[0] if marks else Mark(asyncio=method.kind is Kind.ASYNCIO)
     _check_promises(mark, method, contract.__name__, where)
     kind = _kind(function, method.shape, mark, where)

@@ -25,7 +25,9 @@ from rpcnet import _attrs as attrs
 
 from ._checks import is_whole_number
 from ._definitions import BUILTIN_PREFIX, Kind, MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
-from ._direct import direct, written
+from ._direct import direct, is_covered, written
+from ._services.binding import by_position
+from ._services.decorators import awaitable, hidden_functions
 from ._signatures import Mark, both, check_name, check_override, define, is_ours, names_in
 from .errors import ApplicationError, ConfigError
 from .selectors import Selector
@@ -179,7 +181,7 @@ def _mark(method: object, *, idempotent: bool, raises: Any, asyncio: bool, allow
     except ConfigError as error:
         raise ConfigError(f"rpc: allow of {name}: {error}") from None
     setattr(method, _MARK, Mark(idempotent, tuple(raises), asyncio, selector))
-    return direct(method)
+    return direct(awaitable(method, asyncio=asyncio))
 
 
 def _is_declarable(error: object) -> bool:
@@ -222,7 +224,7 @@ def _declare(cls: Any, *, name: str | None, version: Any) -> type:
         check_name(chosen, f"service {cls.__name__}: name")
     if not is_whole_number(version) or version < 1:
         raise ConfigError(f"service {cls.__name__}: version = {version!r}: must be a whole number from 1")
-    marked = _marked_methods(cls)
+    marked = {name: (_awaited(cls, name, asyncio=mark.asyncio), mark) for name, mark in _marked_methods(cls).items()}
     if not marked:
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
     names = names_in(cls)
@@ -281,13 +283,24 @@ def contract_of_method(function: types.FunctionType) -> type:
 def implementation_of(service: object, method: MethodDefinition) -> Callable[..., Any]:
     """Return the bound method of a service object as its author wrote it, which is what a server runs.
 
-    Depending on the kind and shape in the definition, it returns a coroutine, an async generator, an async iterator or,
-    in a thread, the result.
+    It takes all arguments by position. Depending on the kind and shape in the definition, it returns a coroutine, an
+    async generator, an async iterator or, in a thread, the result.
     """
     member = getattr(service, method.name)
     function = getattr(member, "__func__", None)
     inner = member if function is None else written(function)
-    return member if inner is function or function is None else types.MethodType(inner, member.__self__)
+    bound = member if inner is function or function is None else types.MethodType(inner, member.__self__)
+    return by_position(bound, method)
+
+
+def _awaited(cls: type, name: str, *, asyncio: bool) -> Any:
+    """Return a method of a class; if it is a plain wrapper around an ``async def``, replace it with an async one."""
+    member = getattr(cls, name)
+    if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
+        replaced = awaitable(member, asyncio=asyncio)
+        if replaced is not member:
+            setattr(cls, name, replaced)
+    return getattr(cls, name)
 
 
 def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
@@ -295,9 +308,12 @@ def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
     below = cls.__mro__[: cls.__mro__.index(contract)]
     methods: dict[str, MethodDefinition] = {}
     for name, method in definition.methods.items():
-        members = [vars(base)[name] for base in below if name in vars(base)]
-        marks = [mark for mark in map(_mark_of, members) if mark is not None]
-        methods[name] = check_override(cls, contract, method, marks) if members else method
+        owners = [base for base in below if name in vars(base)]
+        found = (_mark_of(vars(base)[name]) or _hidden_mark(base, name) for base in owners)
+        marks = [mark for mark in found if mark is not None]
+        if owners:
+            _awaited(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
+        methods[name] = check_override(cls, contract, method, marks) if owners else method
     if methods == definition.methods:
         return definition
     return attrs.evolve(definition, methods=types.MappingProxyType(methods))
@@ -308,8 +324,14 @@ def _mark_of(member: object) -> Mark | None:
     return mark if isinstance(mark, Mark) else None
 
 
-def _marked_methods(cls: type) -> dict[str, tuple[types.FunctionType, Mark]]:
-    """Return the member that the class defines for each marked name; an override keeps the mark of the original."""
+def _hidden_mark(cls: type, name: str) -> Mark | None:
+    """Return the mark of a method that is below a decorator without ``functools.wraps``."""
+    hidden = hidden_functions(vars(cls)[name], f"{cls.__qualname__}.{name}")
+    return next(filter(None, map(_mark_of, hidden)), None)
+
+
+def _marked_methods(cls: type) -> dict[str, Mark]:
+    """Return the mark of each marked method, by name; an override keeps the mark of the original."""
     marks: dict[str, Mark] = {}
     defined: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
@@ -318,9 +340,11 @@ def _marked_methods(cls: type) -> dict[str, tuple[types.FunctionType, Mark]]:
             if mark is not None:
                 before = marks.get(name)
                 marks[name] = attrs.evolve(mark, allow=both(before.allow, mark.allow)) if before else mark
+            elif _hidden_mark(base, name) is not None:
+                raise ConfigError(f"{base.__name__}.{name}: there is another decorator above @rpc; put @rpc on top")
             if name in marks:
                 defined[name] = member
     for name, member in defined.items():
         if not isinstance(member, types.FunctionType):
             raise ConfigError(f"{cls.__name__}.{name}: an rpc must be a plain method, not {type(member).__name__}")
-    return {name: (defined[name], mark) for name, mark in marks.items()}
+    return marks

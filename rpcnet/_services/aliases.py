@@ -19,6 +19,8 @@ from rpcnet._fields import Unsupported
 
 MAX_NESTING = 16
 """How deep type arguments may nest. A type that contains itself with ever longer arguments has no end."""
+QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final")
+"""The names of what may enclose the type of a field without changing it."""
 
 
 def is_alias(annotation: Any) -> bool:

@@ -21,6 +21,7 @@ from rpcnet import _attrs as attrs
 from rpcnet._builtin_contracts import Reflection
 from rpcnet._core.contracts.schema import describe_service
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._services.binding import by_position
 from rpcnet.errors import ApplicationError, ConfigError, Internal, StatusError
 from rpcnet.service import Kind, MethodDefinition, ServiceDefinition, definition_of
 
@@ -176,7 +177,7 @@ def _passed(example: CallExample) -> tuple[list[Any], tuple[Any, ...]]:
 async def _call(target: object, example: CallExample) -> _Outcome:
     passed, values = _passed(example)
     outcome = _Outcome(arguments=values)
-    function = getattr(target, example.method.name)
+    function = by_position(getattr(target, example.method.name), example.method)
     with trio.move_on_after(_WITHIN) as scope:
         try:
             if example.method.shape.streams_results:

@@ -20,11 +20,13 @@ import operator
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from rpcnet._annotations import Description, Form, describe, fields_of, runtime_types
+from rpcnet._annotations import Description, Form, describe, fields_of, runtime_types, union_members
 from rpcnet._arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
 from rpcnet._models import read_model
+from rpcnet._services.constraints import Constraint, constraints_of
+from rpcnet._services.text_types import TextType, text_type
 from rpcnet.errors import ConfigError
 
 from ._checks import broken, shown
@@ -92,6 +94,8 @@ class Maker:
         own = self._find_own(annotation)
         if own is not None:
             return own
+        if constraints_of(annotation):
+            return self._constrained(annotation, depth)
         described = describe(annotation)
         key = (described.form, described.type, described.arguments, depth)
         if key not in self._made:
@@ -113,6 +117,20 @@ class Maker:
             elif depth > 0 and field.argument is not None:
                 others[field.argument] = self.of(field.annotation, depth - 1)
         return self._st.fixed_dictionaries(required, optional=others).map(functools.partial(_build, cls))
+
+    def _constrained(self, annotation: Any, depth: int) -> Any:
+        """Return a strategy for the values that satisfy constraints, and that the validators leave unchanged."""
+        st, constraints, kind = self._st, constraints_of(annotation), describe(annotation).type
+        options = [self.of(annotation.__origin__, depth)]
+        for one in (one for constraint in constraints for one in constraint.metadata):
+            bounds = [bound for name in ("gt", "ge", "lt", "le") if (bound := getattr(one, name, None)) is not None]
+            if bounds and kind in (int, float, decimal.Decimal):  # random numbers are rarely in a narrow range
+                options.append(st.sampled_from([kind(bound) + step for bound in bounds for step in (-1, 0, 1)]))
+            if kind is str and (pattern := getattr(one, "pattern", None)) is not None:
+                options.append(st.from_regex(pattern, fullmatch=True))
+            if kind is str and (least := getattr(one, "min_length", None)):
+                options.append(st.text(min_size=least, max_size=least))
+        return st.one_of(options).filter(lambda value: all(_accepts(one, value) for one in constraints))
 
     def _find_own(self, annotation: Any) -> Any:
         try:
@@ -140,8 +158,8 @@ class Maker:
             case Form.TUPLE:
                 return st.tuples(*(self.of(argument, depth) for argument in arguments))
             case Form.UNION:
-                heights = {member: _height(member, {}) for member in arguments}
-                chosen = [each for each in arguments if depth > 0 or heights[each] == min(heights.values())]
+                heights = {member: _height(member, {}) for member in union_members(described.type)}
+                chosen = [each for each in heights if depth > 0 or heights[each] == min(heights.values())]
                 return st.one_of([self.of(member, depth) for member in chosen])
             case form:
                 return self._container(form, described, depth)
@@ -170,6 +188,8 @@ class Maker:
         if depth <= 0:
             return st.builds(made)
         inner = [self.of(argument, depth) for argument in described.arguments]
+        if form in (Form.DICT, Form.SET) and describe(described.arguments[0]).form is Form.ANY:
+            inner[0] = st.text() | st.integers()
         if form is Form.DICT:
             return st.dictionaries(*inner, max_size=_MAX_SIZE)
         if form is Form.SET:
@@ -196,10 +216,14 @@ class Maker:
         return made[kind]() if kind in made else self._text_class(kind)
 
     def _text_class(self, kind: Any) -> Any:
-        """Return a strategy for IP addresses or URLs."""
-        st = self._st
-        if kind.__module__ == "ipaddress":
-            return st.from_type(kind)
+        """Return a strategy for a class that is sent as a string."""
+        st, text = self._st, cast(TextType, text_type(kind))
+        if text.classes[0].__module__ == "ipaddress":
+            return st.one_of([st.from_type(cls) for cls in text.classes])
+        if kind.__name__ == "ZoneInfo":
+            return st.timezone_keys(allow_prefix=False).map(kind)
+        if not hasattr(kind, "_constraints"):
+            return (st.text("ab./") if text.wire is str else st.binary()).map(kind)
         (scheme, *_) = kind._constraints.allowed_schemes or ["https"]  # noqa: SLF001 - pydantic has no public name for it
         return st.integers(0, 99).map(lambda number: kind(f"{scheme}://example.com/{number}"))
 
@@ -218,6 +242,14 @@ class Maker:
         if not issubclass(cls, enum.Flag):
             return st.sampled_from(members)
         return st.lists(st.sampled_from(members), min_size=1).map(lambda some: functools.reduce(operator.or_, some))
+
+
+def _accepts(constraint: Constraint, value: Any) -> bool:
+    try:
+        found = constraint.apply(value)
+        return found is value or bool(found == value)
+    except Exception:  # noqa: BLE001 - raised by the user's validator
+        return False
 
 
 def _height(annotation: Any, above: Mapping[Any, None]) -> float:

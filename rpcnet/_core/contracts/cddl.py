@@ -173,7 +173,7 @@ class _MethodTypes:
         """Return the array of the arguments, with one alternative for each number of optional ones that may be sent."""
         parameters = self._method.parameters
         entries = [f"{_identifier(one.name)}: {self.of(one.type)}" for one in parameters]
-        least = sum(one.required for one in parameters)
+        least = max((number for number, one in enumerate(parameters, 1) if one.required), default=0)
         return "\n  / ".join(f"[{', '.join(entries[:count])}]" for count in range(least, len(entries) + 1))
 
     def record(self, fields: tuple[FieldDescription, ...]) -> str:

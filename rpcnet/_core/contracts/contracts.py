@@ -6,8 +6,8 @@ The rules of this file:
   in a loop.
 * Hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services and
   classes are left out. The names of parameters and enum members are not sent either, but are included, so that swapped
-  ones are noticed; so are the defaults of values that may be left out. Anything without an order on the wire is sorted.
-  Classes are numbered in order of appearance, so a class may contain itself.
+  ones are noticed; so are defaults. Anything without an order on the wire is sorted. Classes are numbered in order of
+  appearance, so a class may contain itself.
 * Equal hashes only save the comparison of the descriptions. Released versions hash neither the names of members nor
   defaults, so they compare the descriptions of such methods.
 * A contract that a server has described uses the server's descriptions unchanged, so it matches that server without
@@ -76,7 +76,7 @@ class _Canon:
         method = self._side.method
         return {
             "shape": method.shape,
-            "parameters": [self._field(one, may_be_absent=True) for one in method.parameters],
+            "parameters": list(map(self._field, method.parameters)),
             "requests": None if method.requests is None else self._type(method.requests),
             "result": self._type(method.result),
             "errors": {name: self._fields(error.fields) for name, error in sorted(method.errors.items())},
@@ -84,10 +84,10 @@ class _Canon:
 
     def _fields(self, fields: Iterable[FieldDescription]) -> Any:
         ordered = sorted(fields, key=lambda field: field.name)
-        return [self._field(field, may_be_absent=field.may_be_absent) for field in ordered]
+        return list(map(self._field, ordered))
 
-    def _field(self, field: FieldDescription, *, may_be_absent: bool) -> Any:
-        default = [repr(field.default)] if may_be_absent and field.default is not ABSENT else []
+    def _field(self, field: FieldDescription) -> Any:
+        default = [] if field.default is ABSENT else [repr(field.default)]
         return [field.name, field.required, self._type(field.type), *default]
 
     def _type(self, found: TypeDescription) -> Any:

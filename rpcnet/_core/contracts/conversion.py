@@ -10,14 +10,28 @@ The rules of this file:
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from rpcnet._annotations import Description, Form, describe, fields_of, runtime_types, show, union_tags, wire_types
+from rpcnet._annotations import (
+    Description,
+    Form,
+    describe,
+    fields_of,
+    runtime_types,
+    show,
+    strip,
+    union_members,
+    union_tags,
+    wire_types,
+)
 from rpcnet._core.cbor import Room
+from rpcnet._services.constraints import constraints_of
 
 from .classes import class_conversion
 from .scalars import (
+    ANY_SCALAR,
     NONE,
     SCALARS,
     Conversion,
@@ -26,6 +40,7 @@ from .scalars import (
     Unpack,
     any_conversion,
     array_conversion,
+    constrained,
     enum_conversion,
     literal_conversion,
     text_conversion,
@@ -54,7 +69,11 @@ class Conversions:
         if key not in self._made:
             self._made[key] = self._forward(key)  # used by classes and aliases that contain themselves
             self._made[key] = self._make(described)
-        return self._made[key]
+        return functools.reduce(constrained, constraints_of(annotation), self._made[key])
+
+    def _hashable(self, annotation: Any) -> Conversion:
+        """Return the conversion of a dict's keys or a set's elements."""
+        return ANY_SCALAR if describe(annotation).form is Form.ANY else self.of(annotation)
 
     def _forward(self, key: Any) -> Conversion:
         def pack(value: Any) -> Any:
@@ -83,16 +102,16 @@ class Conversions:
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.room)
             case Form.SET:
-                return _set(described.type, self.of(described.arguments[0]), self.room)
+                return _set(described.type, self._hashable(described.arguments[0]), self.room)
             case Form.RUN:
                 return _run(self.of(described.arguments[0]), self.room)
             case Form.TUPLE:
                 return _tuple([self.of(argument) for argument in described.arguments])
             case Form.DICT:
-                key, value = map(self.of, described.arguments)
-                return _dict(described.type, key, value, self.room)
+                key, value = described.arguments
+                return _dict(described.type, self._hashable(key), self.of(value), self.room)
             case Form.UNION:  # pragma: no branch: mypy knows that no other form is left
-                return _union(described, {member: self.of(member) for member in described.arguments})
+                return _union(described, {strip(member): self.of(member) for member in union_members(described.type)})
 
 
 # --- containers

@@ -5,8 +5,8 @@ The rules of this file:
 * Values are not coerced, except that an int is accepted as a float, as in the type system.
 * Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int, but
   rejected if it has attributes of its own.
-* Dates, times, durations, Decimals, IP addresses and URLs are sent as text, UUIDs as 16 bytes, and enums as their
-  values.
+* Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
+  enums as their values.
 * A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_arrays.py``.
 * If a method has buffers, long strings of bytes arrive as a ``memoryview`` of the message, so that only those that must
   be ``bytes`` are copied to become that.
@@ -26,13 +26,16 @@ import operator
 import re
 import uuid
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from rpcnet import _attrs as attrs
 from rpcnet._annotations import PLAIN_TYPES, Description, show
 from rpcnet._arrays import TypedArray, is_array, make_array, pack_array
 from rpcnet._core.cbor import Room
 from rpcnet._core.typed_arrays import LONG_MESSAGE, LongBuffer
+from rpcnet._models import explain
+from rpcnet._services.constraints import Constraint
+from rpcnet._services.text_types import TextType, text_type
 
 from .durations import duration_text, read_duration
 
@@ -280,8 +283,49 @@ SCALARS: dict[type, Conversion] = {
 
 def text_conversion(kind: type) -> Conversion:
     """Return the conversion of a class whose objects are sent as text."""
-    return _leaf(kind, f"{kind.__name__} as text", str, str, kind)
+    text, name = cast(TextType, text_type(kind)), kind.__name__
 
+    def pack(value: Any) -> Any:
+        if not isinstance(value, text.classes):
+            raise Mismatch.of(name, value)
+        try:
+            packed = text.write(value)
+            if type(value) in text.classes or text.read(packed) == value:
+                return packed
+        except ValueError as error:
+            if type(value) in text.classes:
+                raise Mismatch(f"the {name} cannot be sent: {error}") from None
+        raise Mismatch(f"expected {name}, got {type(value).__name__}, which is more precise")
+
+    read = _leaf(kind, f"{name} as {'text' if text.wire is str else 'bytes'}", text.wire, pack, text.read).unpack
+    return Conversion(frozenset(), pack, lambda value, _: read(bytes(value) if type(value) is memoryview else value, _))
+
+
+def constrained(conversion: Conversion, constraint: Constraint) -> Conversion:
+    """Return a conversion that also checks a constraint on the values that arrive."""
+
+    def unpack(value: Any, _: Any) -> Any:
+        found = conversion.unpack(value, None)
+        try:
+            return constraint.apply(found)
+        except Exception as error:  # noqa: BLE001 - validators are user code
+            place, problem = explain(error)
+            raise Mismatch(problem, place) from None
+
+    return Conversion(frozenset(), conversion.pack, unpack)
+
+
+_PLAIN = frozenset(PLAIN_TYPES)
+_AS_BUILTIN: dict[type, Callable[[Any], Any]] = {
+    int: int.__int__,  # not the methods of the subclass
+    float: float.__float__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    dict: dict,
+    list: list,
+    tuple: tuple,
+}
+_BUILTINS = tuple(_AS_BUILTIN)
 
 _LONG = 5000
 """Plain data with more elements than this is measured before they are checked."""
@@ -293,11 +337,13 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
         if kind in PLAIN_TYPES:
             return value
         if kind not in (list, tuple, dict):
+            if isinstance(value, _BUILTINS):
+                return check(_as_builtin(value), depth, is_sent=is_sent)
             return bytes(value) if kind is memoryview and not is_sent else _check_array(value)
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
-        if kind is dict:
-            _check_keys(value)
+        if kind is dict and not _PLAIN.issuperset(map(type, value)):
+            value = _with_plain_keys(value)
         if is_sent:
             room.count += len(value)
             if len(value) > _LONG:
@@ -309,14 +355,14 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
                     checked = check(inner, depth - 1, is_sent=is_sent)
                 except Mismatch as mismatch:
                     raise mismatch.inside(f"[{step!r:.40}]") from None
-                if checked is not inner:  # an array or a buffer
+                if checked is not inner:  # an array, a buffer or a subclass of a builtin
                     if is_sent and found is value:
                         found = dict(value) if kind is dict else list(value)
                     found[step] = checked
         return found
 
     return Conversion(
-        frozenset(PLAIN_TYPES),
+        _PLAIN,
         lambda value: check(value, max_depth, is_sent=True),
         lambda value, _: check(value, max_depth, is_sent=False),
     )
@@ -336,10 +382,29 @@ def _check_array(value: Any) -> Any:
     return value
 
 
-def _check_keys(value: dict[Any, Any]) -> None:
-    for key in value:
-        if type(key) not in PLAIN_TYPES:
-            raise Mismatch.of("a key of plain data", key)
+def _as_builtin(value: Any) -> Any:
+    """Return the builtin that an instance of its subclass is sent as."""
+    kind = next(kind for kind in _BUILTINS if isinstance(value, kind))
+    return _AS_BUILTIN[kind](without_state(kind, value))
+
+
+def _scalar(value: Any, _: Any = None, expected: str = "None, bool, int, float, str or bytes") -> Any:
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, (int, float, str, bytes)):
+        return _as_builtin(value)
+    raise Mismatch.of(expected, value)
+
+
+ANY_SCALAR = Conversion(_PLAIN, _scalar, _scalar)
+"""The conversion of ``Any`` as the key of a dict or the element of a set."""
+
+
+def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
+    found = {_scalar(key, None, "a key of plain data"): inner for key, inner in value.items()}
+    if len(found) != len(value):
+        raise Mismatch("expected plain data, got two keys with the same encoding")
+    return found
 
 
 def is_closed_flag(cls: type[enum.Enum]) -> bool:

@@ -23,9 +23,20 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from rpcnet import _attrs as attrs
-from rpcnet._annotations import LEAF_TYPES, Description, Form, class_fields, describe, fields_of, union_tags
+from rpcnet._annotations import (
+    LEAF_TYPES,
+    Description,
+    Form,
+    class_fields,
+    describe,
+    fields_of,
+    parts,
+    union_tags,
+    wire_types,
+)
 from rpcnet._arrays import ELEMENTS, ArrayType
 from rpcnet._fields import Field
+from rpcnet._services.text_types import text_type
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
 from .conversion import Conversions
@@ -303,7 +314,7 @@ class _Describer:
             case Form.ANY:
                 return TypeDescription("any")
             case Form.LEAF if described.type not in LEAF_TYPES:
-                return TypeDescription("str")
+                return TypeDescription(wire_types(annotation)[0].__name__)
             case Form.PLAIN | Form.LEAF:
                 word = "none" if described.type is type(None) else described.type.__name__.lower()
                 return TypeDescription("str", format=word) if word in _FORMATS else TypeDescription(word)
@@ -372,8 +383,11 @@ def _describe_array(array: ArrayType) -> TypeDescription:
 
 
 def _default(annotation: Any, default: Any) -> Any:
-    """Return a default as it would be sent; ``ABSENT`` if there is none, or JSON cannot express it."""
+    """Return a default as it would be sent; ``ABSENT`` if there is none, it is secret, or JSON cannot express it."""
     if default is attrs.NOTHING or isinstance(default, attrs.Factory):  # type: ignore[arg-type]
+        return ABSENT
+    texts = (text_type(part.type) for part in parts(annotation) if part.form is Form.LEAF)
+    if default is not None and any(text is not None and text.is_secret for text in texts):
         return ABSENT
     try:
         packed = _conversions().of(annotation).pack(default)

@@ -193,8 +193,8 @@ class MethodCodec:
         self._conversions = [conversions.of(parameter.annotation) for parameter in definition.parameters]
         self._exact = [conversion.exact for conversion in self._conversions]
         self._is_plain = all(self._exact)
-        self._signature = [(parameter.name, parameter.default) for parameter in definition.parameters]
-        self._required = sum(parameter.is_required for parameter in definition.parameters)
+        self._signature = [(parameter.name, parameter) for parameter in definition.parameters]
+        self._required = definition.least_arguments
         # The types of a single argument that needs neither binding nor conversion.
         self._first = self._conversions[0].exact if self._conversions and self._required <= 1 else frozenset[type]()
         self._result = conversions.of(definition.result)
@@ -417,18 +417,17 @@ class MethodCodec:
 
     def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[object]:
         bound = list(args)
-        end, named = len(args), 0
-        for name, default in self._signature[len(args) :]:
+        named = 0
+        for name, parameter in self._signature[len(args) :]:
             if name in kwargs:
                 bound.append(kwargs[name])
-                end, named = len(bound), named + 1
-            elif default is Requirement.REQUIRED:
+                named += 1
+            elif parameter.default is Requirement.REQUIRED:
                 raise self._unbound(args, kwargs, f"parameter {name!r} is missing")
-            else:
-                bound.append(default)
+            elif named < len(kwargs):  # a later argument is sent
+                bound.append(parameter.make_default())
         if named != len(kwargs) or len(args) > len(self._signature):
             raise self._unbound(args, kwargs, f"takes {len(self._signature)} arguments, got {len(args)}")
-        del bound[end:]
         return bound
 
     def _unbound(self, args: tuple[object, ...], kwargs: Mapping[str, object], otherwise: str) -> InvalidArgument:

@@ -84,7 +84,8 @@ class Side:
 
     def takes(self, found: TypeDescription, value: Any) -> bool:
         """Return whether a type accepts a scalar value."""
-        return any(self._takes(one, value) for one in self.readers(found, VALUE_KINDS[type(value)]))
+        readers = self.readers(found, VALUE_KINDS[type(value)])
+        return found.type == "any" or any(self._takes(one, value) for one in readers)
 
     def _takes(self, found: TypeDescription, value: Any) -> bool:
         values = self.finite(found)

@@ -277,7 +277,7 @@ def test_the_hash_is_the_same_in_every_process() -> None:
 
 
 def test_the_hash_ignores_what_is_not_sent() -> None:
-    page = {**PAGE, "fields": [{**field, "default": 0} for field in reversed(PAGE["fields"])]}
+    page = {**PAGE, "fields": PAGE["fields"][::-1]}
     other_color = {"kind": "enum", "values": {"BLUE": "blue", "RED": "red"}}
     renamed = json.loads(json.dumps(SUBMIT).replace('"Page"', '"Sheet"'))
     for same in (

@@ -9,7 +9,6 @@ import datetime as dt
 import decimal
 import enum
 import inspect
-import pathlib
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Protocol, TypedDict, TypeVar
@@ -255,7 +254,7 @@ class Signatures:
 
     async def maybe_a_stream(self, pages: AsyncIterator[bytes] | None) -> None: ...
 
-    async def stream(self, pages: AsyncIterator[pathlib.Path]) -> None: ...
+    async def stream(self, pages: AsyncIterator[complex]) -> None: ...
 
     async def no_result(self): ...  # type: ignore[no-untyped-def]
 
@@ -267,7 +266,7 @@ class Signatures:
 
     async def positional(self, job: int, /) -> None: ...
 
-    async def keyword_only(self, *, job: int) -> None: ...
+    async def late_stream(self, copies: int = 1, *, pages: AsyncIterator[bytes]) -> None: ...
 
     async def nobody() -> None: ...  # type: ignore[misc]
 
@@ -275,7 +274,7 @@ class Signatures:
 
     async def unknown_result(self) -> list[Missing]: ...  # type: ignore[name-defined, empty-body]  # noqa: F821
 
-    async def unsupported(self, path: pathlib.Path) -> None: ...
+    async def unsupported(self, path: complex) -> None: ...
 
     async def unsupported_result(self) -> list[object]:
         return []
@@ -334,20 +333,20 @@ class Signatures:
         ),
         (
             "stream",
-            "S.stream: parameter 'pages': Path is not supported: the only classes that can be sent",
+            "S.stream: parameter 'pages': complex is not supported: the only classes that can be sent",
         ),
         ("no_result", "S.no_result: the result has no annotation; write -> None if there is none"),
         ("no_annotation", "S.no_annotation: parameter 'job' has no annotation"),
         ("variadic", "S.variadic: parameter 'jobs': *args is not supported; take a list"),
         ("keywords", "S.keywords: parameter 'jobs': **kwargs is not supported; take a dict"),
         ("positional", "S.positional: parameter 'job': positional-only parameters are not supported; remove the '/'"),
-        ("keyword_only", "S.keyword_only: parameter 'job': keyword-only parameters are not supported; remove the '*'"),
+        ("late_stream", "S.late_stream: parameter 'pages': a stream must come before the parameters with defaults"),
         ("nobody", "S.nobody: the first parameter must be self"),
         ("unknown", "S.unknown: parameter 'job': 'Missing' is not defined at module level"),
         ("unknown_result", "S.unknown_result: the result: 'Missing' is not defined at module level"),
         (
             "unsupported",
-            "S.unsupported: parameter 'path': Path is not supported: the only classes that can be sent",
+            "S.unsupported: parameter 'path': complex is not supported: the only classes that can be sent",
         ),
         ("unsupported_result", "S.unsupported_result: the result: object is not supported: the only classes"),
         ("nonsense", "S.nonsense: its annotations cannot be read"),
@@ -453,7 +452,7 @@ class Lost(TypedDict):
 
 @attrs.define
 class Holder:
-    paths: list[pathlib.Path]
+    paths: list[complex]
 
 
 @attrs.define
@@ -489,11 +488,8 @@ REFUSED: list[tuple[Any, str]] = [
         object,
         "here: object is not supported: the only classes that can be sent are attrs classes, dataclasses, enums, named",
     ),
-    (pathlib.Path, "here: Path is not supported: the only classes"),
     (complex, "here: complex is not supported: the only classes"),
-    (list, "here: list is not supported: specify what it contains, as in list[str]"),
-    (dict, "here: dict is not supported: specify what it contains, as in dict[str, str]"),
-    (tuple, "here: tuple is not supported: specify what it contains, as in tuple[str]"),
+    (complex, "here: complex is not supported: the only classes"),
     (Odd, "here: Odd is not supported: the value of Odd.RED must be a str or an int"),
     (Nothing, "here: Nothing is not supported: an enum needs members"),
     (Box, "here: Box is not supported: specify its types, as in Box[str]"),
@@ -509,8 +505,8 @@ REFUSED: list[tuple[Any, str]] = [
     (collections.deque[int], "is not supported: generic types other than list"),
     (Literal[Color.RED], "a Literal holds None, bool, int, str or bytes, not <Color.RED: 'red'>"),
     (list[dict[str, object]], "here: object is not supported"),
-    (Holder, "here, field Holder.paths: Path is not supported"),
-    (list[Holder] | None, "here, field Holder.paths: Path is not supported"),
+    (Holder, "here, field Holder.paths: complex is not supported"),
+    (list[Holder] | None, "here, field Holder.paths: complex is not supported"),
     (Untyped, "here: Untyped is not supported: Untyped.anything has no annotation"),
     (Dangling, "here: Dangling is not supported: Dangling names 'NotThere', which is not defined at module level"),
     (list[int] | list[str], "list[int] and list[str] cannot be distinguished: both are list"),
@@ -518,7 +514,6 @@ REFUSED: list[tuple[Any, str]] = [
     (Literal["a"] | str, "Literal['a'] and str cannot be distinguished: both are str"),  # noqa: PYI051
     (dict[list[int], int], "here: list[int] is not supported: a dict's key must be a scalar"),
     (dict[None, int], "here: None is not supported: a dict's key must be a scalar"),
-    (dict[Any, int], "a dict's key must be a scalar"),
     (dict[object, int], "here: object is not supported: the only classes"),
     (set[list[int]], "here: list[int] is not supported: the elements of a set must be hashable"),
     (set[Summary], "here: Summary is not supported: the elements of a set must be hashable"),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import abc
 import functools
-import pathlib
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Annotated, Any
 
@@ -160,7 +159,7 @@ def test_unsendable_errors_are_rejected_by_name() -> None:
     async def hello(self: object) -> None: ...
 
     class Lost(ApplicationError):
-        where: pathlib.Path
+        where: complex
 
     class Untyped(ApplicationError):
         anything = attrs.field()
@@ -169,7 +168,7 @@ def test_unsendable_errors_are_rejected_by_name() -> None:
         message: int  # type: ignore[assignment]
 
     other = type("OutOfPaper", (ApplicationError,), {})
-    assert refused(hello, raises=[Lost]).startswith("S.hello: raises Lost, field 'where': Path is not supported")
+    assert refused(hello, raises=[Lost]).startswith("S.hello: raises Lost, field 'where': complex is not supported")
     assert refused(hello, raises=[Untyped]) == "S.hello: raises Untyped: Untyped.anything has no annotation"
     assert refused(hello, raises=[Numbered]) == "S.hello: raises Numbered: field 'message' must be a str"
     assert refused(hello, raises=[OutOfPaper, other]) == "S.hello: raises: two errors are called OutOfPaper"

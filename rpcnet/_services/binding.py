@@ -1,0 +1,79 @@
+"""Passes the arguments of a call, which are sent by position, to the parameters of an implementation.
+
+The rules of this file:
+
+* Most methods take their arguments by position, and are called as they are.
+* From the first parameter that is keyword-only, in the contract or in the implementation, arguments are passed by name.
+* An omitted argument gets the default of the implementation or, if that has none, the default of the contract. A
+  default such as ``Field(10, ge=1)`` or ``Query(10)`` stands for the value in it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from rpcnet import _attrs as attrs
+from rpcnet._definitions import MethodDefinition, Parameter, Requirement
+
+from .constraints import is_field_info
+
+
+def default_of(parameter: inspect.Parameter) -> Any:
+    """Return the default of a parameter: a value, an ``attrs.Factory`` or ``Requirement.REQUIRED``."""
+    default = parameter.default
+    if not is_field_info(default):
+        return Requirement.REQUIRED if default is parameter.empty else default
+    if default.default_factory is not None:
+        return attrs.Factory(default.default_factory)
+    if default.is_required():
+        return Requirement.REQUIRED
+    # pydantic copies a default that can be modified.
+    return default.default if default.get_default() is default.default else attrs.Factory(default.get_default)
+
+
+def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | None:
+    """Return a parameter of an implementation that would get the argument of another; None if there is none."""
+    declared = list(inspect.signature(function).parameters.values())[1:]
+    own = [one.name for one in declared if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    names = method.names
+    if hasattr(function, "__wrapped__"):  # a decorator may add arguments, so only the order is known
+        own, names = [name for name in own if name in names], tuple(name for name in names if name in own)
+    by_position = len(names) if method.first_keyword is None else method.first_keyword
+    for position, name in enumerate(own):
+        if name in names and names.index(name) != position and min(names.index(name), position) < by_position:
+            return name
+    return None
+
+
+def by_position(function: Callable[..., Any], method: MethodDefinition) -> Callable[..., Any]:
+    """Return a function that takes the arguments of a method by position, and calls a bound implementation."""
+    own, names = inspect.signature(function).parameters, method.names
+    keywords = [at for at, name in enumerate(names) if name in own and own[name].kind is inspect.Parameter.KEYWORD_ONLY]
+    first = min([len(names) if method.first_keyword is None else method.first_keyword, *keywords])
+    defaults = _defaults(own, method)
+    if first == len(names) and not defaults:
+        return function
+
+    @functools.wraps(function)
+    def call(*args: Any) -> Any:
+        omitted = {name: defaults[name].make_default() for name in names[len(args) :] if name in defaults}
+        return function(*args[:first], **dict(zip(names[first:], args[first:], strict=False)), **omitted)
+
+    return call
+
+
+def _defaults(own: Mapping[str, inspect.Parameter], method: MethodDefinition) -> dict[str, Parameter]:
+    """Return the optional parameters to which Python would not give the right default."""
+    found = {}
+    for parameter in method.parameters:
+        one = own.get(parameter.name)
+        if one is None or one.kind not in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) or parameter.is_required:
+            continue
+        if default_of(one) is Requirement.REQUIRED:
+            found[one.name] = parameter
+        elif is_field_info(one.default):
+            found[one.name] = attrs.evolve(parameter, default=default_of(one))
+    return found

@@ -1,0 +1,64 @@
+"""Classes that are sent as one string: paths, time zones, IP addresses, URLs and pydantic's secrets."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import operator
+from collections.abc import Callable
+from typing import Any
+
+from rpcnet import _attrs as attrs
+from rpcnet._models import is_text_class
+
+
+@attrs.frozen
+class TextType:
+    """How the values of an annotation become a string, and back."""
+
+    classes: tuple[type, ...]
+    """The classes of the values."""
+    read: Callable[[Any], Any]
+    """Returns the value for a string, or raises ValueError."""
+    write: Callable[[Any], Any] = str
+    """Returns the string for a value, or raises ValueError."""
+    wire: type = str
+    """``str`` or ``bytes``."""
+    is_secret: bool = False
+    """Whether values must not appear in schemas."""
+
+
+_ANY_ADDRESS = {"IPvAnyAddress": "Address", "IPvAnyInterface": "Interface", "IPvAnyNetwork": "Network"}
+_SECRETS = {"SecretStr": str, "SecretBytes": bytes}
+
+
+def text_type(cls: type) -> TextType | None:
+    """Return how the values of a class are sent; None if they are not sent as a string."""
+    library, name = cls.__module__.partition(".")[0], cls.__name__
+    if library == "pathlib" and hasattr(cls, "as_posix"):
+        return TextType((cls,), cls, operator.methodcaller("as_posix"))
+    if library == "zoneinfo" and name == "ZoneInfo":
+        return TextType((cls,), _read_zone, _zone_key)
+    if library == "pydantic" and name in _ANY_ADDRESS:
+        ipaddress = importlib.import_module("ipaddress")
+        return TextType(tuple(getattr(ipaddress, f"IPv{number}{_ANY_ADDRESS[name]}") for number in (4, 6)), cls)
+    if library == "pydantic" and name in _SECRETS:
+        return TextType((cls,), cls, operator.methodcaller("get_secret_value"), _SECRETS[name], is_secret=True)
+    return TextType((cls,), cls) if is_text_class(cls) else None
+
+
+@functools.cache
+def _zone_keys() -> frozenset[str]:
+    return frozenset(importlib.import_module("zoneinfo").available_timezones())
+
+
+def _zone_key(zone: Any) -> Any:
+    if zone.key is None:
+        raise ValueError("it was read from a file, and has no key")
+    return zone.key
+
+
+def _read_zone(key: str) -> Any:
+    if key not in _zone_keys():  # ZoneInfo would look for a file or a package with a name that the peer has chosen
+        raise ValueError("not a time zone")
+    return importlib.import_module("zoneinfo").ZoneInfo(key)
