@@ -15,6 +15,7 @@ import re
 import runpy
 import typing
 import uuid
+import zoneinfo
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
 
@@ -25,6 +26,7 @@ import pydantic
 import pytest
 from _examples import ROOT, tables_of
 from numpy.typing import NDArray
+from typing_extensions import TypeAliasType
 
 import rpcnet
 import rpcnet.ext.asyncio
@@ -148,13 +150,14 @@ NAMES: dict[str, object] = {
         each.__name__: each
         for each in (Color, Page, Person, Box, Point, Options, Customer, pathlib.Path, collections.deque)
     },
-    **{each.__name__: each for each in (array, dt, decimal, ipaddress, np, pydantic, uuid)},
+    **{each.__name__: each for each in (array, dt, decimal, ipaddress, np, pydantic, uuid, zoneinfo)},
     "np": np,
     "NDArray": NDArray,
     "UserId": typing.NewType("UserId", int),
     "Alias": int,
+    "Pair": TypeAliasType("Pair", tuple[T, T], type_params=(T,)),
 }
-KINDS = {"enum.Enum", "NewType", "TypeAlias", "NamedTuple", "TypedDict"}
+KINDS = {"enum.Enum", "NewType", "TypeAlias", "type", "NamedTuple", "TypedDict"}
 
 
 def shown(*, kept: bool) -> list[str]:
@@ -220,6 +223,13 @@ def contract(method: Contract, raises: tuple[type[rpcnet.ApplicationError], ...]
     return describe_method(definition_of(cls).methods["method"])
 
 
+def taking(annotation: Any) -> Any:
+    async def method(self: Any, value: Any) -> None: ...
+
+    method.__annotations__ = {"value": annotation, "return": None}
+    return contract(method)
+
+
 async def plain(self: Any, first: int, second: str) -> int: ...  # type: ignore[empty-body]
 async def longer(self: Any, first: int, second: str, third: int = 0) -> int: ...  # type: ignore[empty-body]
 async def demanding(self: Any, first: int, second: str, third: int) -> int: ...  # type: ignore[empty-body]
@@ -246,7 +256,17 @@ CHANGES: dict[str, tuple[Any, Any]] = {
     "a new field without a default, in a result": (contract(gives_old), contract(gives_demanding)),
     "a wider parameter: `int` becomes `float`, or `int | str`": (contract(plain), contract(takes_float)),
     "a narrower result: `int | None` becomes `int`": (contract(gives_optional), contract(plain)),
-    "a renamed parameter, class or enum member; another default or docstring": (
+    "a renamed class; another docstring": (
+        taking(Old),
+        taking(attrs.make_class("New", {"number": attrs.field(type=int)})),
+    ),
+    "a new enum member, in a parameter": (taking(enum.Enum("E", "A B")), taking(enum.Enum("E", "A B C"))),
+    "another value of an enum member, as after an insertion among `auto()`": (
+        taking(enum.Enum("E", "A B")),
+        taking(enum.Enum("E", "A C B")),
+    ),
+    "another type that reads the encoding of a parameter: an enum becomes `str`": (taking(Color), taking(str)),
+    "a renamed parameter or enum member; another default": (
         contract(named),
         contract(renamed),
     ),

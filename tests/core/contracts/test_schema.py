@@ -273,7 +273,7 @@ def changed(**changes: Any) -> str:
 
 
 def test_the_hash_is_the_same_in_every_process() -> None:
-    assert schema_hash(SUBMIT) == "75cb7d9568a03e66"  # strings hash differently in each run of the tests
+    assert schema_hash(SUBMIT) == "ebd86566577be45e"  # strings hash differently in each run of the tests
 
 
 def test_the_hash_ignores_what_is_not_sent() -> None:
