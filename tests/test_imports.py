@@ -153,10 +153,13 @@ def imported_by(program: str) -> set[str]:
     return set(done.stdout.split())
 
 
+PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - {"_services", "_util"}
+"""The folders of the implementation; the other two are in the lowest layer, with the public types."""
+
+
 def test_the_public_types_do_not_import_the_implementation() -> None:
     found = imported_by(WORDS)
-    parts = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()}
-    assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & parts == set()
+    assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & PARTS == set()
     assert {each for each in ("aioquic", "cattrs", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 
 
@@ -184,9 +187,8 @@ def test_a_client_does_not_import_the_membership_code() -> None:
 @pytest.mark.parametrize("name", ["Node", "Server"])
 def test_referring_to_a_class_does_not_import_its_implementation(name: str) -> None:
     found = imported_by(f"import rpcnet\nrpcnet.{name}")
-    parts = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()}
     assert f"rpcnet.{name.lower()}" in found
-    assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & {*parts, "client", "call"} == set()
+    assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & {*PARTS, "client", "call"} == set()
     assert {each for each in ("aioquic", "cattrs", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 
 
