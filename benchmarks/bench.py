@@ -25,10 +25,10 @@ import rust_peer
 from budgets import verdicts
 from certificates import make_certificates
 from measure import busy_seconds, steal
-from network import NoNetwork, Side, ethernet
+from network import NoNetwork, Side, two_hosts
 from report import medians, save, table
 from session import Result, Session
-from workloads import ETHERNET, LOOPBACK, NATIVE, PARTS, PEERS, RUST, WORKLOADS, Workload
+from workloads import ETHERNET, LOOPBACK, NATIVE, PARTS, PATHS, PEERS, RUST, WORKLOADS, Workload
 
 SOAK_GROWTH_BYTES = 4 << 20
 """Either side of a soak may grow by this much in the last nine tenths of its calls: 4.7 bytes a call."""
@@ -103,18 +103,19 @@ def parse() -> argparse.Namespace:
 def find_networks(workloads: Sequence[Workload], stack: ExitStack) -> dict[str, tuple[Side, Side]]:
     """Create the networks that the workloads need. Say so if this machine does not allow one."""
     networks = {LOOPBACK: (Side("127.0.0.1"), Side("127.0.0.1"))}
-    if any(workload.network == ETHERNET for workload in workloads):
-        try:
-            networks[ETHERNET] = stack.enter_context(ethernet())
-        except NoNetwork as error:
-            print(f"skipped: everything with {ETHERNET}, because {error}", file=sys.stderr)
+    for name in (ETHERNET, *PATHS):
+        if any(workload.network == name for workload in workloads):
+            try:
+                networks[name] = stack.enter_context(two_hosts(PATHS.get(name)))
+            except NoNetwork as error:
+                print(f"skipped: everything with {name}, because {error}", file=sys.stderr)
     return networks
 
 
 def find_peers(names: Sequence[str]) -> list[str]:
     """Return the peers that can run here. Say so if one cannot."""
     found = list(names)
-    if NATIVE in found and importlib.util.find_spec("rpcnet_engine") is None:
+    if NATIVE in found and importlib.util.find_spec("rpcnet._net.quic._native") is None:
         print(f"skipped: {NATIVE}, because the engine is not installed: run `make engine`", file=sys.stderr)
         found.remove(NATIVE)
     if RUST in found:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
+import attrs
 import numpy as np
 from measure import Load, Meter
 from peering import Client, Loop, Peer, Settings, check, message, messages
@@ -23,6 +24,8 @@ from peering import Client, Loop, Peer, Settings, check, message, messages
 __all__ = ["LOADS"]
 
 WARM_UP_SECONDS = 1.0
+SLOW_START_SECONDS = 4.0
+"""The warm-up on a long path, where the congestion window needs about twenty round trips to grow."""
 SOAK_WARM_UP = 0.1
 """The share of a soak's calls after which its memory is read for the first time."""
 
@@ -87,6 +90,39 @@ async def server_stream(peer: Peer, _loop: Loop, settings: Settings) -> Load:
         _expect(number, settings.count)
 
     return await _repeat(peer, settings, one)
+
+
+async def long_stream(peer: Peer, loop: Loop, settings: Settings) -> Load:
+    """Read one endless stream, and count each message when it arrives."""
+    meter = Meter()
+    measured: Load | None = None
+
+    async with peer.connect() as client:
+
+        async def reader() -> None:
+            number = 0
+            async with client.count(1 << 40, settings.size) as values:
+                async for value in values:
+                    check(number, value)
+                    number += 1
+                    meter.count += 1
+                    if measured is not None:
+                        return
+            raise AssertionError(f"the stream ended after {number} messages")
+
+        async def conductor() -> None:
+            nonlocal measured
+            await loop.sleep(SLOW_START_SECONDS)
+            meter.start(await client.usage())
+            meter.count = 0
+            await loop.sleep(settings.seconds)
+            meter.stop()
+            count = meter.count
+            measured = attrs.evolve(meter.load(await client.usage()), count=count)
+
+        await loop.together([reader, conductor])
+    assert measured is not None
+    return measured
 
 
 async def client_stream(peer: Peer, _loop: Loop, settings: Settings) -> Load:
@@ -236,6 +272,7 @@ LOADS: dict[str, Callable[[Peer, Loop, Settings], Awaitable[Load]]] = {
     "unary": unary,
     "arrays": arrays,
     "server_stream": server_stream,
+    "long_stream": long_stream,
     "client_stream": client_stream,
     "echo_stream": echo_stream,
     "scatter": scatter,

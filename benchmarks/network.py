@@ -1,4 +1,4 @@
-"""Networks for benchmarks: two hosts connected by Ethernet, or one host that only this program and its children see."""
+"""Networks for benchmarks: two hosts on Ethernet or on a long path, or one host that only this program sees."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import attrs
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
 
-from _lab import LabError, hosts, run
+from _lab import LabError, LongPath, hosts, hosts_on, run
 
-__all__ = ["PRIVATE_IP", "NoNetwork", "Side", "ethernet", "leave_network", "lose", "sent_bytes"]
+__all__ = ["PRIVATE_IP", "LongPath", "NoNetwork", "Side", "leave_network", "lose", "sent_bytes", "two_hosts"]
 
 PRIVATE_IP = "10.77.0.1"
 """The address of this host after :func:`leave_network`."""
@@ -37,16 +37,19 @@ class Side:
 
 
 @contextmanager
-def ethernet() -> Iterator[tuple[Side, Side]]:
+def two_hosts(path: LongPath | None = None) -> Iterator[tuple[Side, Side]]:
     """Create the hosts of the server and the client, and remove them after the block.
 
+    Args:
+        path: the path between them; None for Ethernet.
+
     Raises:
-        NoNetwork: this needs Linux, root and iproute2.
+        NoNetwork: this needs Linux, root and iproute2, and for a path a C compiler.
     """
     _check()
     with ExitStack() as stack:
         try:
-            made = stack.enter_context(hosts(2))
+            made = stack.enter_context(hosts(2) if path is None else hosts_on(path))
         except LabError as error:
             raise NoNetwork(str(error)) from error
         server, client = (Side(host.ip, host.prefix) for host in made)

@@ -43,6 +43,8 @@ class Settings:
     """The server's address and port; empty for the server."""
     variant: str = ""
     """A way through the peer, where it has several."""
+    congestion_control: str = "cubic"
+    """For QUIC; TCP takes it from the route."""
     in_flight: int = 1
     """Calls at a time; connections of the load ``idle``."""
     size: int = 64

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from report import RESULTS
-from workloads import ETHERNET, NATIVE, RUST
+from workloads import ETHERNET, NATIVE, PATHS, RUST
 
 PAGE = RESULTS.parent.parent / "docs" / "performance.md"
 PEERS = (NATIVE, "rpcnet", RUST, "grpc.aio")
@@ -23,6 +23,7 @@ REFERENCE = "grpc.aio"
 MOST_OTHERS = 0.05
 """The share of the processors that other programs may have used."""
 _MEASURED = re.compile(r"(?<=<!-- measured -->\n).*?(?=<!-- end of measured -->)", re.DOTALL)
+_MEASURED_PATHS = re.compile(r"(?<=<!-- measured paths -->\n).*?(?=<!-- end of measured paths -->)", re.DOTALL)
 
 Results = dict[str, dict[str, dict[str, Any]]]
 """Medians by workload and peer."""
@@ -71,26 +72,51 @@ def tables(data: dict[str, Any]) -> str:
         workload = result["workload"]
         name = workload["name"].removeprefix(f"{ETHERNET}, ")
         units[name] = workload["unit"]
-        if result["median"] is not None:
+        if result["median"] is not None and workload["network"] not in PATHS:
             loads = groups[workload["network"] == ETHERNET].setdefault(name, {})
             loads[result["peer"]] = result["median"]
+    if not any(groups.values()):
+        return ""
     lines = []
     for is_ethernet, title in ((True, f"Between two hosts, {ETHERNET}"), (False, "On loopback")):
         if groups[is_ethernet]:
             lines += [f"### {title}", "", *_table(groups[is_ethernet], units), ""]
+    method = f"Medians of {data['rounds']} alternating rounds of {data['seconds']:g} s"
+    return "\n".join([*lines, _conditions(data, method), "", ""])
+
+
+def path_table(data: dict[str, Any]) -> str:
+    """Return the rates on long paths as Markdown; empty if the session has none."""
+    rates: dict[str, dict[str, float]] = {}
+    for result in data["results"]:
+        workload, load = result["workload"], result["median"]
+        if workload["network"] in PATHS and load is not None:
+            mbit = load["count"] * workload["size"] * 8e-6 / load["seconds"]
+            rates.setdefault(workload["network"], {})[result["peer"]] = mbit
+    rows = [
+        f"| {path} | {mbit[NATIVE]:.1f} Mbit/s ({mbit[NATIVE] / mbit[REFERENCE]:.2f}x) | {mbit[REFERENCE]:.1f} Mbit/s |"
+        for path, mbit in rates.items()
+        if NATIVE in mbit and REFERENCE in mbit
+    ]
+    if not rows:
+        return ""
+    head = [f"| round trip and bottleneck | {NATIVE} | {REFERENCE} |", "| --- | --- | --- |"]
+    return "\n".join([*head, *rows, "", _conditions(data, "Single runs"), "", ""])
+
+
+def _conditions(data: dict[str, Any], method: str) -> str:
     machine, versions = data["machine"], data["versions"]
     conditions = (
-        f"Medians of {data['rounds']} alternating rounds of {data['seconds']:g} s, with the ratio to {REFERENCE} in "
+        f"{method}, with the ratio to {REFERENCE} in "
         f"parentheses. {machine['processor']}, {machine['usable_cores']} cores, Python {versions['python']}, "
         f"{REFERENCE} {versions['grpcio']}, {machine['date'][:10]}. Other programs used {data['others_share']:.1%} of "
         "the processors."
     )
-    lines += [textwrap.fill(conditions, 120), "", ""]
-    return "\n".join(lines)
+    return textwrap.fill(conditions, 120)
 
 
 def main() -> None:
-    """Replace the measured part of the page."""
+    """Replace the parts of the page that the session has measured."""
     newest = sorted(RESULTS.glob("bench-*.json"), key=lambda path: path.stat().st_mtime)[-1:]
     paths = [Path(argument) for argument in sys.argv[1:]] or newest
     if len(paths) != 1:
@@ -99,7 +125,9 @@ def main() -> None:
     if data["others_share"] > MOST_OTHERS:
         sys.exit(f"other programs used {data['others_share']:.0%} of the processors: measure again on a quiet machine")
     page = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(_MEASURED.sub(lambda _: tables(data), page, count=1), encoding="utf-8")
+    page = _MEASURED.sub(lambda old: tables(data) or old[0], page, count=1)
+    page = _MEASURED_PATHS.sub(lambda old: path_table(data) or old[0], page, count=1)
+    PAGE.write_text(page, encoding="utf-8")
     print(f"wrote the results of {paths[0].name} into {PAGE.name}")
 
 

@@ -57,7 +57,8 @@ def _head(result: Result) -> str:
 
 
 def _row(peer: str, load: Load, ours: Sequence[Load | None], size: int) -> str:
-    megabytes = f"{load.rate * size / 1e6:,.0f}" if size >= BULK_BYTES else ""
+    rate = load.rate * size / 1e6
+    megabytes = f"{rate:,.{0 if rate >= 100 else 2}f}" if size >= BULK_BYTES else ""
     ratios = "".join(f"{f'{each.rate / load.rate:.2f}x' if each is not None else '':>11}" for each in ours)
     cpu = f"{load.client.cpu_seconds / load.count * 1e6:,.1f} + {load.server.cpu_seconds / load.count * 1e6:,.1f}"
     memory = f"{load.client.rss_bytes / 2**20:,.0f} + {load.server.rss_bytes / 2**20:,.0f}"

@@ -15,7 +15,7 @@ import cattrs
 from measure import Load, median_load
 from network import Side
 from peering import Settings
-from workloads import PEERS, Workload
+from workloads import PATHS, PEERS, Workload
 
 __all__ = ["PeerFailed", "Result", "Session"]
 
@@ -85,10 +85,12 @@ class Session:
         Raises:
             PeerFailed: one of the two ended without a result, or took too long.
         """
+        path = PATHS.get(workload.network)
         settings = Settings(
             workload=workload.load,
             directory=self.directory,
             variant=PEERS[peer].variant,
+            congestion_control="cubic" if path is None else path.congestion_control,
             in_flight=workload.in_flight,
             size=workload.size,
             count=workload.count,

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import attrs
+from network import LongPath
 
-__all__ = ["ETHERNET", "LOOPBACK", "NATIVE", "PARTS", "PEERS", "RUST", "WORKLOADS", "Program", "Workload"]
+__all__ = ["ETHERNET", "LOOPBACK", "NATIVE", "PARTS", "PATHS", "PEERS", "RUST", "WORKLOADS", "Program", "Workload"]
 
 MOST_IN_FLIGHT = 10_000
 IDLE_CONNECTIONS = 1_000
 SOAK_CALLS = 1_000_000
 LOOPBACK = "loopback"
 ETHERNET = "MTU 1500"
+_LOSSY = LongPath(rtt=0.04, mbit=100, queue_bytes=500_000, loss=0.01)
+PATHS = {
+    "40 ms, 300 Mbit/s": LongPath(rtt=0.04, mbit=300, queue_bytes=1_500_000),
+    "150 ms, 300 Mbit/s": LongPath(rtt=0.15, mbit=300, queue_bytes=5_600_000),
+    "40 ms, 100 Mbit/s, 1 % loss": _LOSSY,
+    "40 ms, 100 Mbit/s, 1 % loss, BBR": attrs.evolve(_LOSSY, congestion_control="bbr"),
+    "37 to 119 ms, 50 Mbit/s, reordering": LongPath(rtt=0.037, mbit=50, queue_bytes=500_000, jitter=0.041),
+}
+"""Networks between two sites, by their round trip. Each queue holds about one round trip of data."""
 
 
 @attrs.frozen
@@ -32,7 +42,7 @@ RUST = "Rust crate"
 _RPCNET = ("rpcnet", "trio", "aioquic", "attrs", "cattrs", "cbor2", "cryptography")
 PEERS = {
     "rpcnet": Program("rpcnet_peer.py", "client", _RPCNET),
-    NATIVE: Program("rpcnet_peer.py", "client", (*_RPCNET, "rpcnet-engine"), "native"),
+    NATIVE: Program("rpcnet_peer.py", "client", _RPCNET, "native"),
     "rpcnet pinned": Program("rpcnet_peer.py", "pinned", _RPCNET),
     RUST: Program("rust_peer.py"),
     "rpcnet node": Program("cluster_peer.py", packages=_RPCNET),
@@ -134,6 +144,21 @@ def _ethernet(workload: Workload) -> Workload:
     return attrs.evolve(workload, part=part, name=f"{ETHERNET}, {workload.name}", network=ETHERNET, peers=peers)
 
 
+def long_stream(path: str) -> Workload:
+    """Return the workload of one stream on a path."""
+    return Workload(
+        part="paths",
+        name=f"one stream, {path}",
+        load="long_stream",
+        peers=(NATIVE, "grpc.aio"),
+        network=path,
+        unit="messages",
+        size=1 << 16,
+        rounds=1,
+        least_seconds=8.0,
+    )
+
+
 _CONNECTIONS = Workload(
     part="connect", name="connection, full", load="connections", peers=_CONNECTING, unit="connections"
 )
@@ -157,6 +182,7 @@ WORKLOADS = (
     _ethernet(_CONNECTIONS),
     _ethernet(_FILE),
     *(_ethernet(_array(megabytes)) for megabytes in (1, 10, 100)),
+    *map(long_stream, PATHS),
     _unary(1),
     _unary(64),
     _unary(512),

@@ -88,7 +88,7 @@ def test_the_rust_crate_is_skipped_without_cargo(monkeypatch):
 
 def test_hosts_are_skipped_without_root(monkeypatch):
     monkeypatch.setattr(network.os, "geteuid", lambda: 1000)
-    with pytest.raises(network.NoNetwork, match="need root"), network.ethernet():
+    with pytest.raises(network.NoNetwork, match="need root"), network.two_hosts():
         pass
 
 
@@ -141,3 +141,18 @@ def test_the_comparison_of_membership_is_written_into_both_pages(tmp_path, monke
 def test_a_comparison_of_membership_on_a_busy_machine_is_not_published():
     with pytest.raises(SystemExit, match="other programs used 40%"):
         membership.publish(membership_session(others_share=0.4))
+
+
+def test_a_session_on_long_paths_replaces_only_their_table(tmp_path, monkeypatch):
+    page, results, path = tmp_path / "performance.md", tmp_path / "bench-1.json", "150 ms, 300 Mbit/s"
+    rows = [result("stream", peer, rate, network=path) for peer, rate in (("rpcnet native", 300), ("grpc.aio", 200))]
+    for row in rows:
+        row["workload"]["size"] = 125_000
+    page.write_text(before := publish.PAGE.read_text())
+    results.write_text(json.dumps(session(*rows)))
+    monkeypatch.setattr(publish, "PAGE", page)
+    monkeypatch.setattr(sys, "argv", ["publish.py", str(results)])
+    publish.main()
+    head, _, table = page.read_text().partition("<!-- measured paths -->")
+    assert f"| {path} | 300.0 Mbit/s (1.50x) | 200.0 Mbit/s |" in table
+    assert head == before.partition("<!-- measured paths -->")[0]

@@ -1,4 +1,4 @@
-"""Hosts in network namespaces on one bridge; ``iptables`` controls the traffic between them.
+"""Hosts in network namespaces: on one bridge, where ``iptables`` controls the traffic, or at the ends of a long path.
 
 The rules of this file:
 
@@ -12,9 +12,11 @@ The rules of this file:
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,6 +26,8 @@ import attrs
 PORT = 7077
 _PREFIX = "rpcnet-test"
 _TIMEOUT = 30
+_WIRE = Path(__file__).with_name("_wire.c")
+_path_numbers = itertools.count(1)
 
 
 class LabError(Exception):
@@ -119,6 +123,66 @@ def hosts(count: int) -> Iterator[list[Host]]:
     finally:
         for name in (*(host.name for host in made), switch):
             _remove(name)
+
+
+@attrs.frozen(kw_only=True)
+class LongPath:
+    """A path between two sites. Jitter, loss and the bottleneck apply to each direction."""
+
+    rtt: float
+    """The shortest round trip in seconds."""
+    mbit: float
+    """The rate of the bottleneck in Mbit/s."""
+    queue_bytes: int
+    """The size of the queue before the bottleneck, which drops what does not fit."""
+    jitter: float = 0.0
+    """Each packet is delayed by a random part of this many seconds, which reorders packets."""
+    loss: float = 0.0
+    """The share of packets that is dropped at random."""
+    congestion_control: str = "cubic"
+    """The algorithm that TCP uses on this route."""
+
+
+@contextmanager
+def hosts_on(path: LongPath) -> Iterator[list[Host]]:
+    """Create two hosts at the ends of a path; they are removed when the block ends.
+
+    Raises:
+        LabError: this machine cannot create them; they also need a C compiler and ``/dev/net/tun``.
+    """
+    _sweep()
+    prefix = f"{_PREFIX}-{os.getpid()}-path{next(_path_numbers)}"
+    made = [Host(f"{prefix}-{number}", f"10.77.0.{number}") for number in (1, 2)]
+    with contextlib.ExitStack() as stack:
+        for host in made:
+            stack.callback(_remove, host.name)
+            run("ip", "netns", "add", host.name)
+        stack.enter_context(_wire(path, made))
+        for host in made:
+            commands = (
+                "link set lo up",
+                "link set eth0 mtu 1500 txqueuelen 20000 up",
+                f"address add {host.ip}/32 dev eth0",
+                f"route add 10.77.0.0/24 dev eth0 congctl {path.congestion_control}",
+            )
+            run("ip", "-n", host.name, "-batch", "-", text="\n".join(commands) + "\n")
+        yield made
+
+
+@contextmanager
+def _wire(path: LongPath, ends: Sequence[Host]) -> Iterator[None]:
+    """Build and run the program that forwards packets; it ends with its standard input."""
+    figures = (path.rtt / 2, path.jitter, path.loss, path.mbit * 1e6 / 8, path.queue_bytes)
+    with tempfile.TemporaryDirectory() as folder:
+        program = str(Path(folder) / "wire")
+        run("cc", "-O2", "-o", program, str(_WIRE))
+        command = [program, *(host.name for host in ends), *map(str, figures)]
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True) as wire:
+            answer = wire.stdout.readline().strip() if wire.stdout else ""
+            if answer != "ready":
+                raise LabError(f"the path cannot be created: {answer}")
+            yield
 
 
 def _connect(host: Host, switch: str, port: str) -> None:
