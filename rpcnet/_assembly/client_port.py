@@ -211,6 +211,7 @@ async def open_client_port(
                 hello=lambda: hello,
                 rng=child(rng),
                 role=Role.CLIENT,
+                follows_cluster=may_connect_elsewhere,
             )
     except BaseException:
         for port in ports.values():

@@ -149,6 +149,7 @@ class Endpoint:
         hello: returns the HELLO of a new connection.
         rng: for the pauses between dials.
         role: what the port is used for.
+        follows_cluster: whether a client learns the names and addresses of its peers from a cluster.
         find_node: returns what a node knows about the node of a name; None if it is unknown.
         health: returns the health of this process or one of its services; None for a client, which answers no health
             checks.
@@ -165,6 +166,7 @@ class Endpoint:
         hello: Callable[[], Hello],
         rng: Random,
         role: Role = Role.NODE,
+        follows_cluster: bool = False,
         find_node: Callable[[str], NodeInfo | None] = lambda _: None,
         health: Callable[[str], HealthFlags] | None = None,
     ) -> None:
@@ -172,9 +174,7 @@ class Endpoint:
         self.name = name
         self._names = HostNames(environment, port)
         self._named: BoundedDict[Address, Address] = BoundedDict(_MAX_NAMED)
-        self._config = config
-        self._hello = hello
-        self._role = role
+        self._config, self._hello, self._role = config, hello, role
         self._accepted: dict[ServerSession, None] = {}
         self._unused = trio.lowlevel.ParkingLot()
         self._quic = self._open_quic(security, name, environment)
@@ -196,6 +196,7 @@ class Endpoint:
             hello=hello,
             rng=rng,
             owner=role.value,
+            knows_members=is_node or follows_cluster,
             shared=SharedLinks(name, find_node) if is_node else None,
             on_two_way=self._allow_calls_back,
             on_dial=self._unused.unpark_all,

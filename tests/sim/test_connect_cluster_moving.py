@@ -273,7 +273,7 @@ def test_a_refusing_node_is_not_dialled_for_every_call() -> None:
 
                 async def call() -> None:
                     refused, failed = "is node 'squatter', not 'n1'", "its state is failed"
-                    with pytest.raises((rpcnet.Unauthenticated, rpcnet.NoWorkers), match=f"{refused}|{failed}"):
+                    with pytest.raises((rpcnet.Unavailable, rpcnet.NoWorkers), match=f"{refused}|{failed}"):
                         await client.stub(Work, node="n1").who()
 
                 async with trio.open_nursery() as nursery:

@@ -12,6 +12,8 @@ The rules of this file:
 * A server that has reached its limit of connections is not dialled again for the same call. A server with too many
   handshakes is dialled again, whatever the caller's :class:`Pause`: that passes soon, and a lost first packet would be
   sent again as well.
+* If another process answers at the address of a member, that member is unavailable. If the user has named the server,
+  or the server refuses this side, the error is ``Unauthenticated``.
 * Each failed dial to a host name tries the next of its addresses.
 """
 
@@ -85,6 +87,15 @@ class DialledSession(EarlyClientSession):
         """When it was dialled, in Trio time."""
         self.has_failed = False
         """Whether the dial has already been reported as failed."""
+        self.is_to_member = False
+        """Whether the address and the name come from membership."""
+
+    def _why_closed(self, *, never_ran: bool) -> RpcNetError:
+        reason = self._closed
+        if self.is_to_member and reason is not None and reason.kind is CloseKind.UNAUTHENTICATED and not reason.by_peer:
+            address, name = self.key
+            return Unavailable(f"what answers at {address} is not {name}: {reason.message}", never_ran=True)
+        return super()._why_closed(never_ran=never_ran)
 
     def allow_calls_back(self, hello: Hello) -> None:
         """Allow the server to call on this connection as well, if it is another node."""
@@ -124,6 +135,7 @@ class Dialler:
         hello: returns the HELLO of a new connection.
         rng: for the jitter.
         owner: the kind of the port's owner, for messages.
+        knows_members: whether the names that are dialled, and their addresses, come from membership.
         shared: finds a node's existing connections with other nodes; None if the owner is not a node.
         on_two_way: called with each dialled connection on which the other node may call back, and that node's HELLO.
         on_dial: called when a dial has begun, or has failed before that.
@@ -140,6 +152,7 @@ class Dialler:
         hello: Callable[[], Hello],
         rng: Random,
         owner: str,
+        knows_members: bool = False,
         shared: SharedLinks | None = None,
         on_two_way: Callable[[DialledSession, Hello], object] = lambda *_: None,
         on_dial: Callable[[], object] = lambda: None,
@@ -154,6 +167,7 @@ class Dialler:
         self._config = config
         self._hello = hello
         self._owner = owner
+        self._knows_members = knows_members
         self._current: dict[DialKey, ClientSession] = {}
         self.current: Mapping[DialKey, ClientSession] = self._current
         """The sessions that calls use, by address and name; some may be closed or draining."""
@@ -371,6 +385,7 @@ class Dialler:
         )
         self._sessions[dialled] = None
         dialled.board = self.board
+        dialled.is_to_member = self._knows_members and bool(key[1])
         # Send no early data after trouble with a server: it may be draining, and would reject call after call.
         dialled.may_assume = before is None and key not in self.redialling.unreachable
         early = dialled if dialled.may_assume else None
