@@ -8,7 +8,7 @@ them.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import TYPE_CHECKING, cast
 
 import attrs
@@ -138,6 +138,7 @@ class Link:
         self.closing: LinkClosed | None = None
         self.closed: LinkClosed | None = None
         self.is_early = False
+        self.engine = SimpleNamespace(bytes_in_flight=0, smoothed_rtt=0.0)
         self.buffered_bytes = 0
         self.pings = self.progress = 0
         self.awaits_progress = False

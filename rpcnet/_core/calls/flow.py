@@ -4,7 +4,11 @@ The rules of this file:
 
 * A sender needs credit. Each value costs its length plus a fixed overhead, so the receiver holds at most its window and
   one more value, however small the values are.
-* The receiver grants new credit for what the application has read, once that is half the window.
+* The receiver grants new credit for what the application has read, once that is half the initial window.
+* A window doubles if it limits the rate: the application has waited for values, and has read a whole window within two
+  round trips. TCP's receive buffers grow by the same rule. The sender only sees a larger grant.
+* A window grows to at most ``MAX_GROWTH_FACTOR`` times its initial size, and all windows of a connection share one
+  :class:`GrowthBudget`.
 * A value that arrives without credit is a protocol error.
 """
 
@@ -16,6 +20,8 @@ from rpcnet.errors import ProtocolError
 
 ITEM_OVERHEAD = 64
 """The cost of a value besides its encoded length, in bytes: the headers of an object and a frame, a slot in a queue."""
+MAX_GROWTH_FACTOR = 16
+"""With the default window, this fills a path of 1 Gbit/s with a round trip of 130 ms."""
 
 
 def cost(size: int) -> int:
@@ -48,17 +54,42 @@ class SendCredit:
         self._credit += credit
 
 
+class GrowthBudget:
+    """The bytes by which the windows of one connection may still grow."""
+
+    __slots__ = ("left",)
+
+    def __init__(self, size: int) -> None:
+        self.left: int = size
+
+
 class ReceiveWindow:
     """Received values that the application has not read yet, and the credit that the sender has left.
 
     Args:
-        window: how many bytes may wait.
+        window: how many bytes may wait initially.
+        budget: limits its growth; None if it does not grow.
     """
 
-    __slots__ = ("_allowed", "_freed", "_half", "_waiting")
+    __slots__ = (
+        "_allowed",
+        "_budget",
+        "_freed",
+        "_half",
+        "_initial",
+        "_ran_empty",
+        "_read",
+        "_since",
+        "_size",
+        "_waiting",
+    )
 
-    def __init__(self, window: int) -> None:
-        self._allowed = window
+    def __init__(self, window: int, budget: GrowthBudget | None = None) -> None:
+        self._allowed = self._initial = self._size = window
+        self._budget = budget
+        self._since: float | None = None
+        self._read = 0
+        self._ran_empty = False
         self._half = window // 2
         self._freed = 0
         self._waiting: deque[bytes] = deque()
@@ -87,18 +118,48 @@ class ReceiveWindow:
     def pop(self) -> bytes | None:
         """Remove and return the oldest value; None if there is none."""
         if not self._waiting:
+            self._ran_empty = True
             return None
         body = self._waiting.popleft()
         self._freed += len(body) + ITEM_OVERHEAD
         return body
 
     def take_grant(self) -> int:
-        """Return how many bytes to grant the sender now; 0 until half the window has been read."""
+        """Return how many bytes to grant the sender now; 0 until half the initial window has been read."""
         if self._freed < self._half:
             return 0
         freed, self._freed = self._freed, 0
         self._allowed += freed
         return freed
+
+    def grow(self, granted: int, now: float, rtt: float) -> int:
+        """Enlarge the window if it limits the rate, and return the additional credit for the sender.
+
+        Args:
+            granted: the result of :meth:`take_grant`.
+            now: the time in seconds.
+            rtt: the round-trip time of the connection in seconds.
+        """
+        growth = 0
+        if self._since is not None:
+            self._read += granted
+            if self._read < self._size:
+                return 0
+            is_limiting = self._ran_empty and (now - self._since) * self._size < 2 * rtt * self._read
+            if is_limiting and self._budget is not None:
+                growth = min(self._size, MAX_GROWTH_FACTOR * self._initial - self._size, self._budget.left)
+                self._budget.left -= growth
+                self._size += growth
+                self._allowed += growth
+        self._since, self._read, self._ran_empty = now, 0, False
+        return growth
+
+    def close(self) -> None:
+        """Discard the waiting values, and return the growth to the budget, because the stream has ended."""
+        self._waiting.clear()
+        if self._budget is not None:
+            self._budget.left += self._size - self._initial
+            self._budget = None
 
     def clear(self) -> None:
         """Discard the waiting values, because they will not be read."""

@@ -18,11 +18,13 @@ import trio
 from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, wait_task_rescheduled
 
 from rpcnet._core.calls.bodies import encode_error, size_error
-from rpcnet._core.calls.flow import ReceiveWindow, SendCredit
+from rpcnet._core.calls.flow import GrowthBudget, ReceiveWindow, SendCredit
 from rpcnet._core.calls.framing import ITEM, Frame, FrameKind, encode_frame, encode_head
 from rpcnet._core.typed_arrays import strings_of
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet.errors import RpcNetError, StatusError
+
+from .send_queue import SendQueue
 
 LARGE_BYTES = 4096
 """Larger data is sent separately: copying it into one buffer with its neighbours costs more than another call."""
@@ -33,6 +35,10 @@ class StreamHost(Protocol):
 
     message_limit: int
     """The largest body that both sides accept."""
+    senders: SendQueue
+    """The senders that wait on the connection."""
+    growth: GrowthBudget
+    """Limits the growth of the connection's windows."""
 
     @property
     def peer_name(self) -> str | None:
@@ -48,9 +54,6 @@ class StreamHost(Protocol):
     def write_out(self) -> None:
         """Pass all queued output to QUIC."""
 
-    async def wait_for_room(self) -> None:
-        """Wait until the unacknowledged bytes on the connection are below the watermark."""
-
 
 class CallStream:
     """One end of a streaming call.
@@ -61,7 +64,7 @@ class CallStream:
         call_id: the call's number on the connection.
         credit: bytes that this end may send initially.
         window: bytes that the other end may send initially.
-        watermark: unacknowledged bytes on the connection above which sending waits.
+        watermark: unacknowledged bytes on the connection up to which sending never waits.
     """
 
     lane: ClassVar[int] = -1
@@ -96,7 +99,7 @@ class CallStream:
         self.stream_id: int = stream_id
         self.call_id: int = call_id
         self._credit = SendCredit(credit)
-        self._window = ReceiveWindow(window)
+        self._window = ReceiveWindow(window, host.growth)
         self._watermark = watermark
         self._receiver: Task | None = None
         self._sender: Task | None = None
@@ -137,8 +140,12 @@ class CallStream:
 
     # --- sending
 
-    def send_nowait(self, body: bytes) -> bool:
+    def send_nowait(self, body: bytes, *, has_turn: bool = False) -> bool:
         """Send a value if that is possible without waiting; return whether it was sent.
+
+        Args:
+            body: the encoded value.
+            has_turn: whether the sender has just waited for its turn on the connection.
 
         Raises:
             ResourceExhausted: the value is above the other side's limit.
@@ -146,7 +153,9 @@ class CallStream:
         host, size = self._host, len(body)
         if size > host.message_limit:
             raise size_error("value", size, host.message_limit, host.peer_name)
-        if not self.may_send or self._link.buffered_at_most > self._watermark or not self._credit.spend(size):
+        if self._link.buffered_at_most > self._watermark and not has_turn and host.senders.is_full(self._link):
+            return False
+        if not self.may_send or not self._credit.spend(size):
             return False
         if size <= LARGE_BYTES:
             host.write(self.stream_id, encode_frame(ITEM, self.call_id, 0, 0, body))
@@ -159,11 +168,13 @@ class CallStream:
 
     async def send(self, body: bytes) -> bool:
         """Send a value when there is credit and room; return False if sending has ended. A checkpoint if it waits."""
-        while not self.send_nowait(body):
+        has_turn = False
+        while not self.send_nowait(body, has_turn=has_turn):
             if not self.may_send:
                 return False
-            if not self._credit.is_spent:
-                await self._host.wait_for_room()
+            has_turn = not self._credit.is_spent
+            if has_turn:
+                await self._host.senders.wait(self._link)
                 continue
             if self._sender is not None:
                 raise trio.BusyResourceError("another task is sending on this stream")
@@ -192,6 +203,7 @@ class CallStream:
         if body is not None:
             granted = self._window.take_grant()
             if granted and not self._ended and not self.is_over:
+                granted += self._window.grow(granted, trio.current_time(), self._link.engine.smoothed_rtt)
                 self._host.write(self.stream_id, encode_frame(FrameKind.CREDIT, self.call_id, 0, granted))
         return body
 
@@ -301,7 +313,7 @@ class CallStream:
     def finish(self) -> None:
         """Stop reading and sending at this end, and wake waiting tasks."""
         self.is_over = True
-        self._window.clear()
+        self._window.close()
         self.stop_sending()
         self._wake_receiver()
 

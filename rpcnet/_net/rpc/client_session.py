@@ -51,14 +51,7 @@ from .ends import error_of_end
 from .liveness_check import LivenessCheck
 from .long_bodies import IncompleteAnswers
 from .pending_call import Waiter
-from .session import (
-    CLOSE_NORMAL,
-    CLOSE_PROTOCOL_ERROR,
-    MAX_STATE_BYTES,
-    STREAM_CANCELLED,
-    InboundStream,
-    Session,
-)
+from .session import CLOSE_NORMAL, CLOSE_PROTOCOL_ERROR, MAX_STATE_BYTES, STREAM_CANCELLED, InboundStream, Session
 
 _SOON = 0.05
 _MAX_LEFT_OUT = 7
@@ -235,13 +228,17 @@ class ClientSession(Session):
         check_request(body, self.message_limit, self.peer_name)
         await self._room_for_requests.take(len(body))
         try:
-            await self.wait_for_room()
-            while self._closed is None and len(self._calls) >= self._max_calls:  # others waited for room as well
-                await self._wait_for_slot()
-                await self.wait_for_room()
+            await self._wait_to_send(len(body))
             return await self._request(StreamKind.CALL, kind, number, timeout_ms, body)
         finally:
             self._room_for_requests.give_back(len(body))
+
+    async def _wait_to_send(self, size: int) -> None:
+        """Wait until the connection has room for a request, and the server accepts another call."""
+        await self.senders.wait_to_call(self.link, size)
+        while self._closed is None and len(self._calls) >= self._max_calls:
+            await self._wait_for_slot()
+            await self.senders.wait_to_call(self.link, size)
 
     async def open_call(
         self, kind: FrameKind, number: int, body: bytes, timeout_ms: int, *, even_draining: bool = False
@@ -261,10 +258,7 @@ class ClientSession(Session):
             StatusError: the call was rejected; no request was taken from the application's iterator.
         """
         check_request(body, self.message_limit, self.peer_name)
-        await self.wait_for_room()
-        while self._closed is None and len(self._calls) >= self._max_calls:
-            await self._wait_for_slot()
-            await self.wait_for_room()
+        await self._wait_to_send(len(body))
         self._check_open(even_draining=even_draining)
         config = self._config
         stream = CallStream(

@@ -61,18 +61,19 @@ class LongBodies:
         yield head
         yield from (body if isinstance(body, Parts) else Parts([body])).pieces(self._piece)
 
-    def feed(self, link: QuicLink, *, others_wait: bool) -> None:
+    def feed(self, link: QuicLink, *, others_wait: bool, limit: int = 0) -> None:
         """Pass on what fits; called whenever the peer has acknowledged something.
 
         Args:
             link: the connection.
             others_wait: whether shorter messages wait for the same room.
+            limit: replaces the watermark if it is higher.
         """
         if others_wait and self._had_turn and link.buffered_bytes:
             self._had_turn = False
             return
         self._had_turn = True
-        most = self._watermark if others_wait else self._watermark - self._piece
+        most = max(self._watermark, limit) - (0 if others_wait else self._piece)
         while self._waiting and link.buffered_bytes <= most:
             stream_id, (pieces, _) = next(iter(self._waiting.items()))
             piece = next(pieces, None)

@@ -525,7 +525,8 @@ class ServerSession(Session):
         return self._link is None or bool(self._held) or self._has_backlog(self._link)
 
     def _has_backlog(self, link: QuicLink) -> bool:
-        return link.buffered_at_most > self._watermark or self._long.size > self._config.max_request_bytes
+        is_full = link.buffered_at_most > self._watermark and self.senders.is_full(link)
+        return is_full or self._long.size > self._config.max_request_bytes
 
     def _hold(self, accept: Callable[[], None]) -> None:
         self.link.awaits_progress = True

@@ -21,6 +21,7 @@ from collections.abc import Callable
 import trio
 
 from rpcnet._core.calls.bodies import Hello, decode_hello, encode_hello
+from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import (
     MAX_CONTROL_BYTES,
     MAX_LANE_BYTES,
@@ -39,6 +40,7 @@ from rpcnet.errors import ProtocolError, VersionMismatch
 
 from .call_stream import LARGE_BYTES, CallStream
 from .long_bodies import LongBodies
+from .send_queue import SendQueue
 
 PROTOCOL_MIN = PROTOCOL_MAX = 1
 CLOSE_NORMAL, CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH, CLOSE_GOING_AWAY, CLOSE_PEER_FAILED = range(0x100, 0x105)
@@ -47,6 +49,7 @@ MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_GIVEN_UP = 1024
 _MAX_STALLS = 3
+_GROWTH_BYTES = 32 << 20
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
 _LASTING = (_CONTROL, StreamKind.LANE)
 
@@ -108,13 +111,16 @@ class Session(ABC):
         self._output: dict[int, list[bytes]] = {}
         self._queued = False
         self._long = LongBodies(config.send_watermark_bytes)
-        self._room: deque[trio.Event] = deque()
         self._all_sent = trio.Event()
         self._all_sent.set()
         self._unopened: deque[tuple[Callable[[int], None], bool]] = deque()
         self._last_progress = 0
         self._stalls = 0
         self._control = -1
+        self.senders: SendQueue = SendQueue(config.send_watermark_bytes, _GROWTH_BYTES)
+        """The senders that wait on the connection."""
+        self.growth: GrowthBudget = GrowthBudget(_GROWTH_BYTES)
+        """Limits the growth of the connection's windows."""
         self.peer_hello: Hello | None = None
         """The other side's HELLO; None until it has arrived."""
         self.message_limit: int = 0
@@ -239,18 +245,6 @@ class Session(ABC):
             self._unopened.popleft()
             use(stream_id)
 
-    async def wait_for_room(self) -> None:
-        """Wait until the unacknowledged bytes are below the connection's watermark. A checkpoint only if it waits."""
-        while self._closed is None and self.link.buffered_bytes > self._config.send_watermark_bytes:
-            event = trio.Event()
-            self.link.awaits_progress = True
-            self._room.append(event)
-            try:
-                await event.wait()
-            finally:
-                if not event.is_set():
-                    self._room.remove(event)
-
     async def wait_sent(self, patience: float) -> None:
         """Wait until the peer has acknowledged all output, or nothing for a while. A checkpoint if it waits.
 
@@ -275,12 +269,9 @@ class Session(ABC):
             self._link is not None and self._link.buffered_bytes > 0
         )
 
-    def _wake_waiters_for_room(self) -> None:
+    def _report_all_sent(self) -> None:
         if not self._all_sent.is_set() and (self._closed is not None or not self.has_unsent):
             self._all_sent.set()
-        if self._room and (self._closed is not None or self.link.buffered_bytes <= self._config.send_watermark_bytes):
-            while self._room:
-                self._room.popleft().set()
 
     def close(self, code: int, message: str) -> None:
         """Close the connection; ``link_closed`` follows."""
@@ -306,6 +297,7 @@ class Session(ABC):
     def share(self, other: Session, hello: Hello | None) -> None:
         """Start on the connection of another session, with a peer that has sent this HELLO, now or earlier."""
         self._link, self._control, self._long = other.link, other._control, other._long
+        self.senders, self.growth = other.senders, other.growth
         self.peer_hello, self.message_limit = hello, other.message_limit
 
     def link_ready(self, link: QuicLink) -> None:
@@ -328,9 +320,10 @@ class Session(ABC):
         if self._unopened:
             self._open_streams()
         if self._long:
-            self._long.feed(link, others_wait=bool(self._room))
-        self._wake_waiters_for_room()
-        if self._unopened or self._long or self._room or not self._all_sent.is_set():
+            self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
+        self.senders.serve(link)
+        self._report_all_sent()
+        if self._unopened or self._long or self.senders or not self._all_sent.is_set():
             link.awaits_progress = True
 
     def link_reset(self, link: QuicLink, stream_id: int, code: int) -> None:
@@ -369,7 +362,8 @@ class Session(ABC):
         self._output.clear()
         self._long.clear()
         self._unopened.clear()
-        self._wake_waiters_for_room()
+        self.senders.close()
+        self._report_all_sent()
         self.on_closed(reason)
 
     def _take(self, stream_id: int, data: bytes, *, end: bool) -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.calls.flow import ITEM_OVERHEAD, ReceiveWindow, SendCredit, cost
+from rpcnet._core.calls.flow import ITEM_OVERHEAD, MAX_GROWTH_FACTOR, GrowthBudget, ReceiveWindow, SendCredit, cost
 from rpcnet.errors import ProtocolError
 
 
@@ -62,3 +62,46 @@ def test_discarded_values_are_not_granted() -> None:
     window.put(bytes(100))
     window.clear()
     assert (len(window), window.unread_bytes, window.pop(), window.take_grant()) == (0, 0, None, 0)
+
+
+def read_window(window: ReceiveWindow, size: int, now: float, *, waits: bool = True) -> int:
+    """Receive and read so many bytes on a path with a round trip of one second; return the growth."""
+    growth = 0
+    for _ in range(size // ITEM_OVERHEAD):
+        if waits:
+            assert window.pop() is None
+        window.put(b"")
+        window.pop()
+        if granted := window.take_grant():
+            growth += window.grow(granted, now, 1.0)
+    return growth
+
+
+def started(budget: GrowthBudget | None) -> ReceiveWindow:
+    window = ReceiveWindow(256, budget)
+    assert read_window(window, 128, 0.0) == 0
+    return window
+
+
+def test_a_window_doubles_with_each_round_trip_up_to_its_limit() -> None:
+    window = started(GrowthBudget(1 << 20))
+    growths = [read_window(window, 256 << turn, turn + 1.0) for turn in range(6)]
+    assert growths == [256, 512, 1024, 2048, 0, 0]
+    window.put(*[b""] * (MAX_GROWTH_FACTOR * 256 // ITEM_OVERHEAD))
+    with pytest.raises(ProtocolError, match="without credit"):
+        window.put(b"")
+
+
+def test_a_window_that_does_not_limit_the_rate_keeps_its_size() -> None:
+    assert read_window(started(GrowthBudget(1 << 20)), 256, 2.0) == 0
+    assert read_window(started(GrowthBudget(1 << 20)), 256, 1.0, waits=False) == 0
+    assert read_window(started(None), 256, 1.0) == 0
+
+
+def test_windows_share_their_budget_until_they_are_closed() -> None:
+    budget = GrowthBudget(300)
+    first, second = started(budget), started(budget)
+    assert [read_window(window, 256, 1.0) for window in (first, second)] == [256, 44]
+    for _ in range(2):
+        first.close()
+        assert budget.left == 256

@@ -10,9 +10,11 @@ import trio
 import trio.testing
 from _quic_pair import Pair
 
+from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.rpc.call_stream import LARGE_BYTES, CallStream
+from rpcnet._net.rpc.send_queue import SendQueue
 from rpcnet._net.rpc.stream_values import BATCH, ReceivedValues
 from rpcnet.errors import NotFound
 
@@ -25,6 +27,8 @@ class Host:
 
     link: QuicLink = attrs.field(factory=lambda: Pair().connect()[0])
     message_limit: int = 1 << 20
+    senders: SendQueue = attrs.field(factory=lambda: SendQueue(WINDOW, 0))
+    growth: GrowthBudget = attrs.field(factory=lambda: GrowthBudget(0))
     queued: list[bytes] = attrs.field(factory=list)
     written: list[bytes] = attrs.field(factory=list)
 
@@ -34,9 +38,6 @@ class Host:
     def write_out(self) -> None:
         self.written += self.queued
         self.queued.clear()
-
-    async def wait_for_room(self) -> None:
-        raise AssertionError("there is room")
 
 
 def open_stream(host: Host | None = None) -> tuple[CallStream, ReceivedValues[int]]:

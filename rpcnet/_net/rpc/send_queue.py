@@ -1,0 +1,92 @@
+"""Decides when the senders on one connection may pass their messages to QUIC.
+
+The rules of this file:
+
+* A sender waits while more than the limit is unacknowledged. The limit is the watermark, or twice the bytes in flight
+  on a path that holds more than that, up to a fixed bound.
+* Waiting senders take turns. Whenever acknowledgements make room, the first one sends, even if a sender that did not
+  have to wait has used the room meanwhile.
+* Streams keep the connection at its limit for as long as they last. So between two turns, calls may overtake them with
+  up to a quarter of the watermark.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from rpcnet._core.calls.flow import MAX_GROWTH_FACTOR
+from rpcnet._net.quic.endpoint import QuicLink
+
+
+class SendQueue:
+    """The senders that wait on one connection.
+
+    Args:
+        watermark: the lowest limit, in bytes.
+        growth: the bytes by which the limit may grow.
+    """
+
+    __slots__ = ("_calls", "_first", "_highest", "_is_closed", "_overtaken", "_room", "_waiting", "_watermark")
+
+    def __init__(self, watermark: int, growth: int) -> None:
+        self._watermark = watermark
+        self._highest = min(watermark + growth, watermark * MAX_GROWTH_FACTOR)
+        self._first = trio.StrictFIFOLock()
+        self._room = trio.lowlevel.ParkingLot()
+        self._waiting = 0
+        self._calls = 0
+        self._overtaken = 0
+        self._is_closed = False
+
+    def __len__(self) -> int:
+        return self._waiting
+
+    def limit(self, link: QuicLink) -> int:
+        """Return the number of unacknowledged bytes above which senders wait."""
+        return max(self._watermark, min(2 * link.engine.bytes_in_flight, self._highest))
+
+    def is_full(self, link: QuicLink) -> bool:
+        """Return whether more than the limit is unacknowledged."""
+        buffered = link.buffered_bytes
+        return buffered > self._watermark and buffered > self.limit(link)
+
+    async def wait_to_call(self, link: QuicLink, size: int) -> None:
+        """Wait until a request of this size may be sent. A checkpoint only if it waits."""
+        if not self._waiting and not self.is_full(link):
+            self._overtaken = 0
+            return
+        if not self._calls and self._overtaken + size <= self._watermark // 4:
+            self._overtaken += size
+            return
+        self._calls += 1
+        try:
+            await self.wait(link)
+        finally:
+            self._calls -= 1
+
+    async def wait(self, link: QuicLink) -> None:
+        """Wait for a turn, which must be used before the next checkpoint. A checkpoint only if it waits."""
+        if self._is_closed or not (self._waiting or self.is_full(link)):
+            return
+        self._waiting += 1
+        try:
+            async with self._first:  # the next sender runs after this one has sent, and then looks for room
+                if self._must_wait(link):
+                    link.awaits_progress = True
+                    await self._room.park()
+                self._overtaken = 0
+        finally:
+            self._waiting -= 1
+
+    def _must_wait(self, link: QuicLink) -> bool:
+        return not self._is_closed and self.is_full(link)
+
+    def serve(self, link: QuicLink) -> None:
+        """Give the first sender its turn if there is room."""
+        if self._room and not self.is_full(link):
+            self._room.unpark()
+
+    def close(self) -> None:
+        """Wake all senders, because the connection has ended."""
+        self._is_closed = True
+        self._room.unpark()
