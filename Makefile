@@ -11,7 +11,7 @@ INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CON
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
-.PHONY: prepare demo quick test test-all coverage coverage-core determinism large test-net test-aioquic test-pythons flood soak check check-engine format engine wheels bench bench-stable fuzz sim campaign mutations docs site python clean
+.PHONY: prepare demo quick test test-all coverage coverage-core determinism large test-net test-aioquic test-pythons test-newest test-lowest test-windows flood soak check check-engine format engine wheels bench bench-stable fuzz sim campaign mutations docs site python clean
 
 # The demo needs a tenth of what the tests need, so it does not wait for the rest.
 demo:
@@ -82,6 +82,14 @@ test-aioquic-%: $(VENV)/.installed
 test-pythons: $(VENV)/.installed-release
 	$(BIN)/python -m pytest tests/packages $(ARGS)
 
+# The contract, example and quick tests on Python 3.14 with the newest packages, and on 3.11 with the lowest allowed ones.
+test-newest test-lowest: prepare $(BIN)/uv
+	.ci/versions $(@:test-%=%) $(ARGS)
+
+# The README's example, the commands and the simulated cluster on a Windows build of Python, under Wine.
+test-windows: $(BIN)/uv
+	.ci/wine $(ARGS)
+
 flood: prepare
 	$(BIN)/python benchmarks/flood.py $(ARGS)
 
@@ -92,6 +100,8 @@ check: $(VENV)/.installed check-engine
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy rpcnet
+	$(BIN)/mypy --platform darwin --no-warn-unreachable --cache-dir .mypy_cache/darwin rpcnet
+	$(BIN)/mypy --platform win32 --no-warn-unreachable --cache-dir .mypy_cache/win32 rpcnet
 	$(BIN)/mypy examples campaign docs/_site hatch_build.py
 	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_exports.py tests/test_released_api.py
 
@@ -163,6 +173,9 @@ $(BIN)/pip: | python
 	@echo "Creating a virtual environment in $(VENV)."
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) --no-compile 'pip>=23.3'
+
+$(BIN)/uv: | $(BIN)/pip
+	$(PIP) $(if $(CONSTRAINTS),--constraint $(CONSTRAINTS)) uv
 
 $(VENV)/.installed-demo: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
 	@echo "Installing the packages that the demo needs."

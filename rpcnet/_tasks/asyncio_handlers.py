@@ -11,6 +11,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from contextvars import ContextVar
@@ -20,6 +21,8 @@ from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.errors import ConfigError, Unavailable
 
 from .handlers import Invoke
+
+_FIRST_WITHOUT_TRIO_ASYNCIO = (3, 14)
 
 AsyncioHost: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 """Runs an asyncio function in the loop of the program, for a Trio task."""
@@ -45,7 +48,7 @@ def asyncio_runner(method: str) -> AsyncioRunner:
         method: the method that needs it, for the error.
 
     Raises:
-        ConfigError: no asyncio program hosts the node, and trio-asyncio is not installed.
+        ConfigError: no asyncio program hosts the node, and trio-asyncio cannot be imported.
     """
     host = asyncio_host.get()
     return AsyncioLoop(method) if host is None else HostLoop(host)
@@ -74,6 +77,16 @@ class HostLoop:
         return invoke
 
 
+def _remedy(error: Exception) -> str:
+    """Return what to do after trio-asyncio could not be imported. Version 0.16 fails on Python 3.14."""
+    if isinstance(error, ModuleNotFoundError) and sys.version_info[:2] < _FIRST_WITHOUT_TRIO_ASYNCIO:
+        return ": pip install trio-asyncio"
+    return (
+        f", but trio-asyncio does not run on Python {sys.version_info[0]}.{sys.version_info[1]} ({error}); "
+        "serve it from an asyncio program with rpcnet.ext.asyncio.Node, or use Python 3.11 to 3.13"
+    )
+
+
 class AsyncioLoop:
     """The asyncio loop of a node.
 
@@ -81,14 +94,14 @@ class AsyncioLoop:
         method: the method that needs it, for the error.
 
     Raises:
-        ConfigError: trio-asyncio is not installed.
+        ConfigError: trio-asyncio is not installed, or does not run on this Python.
     """
 
     def __init__(self, method: str) -> None:
         try:
             import trio_asyncio  # noqa: PLC0415 - an extra
-        except ImportError as error:
-            raise ConfigError(f"{method} runs under asyncio: pip install trio-asyncio") from error
+        except (ImportError, AttributeError) as error:  # the second if it uses a name that asyncio has removed
+            raise ConfigError(f"{method} runs under asyncio{_remedy(error)}") from error
         self._open: Callable[[], Any] = trio_asyncio.open_loop
         self._current: Any = trio_asyncio.current_loop
         self._loop: Any = None

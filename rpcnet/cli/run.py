@@ -70,7 +70,7 @@ def run(
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
     after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
 
-    --reload is for development, and needs 'rpcnet[reload]'.
+    --reload is for development, and needs the extra [reload].
     """
     if reload:
         run_until_signal(partial(_run_and_reload, [word for word in sys.argv[1:] if word != "--reload"]))
@@ -127,7 +127,7 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
     try:
         import watchfiles  # noqa: PLC0415 - an extra
     except ModuleNotFoundError:
-        raise rpcnet.ConfigError("--reload needs watchfiles: pip install 'rpcnet[reload]'") from None
+        raise rpcnet.ConfigError("--reload needs watchfiles: pip install watchfiles") from None
     running = _Running([sys.executable, "-m", "rpcnet", *arguments])
     with receive_signals(signal.SIGINT, signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:

@@ -10,10 +10,10 @@ from typing import Any
 import outcome
 import pytest
 import trio
-import trio_asyncio
 
 import rpcnet
 from _stepping import run_program
+from _trio_asyncio import needs_trio_asyncio, trio_asyncio
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 Use = Callable[[], Coroutine[Any, Any, object]]
@@ -133,6 +133,7 @@ async def test_a_thread_calls_with_the_token_of_the_run() -> None:
         assert results == ["hello "]
 
 
+@needs_trio_asyncio
 async def test_use_from_an_asyncio_task_in_the_thread_of_trio_is_rejected_and_has_no_effect() -> None:
     async with rpcnet.Node("a", services=[Greeter()], security=SECURITY) as node:
         greeter = node.stub(Greeter)

@@ -1,4 +1,4 @@
-"""Sockets that behave as on macOS and Windows. ``tests/windows`` runs a real Windows build of Python."""
+"""Sockets that behave as on macOS and Windows. ``make test-windows`` runs a real Windows build of Python."""
 
 from __future__ import annotations
 
