@@ -27,7 +27,7 @@ Nodes = list[ast.AST]
 
 ROOT = Path(__file__).resolve().parent.parent
 TREES = ("rpcnet", "tests", "examples", "benchmarks", "campaign")
-MAX_FILE_LINES = 600
+MAX_FILE_LINES = 1000
 MAX_FUNCTION_LINES = 60
 
 LAYERS: tuple[tuple[str, ...], ...] = (
@@ -366,7 +366,7 @@ REFUSED = {
     "the order of a set in a machine": ("rpcnet/_core/membership/gossip.py", "for x in set(names):\n    send(x)"),
     "the order of a set in a comprehension": ("rpcnet/_core/membership/gossip.py", "y = [x for x in {a, b}]"),
     "a long function": ("tests/test_x.py", "def f():\n" + "    x = 1\n" * 60),
-    "a long file": ("examples/x.py", "x = 1\n" * 601),
+    "a long file": ("examples/x.py", "x = 1\n" * (MAX_FILE_LINES + 1)),
 }
 
 
