@@ -7,10 +7,13 @@ The rules of this file:
 * The values of a generator are encoded in its thread, which may run up to ``AHEAD_BYTES`` ahead of the reader. Waking
   the other side costs more than a small value does, so it happens once for all values that are ready.
 * Between two values, the thread notices a cancellation. Then the generator is closed, also in its thread.
+* A caller's iterator may wait for its next value for ever, as ``iter(queue.get, None)`` does. Its thread is abandoned,
+  so that the call can end. A handler's thread is not, because it counts towards the node's limit.
 """
 
 from __future__ import annotations
 
+import array
 from collections import deque
 from collections.abc import (
     AsyncGenerator,
@@ -22,12 +25,13 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Generic, TypeVar
 
 import trio
 
-from ._threads import Portal, run_with_portal
+from ._arrays import is_array
+from ._threads import Portal, run_abandonable, run_with_portal
 from .files import blocks_of, opened_file
 
 T = TypeVar("T")
@@ -36,6 +40,21 @@ _T_co = TypeVar("_T_co", covariant=True)
 AHEAD_BYTES = 64 << 10
 """Encoded bytes, with 64 more for each value, that a generator may be ahead of the task that reads them."""
 _OVERHEAD = 64
+_NEXT_VALUE_TIMEOUT = 0.2
+"""Seconds that an iterator has to return its next value after its reader has left, before it is abandoned."""
+CLOSE_TIMEOUT = 5.0
+"""Seconds that an iterator has to close itself."""
+_COLLECTIONS: tuple[Any, ...] = ([], (), range(0), set(), frozenset(), deque(), array.array("b"), {}, "", b"")
+_IN_MEMORY = frozenset(
+    type(values).__iter__
+    for collection in (*_COLLECTIONS, {}.keys(), {}.values(), {}.items())
+    for values in (collection, iter(collection))
+)
+
+
+def is_in_memory(values: object) -> bool:
+    """Return whether an iterable only hands out existing values, so that iterating cannot block or change them."""
+    return getattr(type(values), "__iter__", None) in _IN_MEMORY or is_array(values)
 
 
 class ValuesForThread(Iterator[T]):
@@ -89,6 +108,8 @@ async def values_from_thread(
     encode: Callable[[Any], bytes] | None = None,
     *,
     limiter: trio.CapacityLimiter | None = None,
+    may_abandon: bool = False,
+    wanted: Callable[[], int] = lambda: 1,
 ) -> AsyncGenerator[AsyncIterator[Any], None]:
     """Run a plain function that returns an iterable in a thread, and yield its values as an async iterator.
 
@@ -99,15 +120,18 @@ async def values_from_thread(
         encode: turns each value into bytes, in the thread. Without it, the next value is only computed when it is
             requested, because the generator may change a value that it has yielded.
         limiter: limits how many threads run.
+        may_abandon: whether the block ends without the thread if the current value takes long. The thread then drops
+            that value. It does not count towards ``limiter``.
+        wanted: without ``encode``, returns how many values to compute when the reader requests one.
 
     Raises:
         TypeError: the function returns something else.
     """
-    values: _ValuesFromThread[Any] = _ValuesFromThread(encode)
+    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted)
     failure: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(values.run, start, limiter)
+            nursery.start_soon(values.run, start, limiter, may_abandon)
             try:
                 yield values
             except BaseException as error:  # noqa: BLE001 - raised again below, outside the nursery
@@ -127,14 +151,17 @@ async def values_from_thread(
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     """The values of one function; its thread adds them, and one task takes them."""
 
-    def __init__(self, encode: Callable[[Any], bytes] | None) -> None:
+    def __init__(self, encode: Callable[[Any], bytes] | None, wanted: Callable[[], int]) -> None:
         self._encode = encode
+        self._wanted = wanted
+        self._n_wanted = 0
         self._values: deque[Any] = deque()
         # Each is changed in one thread only.
         self._added = self._taken = 0
         self._is_announced = False
-        self._is_over = self._is_waiting = False
+        self._is_over = self._is_waiting = self._is_abandoned = False
         self._news, self._request = trio.Event(), trio.Event()
+        self._closing, self._ended = trio.Event(), trio.Event()
         self.error: Exception | None = None
         """The error that ended the function, until the reader gets it."""
 
@@ -165,19 +192,52 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self._values.clear()
         self._is_over = True
 
-    async def run(self, start: Callable[[Portal], object], limiter: trio.CapacityLimiter | None) -> None:
+    async def run(
+        self,
+        start: Callable[[Portal], object],
+        limiter: trio.CapacityLimiter | None,
+        may_abandon: bool,  # noqa: FBT001 - start_soon takes no keywords
+    ) -> None:
         """Run the function until it ends or is cancelled."""
         try:
-            await run_with_portal(lambda portal: self._produce(portal, start), limiter=limiter)
+            if may_abandon:
+                await self._run_abandonable(start)
+            else:
+                await run_with_portal(lambda portal: self._produce(portal, start), limiter=limiter)
         except Exception as error:  # noqa: BLE001 - the reader gets it, after the values
             self.error = error
         finally:
             self._is_over = True
             self._news.set()
 
+    async def _run_abandonable(self, start: Callable[[Portal], object]) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            await run_abandonable(lambda portal: self._produce_and_report(portal, start))
+        except trio.Cancelled:
+            self._is_abandoned = True
+            self._request.set()
+            for event, timeout in ((self._closing, _NEXT_VALUE_TIMEOUT), (self._ended, CLOSE_TIMEOUT)):
+                with trio.move_on_after(timeout, shield=True):
+                    await event.wait()
+                if not event.is_set():
+                    break
+            raise
+
     # --- in the thread
 
-    def _produce(self, portal: Portal, start: Callable[[Portal], object]) -> None:
+    def _produce_and_report(self, portal: Portal, start: Callable[[Portal], object]) -> None:
+        try:
+            self._produce(portal, start, self._closing.set)
+        except Exception as error:  # noqa: BLE001 - an abandoned thread has no other way to report it
+            self.error = error
+        finally:
+            _report(portal, self._closing.set)
+            _report(portal, self._ended.set)
+
+    def _produce(
+        self, portal: Portal, start: Callable[[Portal], object], on_closing: Callable[[], None] | None = None
+    ) -> None:
         values = start(portal)
         if not isinstance(values, Iterable) or isinstance(values, (str, bytes, bytearray)):
             raise TypeError(f"expected an iterator, got {type(values).__name__}")
@@ -186,9 +246,12 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         try:
             if self._encode is None:
                 portal.run(self._wait_for_request)
+                trio.from_thread.check_cancelled()
             for value in iterator:
                 self._add(portal, value)
         finally:
+            if on_closing is not None:
+                _report(portal, on_closing)
             close = getattr(iterator, "close", None)
             if close is not None:
                 close()
@@ -196,16 +259,20 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
                 file.close()
 
     def _add(self, portal: Portal, value: object) -> None:
-        if self._encode is not None:
+        if self._encode is None:
+            self._n_wanted -= 1
+            must_wait = self._n_wanted <= 0
+        else:
             value = self._encode(value)
             self._added += len(value) + _OVERHEAD
+            must_wait = self._added - self._taken > AHEAD_BYTES
+        trio.from_thread.check_cancelled()
         self._values.append(value)
         if not self._is_announced:
             self._is_announced = True
             portal.run_soon(self._announce)
-        if self._encode is None or self._added - self._taken > AHEAD_BYTES:
+        if must_wait:
             portal.run(self._wait_for_request)
-        else:
             trio.from_thread.check_cancelled()
 
     # --- in Trio, for the thread
@@ -216,11 +283,18 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
 
     async def _wait_for_request(self) -> None:
         """Wait until the reader has taken enough or, without encoding, waits for the next value."""
-        while self._is_ahead():
+        while self._is_ahead() and not self._is_abandoned:
             self._request = trio.Event()
             await self._request.wait()
+        self._n_wanted = self._wanted()
 
     def _is_ahead(self) -> bool:
         if self._encode is None:
             return bool(self._values) or not self._is_waiting
         return self._added - self._taken > AHEAD_BYTES // 2
+
+
+def _report(portal: Portal, function: Callable[[], object]) -> None:
+    """Run a function in the event loop, unless the thread has outlived the loop or its simulated node."""
+    with suppress(trio.RunFinishedError, trio.Cancelled):
+        portal.run_soon(function)

@@ -83,6 +83,17 @@ async def run_with_portal(function: Callable[[Portal], T], *, limiter: trio.Capa
     return await _portal_runner.get()(function, limiter=limiter or trio.CapacityLimiter(1))
 
 
+async def run_abandonable(function: Callable[[Portal], T]) -> T:
+    """Run a function like :func:`run_with_portal`, but do not wait for it when the task is cancelled. A checkpoint.
+
+    What it runs through the portal is not cancelled with the task. A simulation still waits: there, no thread blocks.
+    """
+    if _portal_runner.get() is not _run_with_trio_portal:
+        return await run_with_portal(function)
+    limiter = trio.CapacityLimiter(1)
+    return await trio.to_thread.run_sync(function, _TrioPortal(), abandon_on_cancel=True, limiter=limiter)
+
+
 def set_portal_runner(runner: PortalRunner) -> None:
     """Use ``runner`` for functions that take a portal in this run of Trio from now on."""
     _portal_runner.set(runner)

@@ -142,6 +142,11 @@ class Caller(ABC, Generic[P]):
         self._end(sent.peer, None)
         return target.codec.decode_result(result)
 
+    async def call_encoded(self, target: Target, body: bytes) -> object:
+        """Call a unary method whose arguments are already encoded. A checkpoint."""
+        deadline = self.deadline()
+        return await self._call_soon(target, await self._admit(target, body, deadline), body, deadline)
+
     def send_now(self, target: Target, body: bytes) -> Waiter | Coroutine[Any, Any, object]:
         """Send a unary call without waiting for anything; if that is impossible, return a coroutine that makes it."""
         waiter = Waiter()
@@ -525,10 +530,11 @@ class Caller(ABC, Generic[P]):
             if isinstance(error, Incompatible):
                 chosen = await self._replace_incompatible(request, peer, error, failed)
             else:
+                request.failed.add(self._name_of(peer), error)
                 chosen, failed = await self._next_peer(request, error), (error, peer)
                 self._retries += chosen is not None
             if chosen is None:
-                raise self.explain(*(failed or (error, peer)), target) from None
+                raise request.failed.add_note_to(self.explain(*(failed or (error, peer)), target)) from None
             peer = chosen
             try:
                 return await attempt(peer)

@@ -31,6 +31,7 @@ from rpcnet._threads import check_run, check_thread
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
 
+from .captured import ArgumentCopies
 from .remote_methods import NamedByClass, RemoteMethod, StreamNamedByClass, StubMaker, remote_method
 
 _T = TypeVar("_T")
@@ -187,6 +188,7 @@ class ClusterNursery:
         self._where = where
         self._settings = settings
         self._methods: dict[object, RemoteMethod] = {}
+        self._copies = ArgumentCopies()
 
     def __repr__(self) -> str:
         """Return the number of children."""
@@ -218,7 +220,7 @@ class ClusterNursery:
         Args:
             method: a method of a service class, or of a stub; for a stub's method, the selectors of both the stub and
                 the nursery apply.
-            args: the arguments of the method.
+            args: the arguments of the method. They are sent as they are now, even if they change later.
             kwargs: its keyword arguments.
 
         Raises:
@@ -229,10 +231,9 @@ class ClusterNursery:
         remote = self._remote(method)
         if remote.target.shape.streams_results:
             raise ConfigError(f"{remote.name} returns a stream: use `await nursery.start(...)`, or enter it yourself")
-        remote.check(args, kwargs)
+        call = self._copies.capture(remote, args, kwargs)
         task: RemoteTask[Any] = RemoteTask(remote.name)
-        call = partial(remote.call, *args, **kwargs)
-        self._nursery.start_soon(task._run, call, self._settings, name=remote.name)  # noqa: SLF001 - one component
+        self._nursery.start_soon(self._copies.run, task._run, call, self._settings, name=remote.name)  # noqa: SLF001 - one component
         return task
 
     @overload
@@ -274,9 +275,9 @@ class ClusterNursery:
             raise ConfigError(
                 f"{remote.name} cannot report that it has started: only an async generator can, by yielding a value"
             )
-        remote.check(args, kwargs)
+        call = self._copies.capture(remote, args, kwargs)
         starting = StartingChild(remote.name)
-        self._nursery.start_soon(starting.run, partial(remote.call, *args, **kwargs), self._settings, name=remote.name)
+        self._nursery.start_soon(self._copies.run, starting.run, call, self._settings, name=remote.name)
         return await starting.wait()
 
     def _remote(self, method: Callable[..., Any]) -> RemoteMethod:

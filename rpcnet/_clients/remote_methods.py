@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import types
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
@@ -106,18 +106,6 @@ class RemoteMethod:
         shape = self.target.shape
         if shape is not Shape.UNARY:
             raise ConfigError(f"{self.name} is {shape.value}: this requires a method without streams")
-
-    def check(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
-        """Check arguments without calling.
-
-        Raises:
-            InvalidArgument: they do not fit the annotations of the method.
-            ResourceExhausted: they are too large to send.
-        """
-        codec = self.target.codec
-        if self.target.shape.streams_requests:
-            args, kwargs, _ = codec.split_requests(args, kwargs)
-        codec.encode_arguments(args, kwargs)
 
 
 def remote_method(method: object, stub_of: StubMaker | None = None) -> RemoteMethod:

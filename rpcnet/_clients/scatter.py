@@ -5,6 +5,8 @@ The rules of this file:
 * A separate task takes the items and makes the calls. It never outlives the block: leaving cancels running calls.
 * Items with a running call and items with an unread result are at most ``concurrency`` together. An item is only taken
   when there is room for it. So a slow reader stops new calls, and memory is bounded.
+* An item is encoded or copied before the next one is taken, because a generator may use one buffer for all of them.
+* A plain iterator may block, so it runs in a thread, which takes as many items at once as there is room for.
 * A small call over an existing connection has no task of its own, and the reader wakes once for all answers that arrive
   together. A call that needs more, such as a connection, a retry or middleware, gets a task.
 * The first error cancels running calls, but not the block: the reader gets it at its next step. With
@@ -13,8 +15,10 @@ The rules of this file:
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context, copy_context
 from functools import partial
@@ -28,10 +32,12 @@ from rpcnet import _attrs as attrs
 from rpcnet._blocks import AsyncOnlyStream
 from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._net.rpc.stream_values import BATCH, each_of, iterating
+from rpcnet._thread_streams import is_in_memory, values_from_thread
 from rpcnet._threads import check_run
 from rpcnet.errors import RpcNetError, StatusError
 from rpcnet.selectors import Selector
 
+from .captured import Arguments, call_with, detached, snapshot
 from .nursery import check_concurrency
 from .remote_methods import RemoteMethod, remote_method
 from .stubs import MADE_OF, caller_of
@@ -49,7 +55,11 @@ class Slot:
     is_done: bool = False
     """Whether there is a result."""
     request: bytes = b""
-    """The encoded argument, for a retry."""
+    """The encoded arguments, if the call needs no middleware or hedging."""
+    arguments: Callable[[], Arguments] | None = None
+    """Otherwise, returns the arguments; None if they cannot have changed."""
+    error: Exception | None = None
+    """Why the item cannot be sent."""
     answer: bytes | None = None
     """The encoded result, which the reader decodes."""
     peer: Peer | None = None
@@ -102,6 +112,7 @@ class ManyCalls:
         self._context: Context | None = None
         self._deadline = 0.0
         self._is_plain = remote.is_plain
+        self._items_may_change = True
 
     # --- for the reader
 
@@ -143,8 +154,13 @@ class ManyCalls:
 
     # --- the calling task
 
-    async def run(self, items: AsyncIterable[object]) -> None:
-        """Call the method for every item; return when all are done, or at the first error."""
+    async def run(self, items: list[Any]) -> None:
+        """Call the method for every item; return when all are done, or at the first error.
+
+        Args:
+            items: a list with the iterable, which is removed from it. If the application does not keep a plain
+                generator, it is therefore closed where it has run.
+        """
         self._context, self._deadline = copy_context(), self._caller.deadline()
         try:
             async with trio.open_nursery() as self._nursery:
@@ -161,12 +177,41 @@ class ManyCalls:
         finally:
             self._end()
 
-    async def _take_items(self, items: AsyncIterable[object]) -> None:
-        async with iterating(items) as iterator:
+    async def _take_items(self, items: list[Any]) -> None:
+        if isinstance(items[0], AsyncIterable):
+            await self._call_each(items.pop(), self._slot_for)
+        elif is_in_memory(items[0]):
+            self._items_may_change = False
+            await self._call_each(each_of(items.pop()), self._slot_for)
+        elif _uses_sqlite(items[0]):
+            await self._call_each(_with_checkpoints(items.pop()), self._slot_for)
+        else:
+            async with values_from_thread(
+                lambda _: (self._slot_for(item) for item in items.pop()),
+                may_abandon=True,
+                wanted=lambda: self._concurrency - self._n_taken,
+            ) as slots:
+                await self._call_each(slots, lambda slot: slot)
+
+    def _slot_for(self, item: object) -> Slot:
+        """Return the slot of an item, with what its call needs. This may run in a thread."""
+        slot = Slot(item)
+        try:
+            if self._is_plain:
+                body = self._codec.encode_arguments((*self._args, item), self._kwargs)
+                slot.request = detached(body) if self._items_may_change else body
+            elif self._items_may_change:
+                slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))
+        except Exception as error:  # noqa: BLE001 - the reader gets it
+            slot.error = error
+        return slot
+
+    async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
+        async with iterating(values) as iterator:
             left = BATCH
-            async for item in iterator:
+            async for value in iterator:
                 self._n_taken += 1
-                slot = Slot(item)
+                slot = slot_for(value)
                 if self._is_ordered:
                     self._slots.append(slot)
                 self._begin(slot)
@@ -189,17 +234,13 @@ class ManyCalls:
         self._room.unpark_all()
 
     def _begin(self, slot: Slot) -> None:
-        caller, target, args, peer = self._caller, self._target, (*self._args, slot.item), None
-        if self._is_plain:
-            try:
-                slot.request = self._codec.encode_arguments(args, self._kwargs)
-            except Exception as error:  # noqa: BLE001 - the reader gets it
-                self._end_with_error(slot, error)
-                return
-            peer = caller.choose(target, slot.request)
+        caller, target = self._caller, self._target
+        if slot.error is not None:
+            self._end_with_error(slot, slot.error)
+            return
+        peer = caller.choose(target, slot.request) if self._is_plain else None
         if peer is None:
-            call_watched = caller_of(caller, attrs.evolve(target, on_attempt=slot.watch), self.remote.config)
-            self._start(self._call, slot, partial(call_watched, *args, **self._kwargs))
+            self._start(self._call, slot, self._whole_call(slot))
             return
         call = caller.begin(target, peer, slot.request, self._deadline, self._on_end, about=slot)
         if call is None:  # on the same peer, because choosing again would return another one
@@ -207,6 +248,16 @@ class ManyCalls:
             self._start(self._call, slot, partial(caller.call_on, target, peer, slot.request, self._deadline))
         elif call.error is None:
             self._pending[call] = None
+
+    def _whole_call(self, slot: Slot) -> Callable[[], Awaitable[object]]:
+        """Return a function that makes the call of an item from the beginning, as a stub does."""
+        target = attrs.evolve(self._target, on_attempt=slot.watch)
+        if self._is_plain:
+            return partial(self._caller.call_encoded, target, slot.request)
+        call = caller_of(self._caller, target, self.remote.config)
+        if slot.arguments is None:
+            return partial(call, *self._args, slot.item, **self._kwargs)
+        return partial(call_with, call, slot.arguments)
 
     async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
         try:
@@ -271,6 +322,26 @@ class ManyCalls:
     def _end(self) -> None:
         self._is_over = True
         self._readable.unpark_all()
+
+
+def _uses_sqlite(items: object) -> bool:
+    """Return whether items are a cursor of sqlite3, or a generator that refers to one or to a connection.
+
+    By default, these refuse to work in another thread.
+    """
+    sqlite3 = sys.modules.get("sqlite3")
+    if sqlite3 is None:
+        return False
+    used = [items]
+    if inspect.isgenerator(items) and (frame := items.gi_frame) is not None:
+        used = [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+    return any(isinstance(value, (sqlite3.Cursor, sqlite3.Connection)) for value in used)
+
+
+async def _with_checkpoints(items: Iterable[object]) -> AsyncGenerator[object, None]:
+    for item in items:
+        yield item
+        await trio.lowlevel.checkpoint()
 
 
 _T = TypeVar("_T")
@@ -348,9 +419,9 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
 
     _usage = "async with rpcnet.scatter(...) as results:"
 
-    def __init__(self, calls: ManyCalls, items: AsyncIterable[_T]) -> None:
+    def __init__(self, calls: ManyCalls, items: Iterable[_T] | AsyncIterable[_T]) -> None:
         self._calls = calls
-        self._items = items
+        self._items = [items]
         self._manager: AbstractAsyncContextManager[trio.Nursery] | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -414,7 +485,8 @@ def scatter(
 
     Args:
         method: a method of a stub that takes one argument. ``functools.partial(stub.resize, width=320)`` sets others.
-        items: the arguments, one per call; there may be any number.
+        items: the arguments, one per call; there may be any number. A plain iterator runs in a thread, so it may
+            block. Each item is sent as it was when it was yielded.
         where: a selector over the tags of the workers, in addition to that of the stub.
         concurrency: the maximum number of items with a running call or an unread result.
         ordered: whether results come in the order of the items; otherwise, they come as calls end, so that a slow call
@@ -429,5 +501,6 @@ def scatter(
     remote = remote_method(method if fixed is None else fixed.func).narrowed(Selector.parse(where))
     remote.check_unary()
     check_concurrency(concurrency)
-    values = items if isinstance(items, AsyncIterable) else each_of(iter(items))
-    return _Scatter(ManyCalls(remote, concurrency, fixed, ordered=ordered, return_errors=return_errors), values)
+    if not hasattr(items, "__aiter__") and not hasattr(items, "__iter__"):
+        items = iter(items)  # for the TypeError; an __iter__ is called later, because it may block
+    return _Scatter(ManyCalls(remote, concurrency, fixed, ordered=ordered, return_errors=return_errors), items)

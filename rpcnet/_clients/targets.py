@@ -104,6 +104,7 @@ class Target:
 
 T = TypeVar("T")
 _NEVER = float("inf")
+_MAX_NAMED_ATTEMPTS = 20
 
 
 P = TypeVar("P", bound=Peer)
@@ -132,6 +133,30 @@ Attempt: TypeAlias = Callable[[P], Awaitable[T]]
 """Makes an attempt on a peer."""
 
 
+class FailedAttempts:
+    """The failed attempts of one call, for its error: a call that crashes its workers is only recognized by them."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._outcomes: dict[tuple[str, str], None] = {}
+        self._may_have_run = False
+
+    def add(self, peer: str, error: StatusError) -> None:
+        """Record an attempt on a peer."""
+        self._count += 1
+        self._may_have_run |= not error.never_ran
+        if len(self._outcomes) < _MAX_NAMED_ATTEMPTS:
+            outcome = f"{error.status.name}, never ran" if error.never_ran else error.status.name
+            self._outcomes[peer, outcome] = None
+
+    def add_note_to(self, error: StatusError) -> StatusError:
+        """Name the attempts in a note of the call's error, unless they add nothing to it; return the error."""
+        if self._count > 1 and (self._may_have_run or len(self._outcomes) > 1):
+            outcomes = ", ".join(f"{peer} ({outcome})" for peer, outcome in self._outcomes)
+            error.add_note(f"{self._count} attempts failed: {outcomes}")
+        return error
+
+
 @attrs.frozen(eq=False)
 class Request:
     """The data that all attempts of a call share."""
@@ -144,6 +169,8 @@ class Request:
     """The caller's deadline."""
     state: RetryState
     """The previous attempts."""
+    failed: FailedAttempts = attrs.field(factory=FailedAttempts)
+    """How they have ended."""
 
 
 @attrs.frozen(eq=False)

@@ -7,8 +7,8 @@ The rules of this file:
   granted for them, while others are processed.
 * The function that sends values closes their iterator, in the same task, however sending ended. The iterator has
   ``CLOSE_TIMEOUT`` seconds to close, even if it is cancelled.
-* Plain iterators may block, so they run in a thread. Only the elements of a list or another collection are read
-  directly. An open binary file is sent in blocks, not in lines.
+* Plain iterators may block, so they run in a thread. Only the elements of a list or another builtin collection are
+  read directly. An open binary file is sent in blocks, not in lines.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from collections.abc import (
     AsyncIterable,
     AsyncIterator,
     Callable,
-    Collection,
     Iterable,
     Iterator,
     Sequence,
@@ -30,7 +29,7 @@ from typing import Generic, Self, TypeVar, cast
 import trio
 
 from rpcnet._direct import close_iterator
-from rpcnet._thread_streams import values_from_thread
+from rpcnet._thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._threads import Portal, check_thread
 from rpcnet.errors import RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
@@ -45,8 +44,6 @@ _SMALL_BYTES = 4 << 10
 """A value counts once more for each time that it contains so many bytes."""
 _BATCH_BYTES = 64 << 10
 """Bytes of values that a thread gets at once, apart from the first and the last."""
-CLOSE_TIMEOUT = 5.0
-"""Seconds that an iterator has to close itself."""
 
 
 class ReceivedValues(Generic[T]):
@@ -58,7 +55,7 @@ class ReceivedValues(Generic[T]):
         explain: turns the error that ended the stream into the one that is raised.
     """
 
-    __slots__ = ("_decode", "_explain", "_failure", "_left", "_stream", "_thread")
+    __slots__ = ("_decode", "_explain", "_failure", "_left", "_stream", "_thread", "was_cut_short")
 
     def __init__(
         self,
@@ -72,6 +69,8 @@ class ReceivedValues(Generic[T]):
         self._failure: Exception | None = None
         self._left = BATCH
         self._thread = get_ident()
+        self.was_cut_short = False
+        """Whether the values ended because this side had closed the stream; there may have been more."""
 
     def __aiter__(self) -> Self:
         return self
@@ -126,6 +125,7 @@ class ReceivedValues(Generic[T]):
                 raise
             raise self._explain(error) from None
         if body is None:
+            self.was_cut_short = self._stream.is_over
             raise StopAsyncIteration
         return self._decode(body)
 
@@ -148,10 +148,11 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
         await _send_all(stream, FileBlocks(blocks_of(file)), cast("Callable[[bytes], bytes]", encode))
     elif isinstance(values, AsyncIterable):
         await _send_all(stream, values, encode)
-    elif isinstance(values, Collection):
+    elif is_in_memory(values):
         await _send_all(stream, each_of(values), encode)
     else:
-        await send_from_thread(stream, lambda _: values, encode)
+        async with values_from_thread(lambda _: values, encode, may_abandon=True) as bodies:
+            await _send_all(stream, bodies, _unchanged)
 
 
 async def send_from_thread(

@@ -1,0 +1,134 @@
+"""Calls that start later than they were requested, with the arguments as they were then.
+
+A generator may fill one buffer again and again, and a loop may change one object for each child of a nursery.
+
+The rules of this file:
+
+* A call that needs nothing else keeps its encoded arguments. Middleware and streams need objects, so those are copied.
+* A nursery may have any number of waiting children, which may share a huge array. So it copies within a budget.
+* Arguments beyond the budget, and those that cannot be copied, are not: the call fails if they have changed when it
+  starts.
+"""
+
+from __future__ import annotations
+
+import copy
+import zlib
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeAlias, cast
+
+from rpcnet import _attrs as attrs
+from rpcnet._core.typed_arrays import Parts
+from rpcnet.errors import InvalidArgument
+
+from .remote_methods import RemoteMethod
+
+Arguments: TypeAlias = tuple[tuple[object, ...], Mapping[str, object]]
+
+MAX_COPIED_BYTES = 64 << 20
+"""The encoded size of the arguments that a nursery copies for children that have not ended."""
+_IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
+_PIECE_BYTES = 1 << 20
+
+
+def detached(body: bytes | Parts) -> bytes:
+    """Return encoded arguments that share no memory with the arrays that they were made from."""
+    return cast(bytes, Parts(body.strings())) if isinstance(body, Parts) else body
+
+
+def snapshot(
+    remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], *, fixed: Arguments = ((), {})
+) -> Callable[[], Arguments]:
+    """Return a function that returns the arguments of a call as they are now.
+
+    Args:
+        remote: the method.
+        args: the arguments. A stream of requests is not copied.
+        kwargs: the keyword arguments.
+        fixed: more arguments, which come first. They are shared by many calls, and not copied.
+    """
+    _, _, requests = remote.target.codec.split_requests(args, kwargs)
+    with suppress(Exception):  # a class may refuse to be copied in any way
+        copies = tuple(value if value is requests else _copy(value) for value in args)
+        named = {name: value if value is requests else _copy(value) for name, value in kwargs.items()}
+        return lambda: ((*fixed[0], *copies), {**fixed[1], **named})
+    arguments = (*fixed[0], *args), {**fixed[1], **kwargs}
+    return partial(_if_unchanged, remote, arguments, _checksum(_encode(remote, arguments)))
+
+
+def _copy(value: object) -> object:
+    if type(value) is memoryview and value.itemsize == 1:
+        return memoryview(value.tobytes())
+    return value if type(value) in _IMMUTABLE else copy.deepcopy(value)
+
+
+@attrs.frozen(eq=False)
+class CapturedCall:
+    """The call of a child of a nursery."""
+
+    start: Callable[[], Any]
+    """Makes the call."""
+    size: int = 0
+    """The bytes that were copied for it."""
+
+
+class ArgumentCopies:
+    """Keeps the arguments of the children of one nursery."""
+
+    def __init__(self) -> None:
+        self._size = 0
+
+    def capture(self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object]) -> CapturedCall:
+        """Check arguments, and return a call with them as they are now. Pass it to :meth:`run`.
+
+        Raises:
+            InvalidArgument: they do not fit the annotations of the method.
+            ResourceExhausted: they are too large to send.
+        """
+        body = _encode(remote, (args, kwargs))
+        if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
+            return CapturedCall(partial(remote.call, *args, **kwargs))
+        if self._size + len(body) > MAX_COPIED_BYTES:
+            unchanged = partial(_if_unchanged, remote, (args, kwargs), _checksum(body))
+            return CapturedCall(partial(call_with, remote.call, unchanged))
+        self._size += len(body)
+        if remote.is_plain:
+            return CapturedCall(partial(remote.caller.call_encoded, remote.target, detached(body)), len(body))
+        return CapturedCall(partial(call_with, remote.call, snapshot(remote, args, kwargs)), len(body))
+
+    async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:
+        """Run a child with the function that makes its call and more arguments; then its copies no longer count."""
+        try:
+            await child(call.start, *more)
+        finally:
+            self._size -= call.size
+
+
+def call_with(function: Callable[..., Any], arguments: Callable[[], Arguments]) -> Any:
+    """Call a function with the arguments from :func:`snapshot`."""
+    args, kwargs = arguments()
+    return function(*args, **kwargs)
+
+
+def _if_unchanged(remote: RemoteMethod, arguments: Arguments, checksum: int) -> Arguments:
+    if _checksum(_encode(remote, arguments)) != checksum:
+        raise InvalidArgument(
+            f"{remote.name}: an argument was changed before its call started. It was not copied, because it cannot be "
+            f"or because a nursery copies at most {MAX_COPIED_BYTES >> 20} MiB: pass a new object to each call",
+            never_ran=True,
+        )
+    return arguments
+
+
+def _encode(remote: RemoteMethod, arguments: Arguments) -> bytes:
+    args, kwargs, _ = remote.target.codec.split_requests(*arguments)
+    return remote.target.codec.encode_arguments(args, kwargs)
+
+
+def _checksum(body: bytes | Parts) -> int:
+    checksum = 0
+    for piece in body.pieces(_PIECE_BYTES) if isinstance(body, Parts) else [body]:
+        checksum = zlib.crc32(piece, checksum)
+    return checksum

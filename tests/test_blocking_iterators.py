@@ -1,0 +1,143 @@
+"""A caller's plain iterator may block: the event loop goes on, and the call still ends in time. With real threads."""
+
+from __future__ import annotations
+
+import queue
+import sqlite3
+import threading
+from collections import UserList
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+
+import pytest
+import trio
+
+import rpcnet
+
+PATIENCE = 30.0
+
+
+@rpcnet.service
+class Meter:
+    @rpcnet.rpc
+    async def first(self, readings: AsyncIterator[int]) -> int:
+        return await anext(readings)
+
+    @rpcnet.rpc
+    async def total(self, readings: AsyncIterator[int]) -> int:
+        return sum([reading async for reading in readings])
+
+    @rpcnet.rpc
+    async def echo(self, readings: AsyncIterator[int]) -> AsyncIterator[int]:
+        async for reading in readings:
+            yield reading
+
+    @rpcnet.rpc
+    async def square(self, number: int) -> int:
+        return number * number
+
+    @rpcnet.rpc
+    async def add(self, row: tuple[int, int]) -> int:
+        return sum(row)
+
+
+@pytest.fixture
+async def meter() -> AsyncIterator[Meter]:
+    async with rpcnet.Server([Meter()]) as server, rpcnet.connect(server.address) as connection:
+        yield connection.stub(Meter)
+
+
+class Readings:
+    """Yields 1, and then waits for what is put into its queue."""
+
+    def __init__(self) -> None:
+        self.queue: queue.Queue[int] = queue.Queue()
+        self.is_waiting, self.is_closed = threading.Event(), threading.Event()
+        self.threads: set[int] = set()
+
+    def __iter__(self) -> Iterator[int]:
+        try:
+            self.threads.add(threading.get_ident())
+            yield 1
+            while True:
+                self.is_waiting.set()
+                yield self.queue.get(timeout=PATIENCE)
+        finally:
+            self.threads.add(threading.get_ident())
+            self.is_closed.set()
+
+    async def check_abandoned(self) -> None:
+        """Check that it still waits, and that it is closed in its own thread after its next value."""
+        assert not self.is_closed.is_set()
+        self.queue.put(2)
+        assert await trio.to_thread.run_sync(self.is_closed.wait, PATIENCE)
+        assert len(self.threads - {threading.get_ident()}) == len(self.threads) == 1
+
+
+async def test_a_call_ends_at_its_deadline_while_its_requests_wait(meter: Meter) -> None:
+    readings = Readings()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(meter.total, readings)  # type: ignore[arg-type]
+        await trio.to_thread.run_sync(readings.is_waiting.wait, PATIENCE)
+        nursery.cancel_scope.deadline = trio.current_time()
+    await readings.check_abandoned()
+
+
+async def test_a_call_ends_with_its_answer_while_its_requests_wait(meter: Meter) -> None:
+    readings = Readings()
+    assert await meter.first(readings) == 1  # type: ignore[arg-type]
+    await readings.check_abandoned()
+
+
+async def test_a_stream_can_be_left_while_its_requests_wait(meter: Meter) -> None:
+    readings = Readings()
+    async with meter.echo(readings) as results:  # type: ignore[arg-type]
+        assert await anext(results) == 1
+    await readings.check_abandoned()
+
+
+async def test_scatter_returns_results_and_can_be_left_while_its_items_wait(meter: Meter) -> None:
+    readings = Readings()
+    async with rpcnet.scatter(meter.square, readings) as results:
+        assert await anext(results) == 1
+        readings.queue.put(3)
+        assert await anext(results) == 9
+    await readings.check_abandoned()
+
+
+async def test_scatter_takes_no_more_items_than_it_has_room_for_and_leaves_the_rest(meter: Meter) -> None:
+    numbers = (number for number in range(100))
+    async with rpcnet.scatter(meter.square, numbers, concurrency=5) as results:
+        assert [await anext(results) for _ in range(20)] == [number * number for number in range(20)]
+    assert 20 <= next(numbers) <= 25
+
+
+async def test_scatter_raises_the_error_of_a_plain_generator(meter: Meter) -> None:
+    with pytest.raises(ZeroDivisionError):
+        async with rpcnet.scatter(meter.square, (1 // number for number in (1, 0))) as results:
+            print([result async for result in results])
+    with pytest.raises(TypeError, match="not iterable"):
+        rpcnet.scatter(meter.square, 5)  # type: ignore[call-overload]
+
+
+async def test_a_collection_with_code_of_its_own_runs_in_a_thread(meter: Meter) -> None:
+    class Threads(UserList[int]):
+        def __iter__(self) -> Iterator[int]:
+            yield int(threading.get_ident() != loop)
+
+    loop = threading.get_ident()
+    assert await meter.total(Threads()) == 1  # type: ignore[arg-type]
+    async with rpcnet.scatter(meter.square, Threads()) as results:
+        assert [result async for result in results] == [1]
+
+
+async def test_scatter_reads_rows_of_sqlite_in_their_own_thread(meter: Meter) -> None:
+    query = "SELECT 1, 2 UNION SELECT 3, 4"
+    with closing(sqlite3.connect(":memory:")) as database:
+
+        def rows() -> Iterator[tuple[int, int]]:
+            yield from database.execute(query)
+
+        for items in (database.execute(query), (row for row in database.execute(query)), rows()):
+            async with rpcnet.scatter(meter.add, items) as results:
+                assert [result async for result in results] == [3, 7]
