@@ -6,6 +6,11 @@ The rules of this file:
   size of the file.
 * A saved file has another name until it is complete, so nobody mistakes a part for the whole. The part is kept after an
   error, so that the transfer can be resumed.
+* A stream ends without an error only if its blocks are one version of the file. If the file may have changed, it is
+  read again and compared. So a file that was only touched, or a log that has grown, is not an error.
+* One transfer at a time writes a part, and locks it. A transfer whose blocks have stopped gives way to the next one, as
+  in the upload protocol tus: its sender is probably dead, and the connection takes much longer to find that out.
+* Only regular files are replaced, and they keep their permissions. Links are followed; pipes and devices are written.
 * An open file stays open after it was sent, unless a handler has returned it: then nobody else can close it.
 """
 
@@ -16,15 +21,19 @@ import hashlib
 import io
 import os
 import stat
+import sys
+import time
+import zlib
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, cast
 
 import trio
 
 from ._threads import run_in_thread
-from .errors import Aborted, DataLoss, InvalidArgument, OutOfRange, ResourceExhausted
+from ._util import file_system
+from .errors import Aborted, DataLoss, FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted
 
 __all__ = ["BLOCK_BYTES", "FileBlocks", "blocks_of", "opened_file", "partial_size", "read_file", "save_file"]
 
@@ -33,7 +42,12 @@ BLOCK_BYTES = 1023 << 10
 
 With 256 KiB, a transfer takes 1.3 to 1.6 times as long, because each block costs a change of threads."""
 _FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-_being_saved: dict[str, object] = {}
+_TIMESTAMP_RESOLUTION = 2.0
+"""Seconds within which two changes of a file may get the same timestamp; FAT has the coarsest."""
+_STALLED_AFTER = 3.0
+"""Seconds without a block after which a transfer gives way to another one for the same file."""
+_HANDOVER_TIMEOUT = 5.0
+"""Seconds that a stalled transfer has to close its file."""
 
 Progress = Callable[[int], object]
 """Called in the Trio task of the transfer, with the position in the file."""
@@ -52,22 +66,68 @@ def blocks_of(file: IO[bytes]) -> Iterator[bytes]:
     """Read an open file in blocks from its current position. To be used in a thread.
 
     Raises:
-        DataLoss: the file has become shorter meanwhile.
+        DataLoss: the file has changed meanwhile; raised after the last block.
     """
-    size = _size_of(file)
+    raw = getattr(file, "raw", file)
+    if not isinstance(raw, io.FileIO):  # an archive, or something else that only looks like a file
+        while block := file.read(BLOCK_BYTES):
+            yield block
+    elif stat.S_ISREG(os.fstat(raw.fileno()).st_mode):
+        yield from _blocks_of_one_version(file, raw)
+    else:
+        yield from _blocks_of_pipe(file)
+
+
+def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
+    before = os.fstat(raw.fileno())
+    is_recent = time.time() - max(before.st_mtime, before.st_ctime) < _TIMESTAMP_RESOLUTION
+    start, checksum = file.tell(), 0
     while block := file.read(BLOCK_BYTES):
+        checksum = zlib.crc32(block, checksum)
         yield block
-    if size is not None and file.tell() < size:
-        name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
-        raise DataLoss(f"{name}: became shorter while it was sent: {file.tell()} bytes instead of {size}")
+    end, after = file.tell(), os.fstat(raw.fileno())
+    name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
+    if (size := min(end, after.st_size)) < before.st_size:
+        raise DataLoss(f"{name}: became shorter while it was sent: {size} bytes instead of {before.st_size}")
+    if not before.st_size and not after.st_size:  # as in /proc, whose files are different each time
+        return
+    if (is_recent or _version(after) != _version(before)) and _checksum(raw, start, end) != checksum:
+        raise DataLoss(f"{name}: was changed while it was sent")
 
 
-def _size_of(file: IO[bytes]) -> int | None:
-    """Return the size of a regular file; None for pipes, archives and everything else that only looks like one."""
-    if not isinstance(getattr(file, "raw", file), io.FileIO):
-        return None
-    status = os.fstat(file.fileno())
-    return status.st_size if stat.S_ISREG(status.st_mode) else None
+def _version(status: os.stat_result) -> tuple[int, int, int]:
+    return status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _checksum(raw: io.FileIO, start: int, end: int) -> int:
+    position, checksum = raw.tell(), 0
+    try:
+        for block in _read_range(raw, start, end):
+            checksum = zlib.crc32(block, checksum)
+    finally:
+        raw.seek(position)  # where the file's buffer expects it
+    return checksum
+
+
+def _read_range(raw: io.FileIO, start: int, end: int) -> Iterator[bytes]:
+    raw.seek(start)
+    while block := raw.read(min(BLOCK_BYTES, end - raw.tell())):
+        trio.from_thread.check_cancelled()
+        yield block
+
+
+def _blocks_of_pipe(file: IO[bytes]) -> Iterator[bytes]:
+    read, block = getattr(file, "read1", file.read), bytearray()
+    while True:
+        file_system.wait_until_ready(file.fileno())
+        if not (piece := read(BLOCK_BYTES - len(block))):
+            break
+        block += piece
+        if len(block) == BLOCK_BYTES or isinstance(file, io.FileIO):  # without a buffer, data is sent as it arrives
+            yield bytes(block)
+            block.clear()
+    if block:
+        yield bytes(block)
 
 
 class FileBlocks(AsyncIterator[bytes]):
@@ -87,14 +147,16 @@ class FileBlocks(AsyncIterator[bytes]):
         self._position = start
         self._progress = progress
         self._owned = owned
-        self._is_begun = False
+        self._is_begun = self._is_closed = False
 
     async def __anext__(self) -> bytes:
         """Read the next block. A checkpoint."""
+        if self._is_closed:  # ending quietly would pass for the end of the file
+            raise trio.ClosedResourceError("this stream has been used; call rpcnet.read_file again")
         if self._progress is not None and self._is_begun:
             self._progress(self._position)
         self._is_begun = True
-        block: bytes = await run_in_thread(next, self._blocks, b"")
+        block: bytes = await run_in_thread(self._read)
         if not block:
             raise StopAsyncIteration
         self._position += len(block)
@@ -104,7 +166,15 @@ class FileBlocks(AsyncIterator[bytes]):
         """Close the file, if it belongs to this object. A checkpoint."""
         await run_in_thread(self._close)
 
+    def _read(self) -> bytes:
+        try:
+            return next(self._blocks, b"")
+        except BaseException:
+            self._is_closed = True
+            raise
+
     def _close(self) -> None:
+        self._is_closed = True
         close = getattr(self._blocks, "close", None)
         if close is not None:
             close()
@@ -131,10 +201,10 @@ def read_file(
 
 
 def _read_from(path: Path, start: int) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        size = _size_of(file)
-        if size is not None and start > size:
-            raise OutOfRange(f"{path.name}: has {size} bytes, and is to be sent from {start}")
+    with file_system.open_for_reading(path) as file:
+        status = os.fstat(file.fileno())
+        if stat.S_ISREG(status.st_mode) and start > status.st_size:
+            raise OutOfRange(f"{path.name}: has {status.st_size} bytes, and is to be sent from {start}")
         if start:
             file.seek(start)
         yield from blocks_of(file)
@@ -145,10 +215,17 @@ def _read_from(path: Path, start: int) -> Iterator[bytes]:
 
 def partial_size(path: str | os.PathLike[str]) -> int:
     """Return how many bytes of an incomplete :func:`save_file` exist: the position to resume from."""
-    try:
-        return _partial(Path(path)).stat().st_size
-    except FileNotFoundError:
-        return 0
+    status = file_system.status_or_none(partial_path(path))
+    return 0 if status is None else status.st_size
+
+
+def partial_path(path: str | os.PathLike[str]) -> Path:
+    """Return where :func:`save_file` keeps a file while it is incomplete."""
+    return _partial(_followed(path))
+
+
+def _followed(path: str | os.PathLike[str]) -> Path:
+    return Path(os.path.realpath(path))  # unlike Path.resolve, this leaves circular links for the system to report
 
 
 def _partial(path: Path) -> Path:
@@ -166,10 +243,11 @@ async def save_file(
     """Save a stream of bytes as a file. A checkpoint.
 
     The data is written to ``path`` with ``.part`` appended, and gets its name when it is complete. After an error or a
-    cancellation, the partial file remains, unless it is empty.
+    cancellation, the partial file remains, unless it is empty or the error is :class:`DataLoss`.
 
     Args:
-        path: the file; an existing one is replaced at the end.
+        path: the file; an existing one is replaced at the end, and keeps its permissions. A symbolic link is followed.
+            A pipe or a device is written directly.
         blocks: the stream, such as the results of a call or the requests of a handler.
         start: the position of the stream in the file, to resume a transfer; see :func:`partial_size`.
         sha256: the expected SHA-256 of the whole file, in hex.
@@ -178,8 +256,9 @@ async def save_file(
     Raises:
         InvalidArgument: ``start`` or ``sha256`` is invalid.
         OutOfRange: the partial file is shorter than ``start``.
-        Aborted: this process is already saving the file.
-        DataLoss: the SHA-256 is wrong. The partial file is deleted.
+        Aborted: another transfer is saving the file, or has taken over because no block has arrived for 3 seconds.
+        FailedPrecondition: something other than a regular file has the name of the partial file.
+        DataLoss: the SHA-256 is wrong, or the source has changed. The partial file is deleted.
         ResourceExhausted: the disk is full.
         OSError: the file cannot be written for another reason.
     """
@@ -187,104 +266,193 @@ async def save_file(
         raise InvalidArgument(f"start = {start}: must be 0 at least")
     if sha256 is not None and (len(sha256) != 64 or not set(sha256.lower()) <= set("0123456789abcdef")):
         raise InvalidArgument(f"sha256 = {sha256!r:.80}: must be 64 hex digits")
-    draft = await run_in_thread(_Draft, Path(path), start, None if sha256 is None else sha256.lower())
-    try:
-        await _write_all(draft, blocks, progress)
-        await run_in_thread(draft.finish)
-    finally:
+    output = await run_in_thread(_output_for, Path(path), start, None if sha256 is None else sha256.lower())
+    await _Transfer(output, progress).run(blocks)
+
+
+class _Transfer:
+    """Writes a stream to an output, unless it stalls and another transfer wants the same file."""
+
+    def __init__(self, output: _Output, progress: Progress | None) -> None:
+        self._output = output
+        self._progress = progress
+        self._stalled_after = _STALLED_AFTER
+        self._waiting_since: float | None = None
+        self._scope = trio.CancelScope()
+        self._ended = trio.Event()
+
+    async def run(self, blocks: AsyncIterable[bytes]) -> None:
+        output, transfers = self._output, _transfers_of_run()
+        await self._take_over(transfers.get(output.path))
         try:
-            with trio.CancelScope(shield=True):
-                await run_in_thread(draft.close)
+            await run_in_thread(output.open)
+            transfers[output.path] = self
+            with self._scope:
+                await self._write_all(blocks)
+            if self._scope.cancel_called:
+                raise Aborted(f"{output.name}: no data arrived, and another transfer has taken over")
+            if getattr(blocks, "was_cut_short", False):
+                raise Aborted(f"{output.name}: the stream was closed before its end; save it inside its block")
+            await run_in_thread(output.finish)
+        except DataLoss:
+            output.is_damaged = True
+            raise
+        except OSError as error:
+            if error.errno in _FULL:  # a remote caller may know this reason, unlike others
+                raise ResourceExhausted(f"{output.name}: {os.strerror(error.errno)}") from error
+            raise
         finally:
-            draft.release()  # even if the task is ended by force
+            try:
+                with trio.CancelScope(shield=True):
+                    await run_in_thread(output.close)
+            finally:  # even if the task is ended by force
+                output.close()
+                if transfers.get(output.path) is self:
+                    del transfers[output.path]
+                self._ended.set()
+
+    async def _take_over(self, other: _Transfer | None) -> None:
+        """End another transfer if it has stalled. Otherwise, its lock refuses this one."""
+        if other is not None and other.is_stalled:
+            self._stalled_after = 2 * other._stalled_after  # noqa: SLF001 - two slow senders must not alternate forever
+            await other.give_way()
+
+    @property
+    def is_stalled(self) -> bool:
+        return self._waiting_since is not None and trio.current_time() - self._waiting_since >= self._stalled_after
+
+    async def give_way(self) -> None:
+        self._scope.cancel()
+        with trio.move_on_after(_HANDOVER_TIMEOUT):
+            await self._ended.wait()
+
+    async def _write_all(self, blocks: AsyncIterable[bytes]) -> None:
+        waiting: list[bytes] = []  # small blocks are collected, because each write costs a change of threads
+        size = 0
+        self._waiting_since = trio.current_time()
+        async for block in blocks:
+            waiting.append(block if type(block) is bytes else bytes(memoryview(block)))  # a buffer may be used again
+            size += len(waiting[-1])
+            if size >= BLOCK_BYTES:
+                await self._write(waiting)
+                waiting, size = [], 0
+            self._waiting_since = trio.current_time()
+        if waiting:
+            await self._write(waiting)
+        self._waiting_since = None
+
+    async def _write(self, blocks: list[bytes]) -> None:
+        self._waiting_since, self._stalled_after = None, _STALLED_AFTER
+        await run_in_thread(self._output.write, blocks)
+        if self._progress is not None:
+            self._progress(self._output.size)
 
 
-async def _write_all(draft: _Draft, blocks: AsyncIterable[bytes], progress: Progress | None) -> None:
-    waiting: list[bytes] = []  # small blocks are collected, because each write costs a change of threads
-    size = 0
-
-    async def write() -> None:
-        await run_in_thread(draft.write, waiting)
-        if progress is not None:
-            progress(draft.size)
-
-    async for block in blocks:
-        waiting.append(block)
-        size += len(block)
-        if size >= BLOCK_BYTES:
-            await write()
-            waiting, size = [], 0
-    if waiting:
-        await write()
+_transfers: trio.lowlevel.RunVar[dict[Path, _Transfer]] = trio.lowlevel.RunVar("rpcnet files being saved")
 
 
-class _Draft:
-    """A file that is being written. Its creation and all methods but ``release`` are for threads."""
+def _transfers_of_run() -> dict[Path, _Transfer]:
+    try:
+        return _transfers.get()
+    except LookupError:
+        _transfers.set({})
+        return _transfers.get()
 
-    def __init__(self, path: Path, start: int, sha256: str | None) -> None:
-        self._path = path
-        self._partial = _partial(path)
-        self._sha256 = sha256
-        self._hash: Any = None if sha256 is None else hashlib.sha256()
+
+def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
+    target, status = _followed(path), file_system.status_or_none(path)
+    if status is None or (stat.S_ISREG(status.st_mode) and target.exists()):  # /dev/stdout may be a file without a name
+        return _PartialFile(target, path.name, start, sha256)
+    return _Output(path, path.name, start, sha256)
+
+
+class _Output:
+    """A pipe or a device that is being written. The methods are for threads."""
+
+    def __init__(self, path: Path, name: str, start: int, sha256: str | None) -> None:
+        self.path = path
+        self.name = name
+        """The name for errors, which remote callers see."""
         self.size = start
         """The position in the file."""
-        self._key = os.path.realpath(path)
-        if _being_saved.setdefault(self._key, self) is not self:
-            raise Aborted(f"{path.name}: is already being saved")
-        try:
-            self._file = self._open(start)
-        except BaseException:
-            self.release()
-            raise
+        self.is_damaged = False
+        """Whether the data must not be used to resume."""
+        self._sha256 = sha256
+        self._hash = hashlib.sha256()
+        self._file: io.FileIO | None = None
 
-    def _open(self, start: int) -> IO[bytes]:
-        if not start:
-            return self._partial.open("wb")
-        found = partial_size(self._path)
-        if found < start:
-            raise OutOfRange(f"{self._path.name}: {found} bytes were saved, and the stream starts at {start}")
-        os.truncate(self._partial, start)
-        if self._hash is not None:
-            with self._partial.open("rb") as file:
-                while block := file.read(BLOCK_BYTES):
-                    trio.from_thread.check_cancelled()
-                    self._hash.update(block)
-        return self._partial.open("ab")
+    def open(self) -> None:
+        if self.size:
+            raise OutOfRange(f"{self.name}: is not a regular file, and the stream starts at {self.size}")
+        self._file = file_system.open_for_writing(self.path)
 
     def write(self, blocks: list[bytes]) -> None:
-        try:
-            self._file.writelines(blocks)
-        except OSError as error:
-            raise self._explained(error) from error
-        for block in blocks:
-            self.size += len(block)
-            if self._hash is not None:
-                self._hash.update(block)
+        data = b"".join(blocks)
+        file_system.write_all(cast("io.FileIO", self._file), data)
+        self.size += len(data)
+        if self._sha256 is not None:
+            self._hash.update(data)
 
     def finish(self) -> None:
-        try:
-            self._file.flush()
-            os.fsync(self._file.fileno())
-        except OSError as error:
-            raise self._explained(error) from error
-        self._file.close()
-        if self._hash is not None and self._hash.hexdigest() != self._sha256:
-            self._partial.unlink()
-            raise DataLoss(f"{self._path.name}: the SHA-256 is {self._hash.hexdigest()} instead of {self._sha256}")
-        self._partial.replace(self._path)
+        if self._sha256 not in (None, found := self._hash.hexdigest()):
+            raise DataLoss(f"{self.name}: the SHA-256 is {found} instead of {self._sha256}")
 
     def close(self) -> None:
-        with suppress(OSError):  # only after another error, which says more
+        if self._file is not None:
             self._file.close()
-            if not self.size:
-                self._partial.unlink(missing_ok=True)
 
-    def release(self) -> None:
-        """Allow others to save the file."""
-        del _being_saved[self._key]
 
-    def _explained(self, error: OSError) -> Exception:
-        """Return an error that a remote caller sees too, if the reason is no secret."""
-        if error.errno in _FULL:
-            return ResourceExhausted(f"{self._path.name}: {os.strerror(error.errno)}")
-        return error
+class _PartialFile(_Output):
+    """A regular file that is being written, under another name until it is complete."""
+
+    def open(self) -> None:
+        self._file = file = self._open_locked()
+        found = os.fstat(file.fileno()).st_size
+        if found < self.size:
+            raise OutOfRange(f"{self.name}: {found} bytes were saved, and the stream starts at {self.size}")
+        file_system.copy_permissions(self.path, file, also=0o600)  # the owner has to open it again to resume
+        file.truncate(self.size)
+        if self._sha256 is not None:
+            for block in _read_range(file, 0, self.size):
+                self._hash.update(block)
+
+    def _open_locked(self) -> io.FileIO:
+        partial = _partial(self.path)
+        found = file_system.status_or_none(partial, follow_symlinks=False)
+        if found is not None and (not stat.S_ISREG(found.st_mode) or found.st_nlink > 1):
+            raise FailedPrecondition(f"{self.name}: {partial.name} is a link or not a regular file; remove it")
+        file = file_system.open_without_following(partial, 0o600 if self.path.exists() else 0o666)
+        # Between opening and locking, another transfer may have finished and renamed the file.
+        if not file_system.try_lock(file) or not file_system.has_name(file, partial):
+            file.close()
+            raise Aborted(f"{self.name}: is already being saved; if that transfer has died, retry in a few seconds")
+        return file
+
+    def finish(self) -> None:
+        file, partial = cast("io.FileIO", self._file), _partial(self.path)
+        super().finish()
+        os.fsync(file.fileno())
+        if not file_system.has_name(file, partial) or os.fstat(file.fileno()).st_size != self.size:
+            raise DataLoss(f"{self.name}: {partial.name} was changed by something else while it was written")
+        file_system.copy_permissions(self.path, file)
+        self._before_renaming(file)
+        partial.replace(self.path)
+        file_system.unlock_and_close(file)
+        file_system.sync_folder(self.path.parent)
+
+    def close(self) -> None:
+        file, partial = self._file, _partial(self.path)
+        if file is None or file.closed:
+            return
+        with suppress(OSError):  # only after another error, which says more
+            try:
+                if (self.is_damaged or not os.fstat(file.fileno()).st_size) and file_system.has_name(file, partial):
+                    self._before_renaming(file)
+                    partial.unlink()
+            finally:
+                file_system.unlock_and_close(file)
+
+    def _before_renaming(self, file: io.FileIO) -> None:
+        """Close the file on Windows, which cannot rename or delete an open one. Elsewhere, it stays locked."""
+        if sys.platform == "win32":
+            file.close()

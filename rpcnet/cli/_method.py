@@ -10,7 +10,9 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -120,6 +122,18 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription]) -> l
     return ordered
 
 
+async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, progress_of: ProgressOf) -> None:
+    progress = progress_of(target, start=files.start)
+    if target == PIPE:
+        async for block in counted(results, progress):
+            await write_output(block)
+    elif files.overlap:
+        async with aclosing(files.after_overlap(results)) as rest:
+            await rpcnet.save_file(target, rest, start=files.start, progress=progress)
+    else:
+        await rpcnet.save_file(target, results, start=files.start, sha256=files.sha256, progress=progress)
+
+
 @attrs.frozen(eq=False)
 class DescribedMethod:
     """A method of a node, ready to be called."""
@@ -193,13 +207,7 @@ class DescribedMethod:
                             async for result in results:
                                 await self._print(result)
                         else:
-                            progress = progress_of(files.target, start=files.start)
-                            if files.target == PIPE:
-                                async for block in counted(results, progress):
-                                    await write_output(block)
-                                return
-                            start, sha256 = files.start, files.sha256
-                            await rpcnet.save_file(files.target, results, start=start, sha256=sha256, progress=progress)
+                            await _save(results, files, files.target, progress_of)
             if not streams:
                 await self._print(result)
         except rpcnet.ApplicationError as error:

@@ -8,6 +8,8 @@ The rules of this file:
   method ``partial_size`` tells it.
 * The whole file is verified if the service can do that: its method ``sha256`` tells the hash of a file to download, and
   a parameter ``sha256`` takes that of an upload.
+* Without a hash, a download checks that the end of the saved part matches the source, and a file that is not a part is
+  downloaded again. The user is told what could not be checked.
 * These methods get the arguments of the call that have the same names as their parameters.
 """
 
@@ -20,19 +22,22 @@ from pathlib import Path
 from typing import Any
 
 import trio
+import typer
 
 import rpcnet
 from rpcnet import _attrs as attrs
 from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet.files import partial_path
 from rpcnet.service import Shape
 
 from ._description import show
 from ._method import DescribedMethod, in_order
-from ._outcomes import Misfit
+from ._outcomes import Misfit, printable
 from ._transfers import Transfer
 
 POSITIONS = ("start", "offset", "position")
 _HASH = "sha256"
+_OVERLAP_BYTES = 1 << 20
 
 
 def position_of(method: MethodDescription) -> str:
@@ -79,10 +84,7 @@ class Resumption:
             Misfit: the service does not tell how much it has saved.
         """
         if files.target is not None:
-            start, sha256 = rpcnet.partial_size(files.target), await self._ask(_HASH, "str")
-            if not start and files.target.exists() and sha256 in (None, await _hash_of(files.target)):
-                return None
-            return self._arguments(start), attrs.evolve(files, start=start, sha256=sha256)
+            return await self._prepare_download(files, files.target)
         start = await self._ask("partial_size", "int")
         method = self.asked.method
         if start is None:
@@ -90,7 +92,30 @@ class Resumption:
                 f"{method.full_name}: --continue needs a method {method.service}.partial_size, which returns how many "
                 "bytes of the file have been saved"
             )
-        return self._arguments(start, await self._own_hash(files.source)), attrs.evolve(files, start=start)
+        sha256 = await self._own_hash(files.source)
+        if start and sha256 is None and not self._given().get(_HASH):
+            _warn(f"cannot check the {start} bytes that were saved: {method.full_name} has no parameter {_HASH}")
+        return self._arguments(start, sha256), attrs.evolve(files, start=start)
+
+    async def _prepare_download(self, files: Transfer, target: Path) -> tuple[list[Any], Transfer] | None:
+        start, sha256 = rpcnet.partial_size(target), await self._ask(_HASH, "str")
+        exists = await trio.Path(target).exists()
+        if sha256 is not None:
+            if not start and exists and sha256.lower() == await _hash_of(target):
+                return None
+            return self._arguments(start), attrs.evolve(files, start=start, sha256=sha256)
+        reason = f"there is no method {self.asked.method.service}.{_HASH}"
+        if not start:
+            if exists:
+                _warn(f"cannot check whether {target} is complete, so it is downloaded again: {reason}")
+            return self._arguments(0), files
+        unchecked = max(0, start - _OVERLAP_BYTES)
+        async with await trio.open_file(partial_path(target), "rb") as part:
+            await part.seek(unchecked)
+            overlap = await part.read(start - unchecked)
+        if unchecked:
+            _warn(f"cannot check the first {unchecked} of the {start} bytes that were saved: {reason}")
+        return self._arguments(unchecked), attrs.evolve(files, start=start, overlap=overlap)
 
     def _given(self) -> dict[str, Any]:
         return {
@@ -122,6 +147,10 @@ class Resumption:
         if any(parameter.required and parameter.name not in known for parameter in method.parameters):
             return None
         return await other.function(*in_order(known, method.parameters))
+
+
+def _warn(text: str) -> None:
+    typer.echo(printable(f"rpcnet: {text}"), err=True)
 
 
 async def _hash_of(path: Path) -> str:

@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from rpcnet import _attrs as attrs
 from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet.errors import DataLoss
 from rpcnet.service import Shape
 
 from ._description import show
@@ -43,6 +44,23 @@ class Transfer:
     """The position in the file from which the transfer resumes."""
     sha256: str | None = None
     """The expected hash of the whole file to save."""
+    overlap: bytes = b""
+    """The saved bytes before ``start`` that are requested again, to check them if there is no hash."""
+
+    async def after_overlap(self, blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+        """Yield what follows the overlap in a stream.
+
+        Raises:
+            DataLoss: the stream does not begin with the overlap.
+        """
+        expected = self.overlap
+        async for block in blocks:
+            if block[: len(expected)] != expected[: len(block)]:
+                break
+            yield block[len(expected) :]
+            expected = expected[len(block) :]
+        if expected:
+            raise DataLoss(f"{self.target}: the saved part belongs to another file; repeat the command to start again")
 
     def check(self, method: MethodDescription) -> None:
         """Check that the method has streams of bytes for the files.
@@ -54,6 +72,8 @@ class Transfer:
             raise Misfit("--continue resumes the transfer of one file: give either --input or --output")
         if self.resumes and PIPE in (self.source, self.target):
             raise Misfit("--continue resumes the transfer of a file, not of standard input or output")
+        if self.resumes and any(path and path.exists() and not path.is_file() for path in (self.source, self.target)):
+            raise Misfit("--continue resumes the transfer of a regular file, not of a pipe or a device")
         if self.source is not None and (method.requests is None or method.requests.type != "bytes"):
             takes = "no stream" if method.requests is None else f"a stream of {show(method.requests)}"
             raise Misfit(f"{method.full_name}: --input sends a stream of bytes, and the method takes {takes}")

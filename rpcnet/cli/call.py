@@ -121,7 +121,7 @@ async def _run(
         await asked.run(args, files)
     except rpcnet.RpcNetError as error:
         saved = 0 if files.target in (None, PIPE) else rpcnet.partial_size(files.target)
-        if saved and can_resume(asked.method):
+        if saved and can_resume(asked.method) and not isinstance(error, rpcnet.OutOfRange):
             error.add_note(f"{saved} bytes were saved: repeat the command with --continue to get the rest")
         raise
 

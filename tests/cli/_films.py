@@ -25,7 +25,7 @@ class Films:
             if not start and "long" in path:
                 await trio.sleep_forever()
             if not start and "torn" in path:
-                raise rpcnet.DataLoss("the film is torn")
+                raise rpcnet.Aborted("the film is torn")
 
     @rpcnet.rpc
     async def upload(
@@ -33,6 +33,10 @@ class Films:
     ) -> str | None:
         await rpcnet.save_file(path, film, start=offset, sha256=sha256)
         return sha256
+
+    @rpcnet.rpc
+    async def put(self, path: str, film: AsyncIterator[bytes], start: int = 0) -> None:
+        await rpcnet.save_file(path, film, start=start)
 
     @rpcnet.rpc
     def partial_size(self, path: str) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import signal
 import time
 from collections.abc import Iterator
@@ -69,7 +70,7 @@ def test_a_failed_download_can_be_resumed(cinema: Server, run: Runner, film: Pat
     saved = rpcnet.partial_size(copy)
     assert 0 < saved < len(FILM)
     advice = f"{saved} bytes were saved: repeat the command with --continue to get the rest"
-    assert failed.complained == f"DATA_LOSS: the film is torn; {advice}\n"
+    assert failed.complained == f"ABORTED: the film is torn; {advice}\n"
     assert run(*download, "--continue").code == 0
     assert copy.read_bytes() == FILM
 
@@ -100,12 +101,49 @@ def test_an_interrupted_upload_is_resumed(cinema: Server, run: Runner, film: Pat
     assert saved.read_bytes() == FILM
 
 
-def test_a_download_is_resumed_without_a_hash(cinema: Server, run: Runner, film: Path, tmp_path: Path) -> None:
-    copy = tmp_path / "copy"
-    copy.with_name("copy.part").write_bytes(b"x" * 1000)
-    download = ["call", "--node", cinema.address, "Plain.download", f"path={film}", "--output", str(copy)]
-    assert run(*download, "--continue").code == 0
-    assert copy.read_bytes() == b"x" * 1000 + FILM[1000:]
+@pytest.mark.parametrize("saved", [1000, 2_000_000, len(FILM)])
+def test_a_download_is_resumed_without_a_hash(cinema: Server, run: Runner, film: Path, saved: int) -> None:
+    copy = film.with_name("copy")
+    copy.with_name("copy.part").write_bytes(FILM[:saved])
+    done = run("call", "--node", cinema.address, "Plain.download", f"path={film}", "--output", str(copy), "-c")
+    assert (done.code, copy.read_bytes() == FILM) == (0, True)
+    unchecked = f"rpcnet: cannot check the first {saved - (1 << 20)} of the {saved} bytes that were saved"
+    assert done.complained == (f"{unchecked}: there is no method Plain.sha256\n" if saved > 1000 else "")
+
+
+@pytest.mark.parametrize("part", [b"x" * 1000, FILM + b"more"], ids=["different", "longer"])
+def test_the_part_of_another_file_is_not_continued(cinema: Server, run: Runner, film: Path, part: bytes) -> None:
+    copy = film.with_name("copy")
+    copy.with_name("copy.part").write_bytes(part)
+    download = ["call", "--node", cinema.address, "Plain.download", f"path={film}", "--output", str(copy), "-c"]
+    refused = run(*download)
+    assert (refused.code, "the saved part belongs to another file" in refused.complained) == (79, True)
+    assert not copy.exists()
+    assert run(*download).code == 0
+    assert copy.read_bytes() == FILM
+
+
+def test_a_file_that_cannot_be_checked_is_downloaded_again(cinema: Server, run: Runner, film: Path) -> None:
+    copy = film.with_name("copy")
+    copy.write_bytes(FILM[:100])
+    done = run("call", "--node", cinema.address, "Plain.download", f"path={film}", "--output", str(copy), "-c")
+    assert (done.code, "cannot check whether" in done.complained) == (0, True)
+    assert copy.read_bytes() == FILM
+
+
+def test_an_upload_without_a_hash_says_what_it_cannot_check(cinema: Server, run: Runner, film: Path) -> None:
+    saved = film.with_name("saved")
+    saved.with_name("saved.part").write_bytes(FILM[:1000])
+    done = run("call", "--node", cinema.address, "Films.put", f"path={saved}", "--input", str(film), "-c")
+    assert done.complained == "rpcnet: cannot check the 1000 bytes that were saved: Films.put has no parameter sha256\n"
+    assert saved.read_bytes() == FILM
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="needs named pipes")
+def test_a_pipe_cannot_be_resumed(cinema: Server, run: Runner, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    refused = run("call", "--node", cinema.address, "Films.download", "path=x", "--output", f"{tmp_path}/pipe", "-c")
+    assert (refused.code, "not of a pipe or a device" in refused.complained) == (2, True)
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import IO
@@ -188,18 +189,25 @@ def _truncate(path: Path, size: int) -> None:
         file.truncate(size)
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
 def test_a_full_disk_is_reported_to_the_sender(tmp_path: Path) -> None:
-    (tmp_path / "a.part").symlink_to("/dev/full")
+    resource = pytest.importorskip("resource")
+    most = 1 << 30  # the limit applies to all files of this process; the part is sparse
+    (tmp_path / "a.part").touch()
+    _truncate(tmp_path / "a.part", most)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         _, stub = await started(cluster, tmp_path)
         for content in (b"small", bytes(100_000)):
-            with pytest.raises(rpcnet.ResourceExhausted, match="a: No space left on device"):
-                await stub.put("a", io.BytesIO(content))  # type: ignore[arg-type]
-        assert not (tmp_path / "a").exists()
+            with pytest.raises(rpcnet.ResourceExhausted, match="a: File too large"):
+                await stub.put("a", io.BytesIO(content), most)  # type: ignore[arg-type]
+        assert names(tmp_path) == ["a.part"]
 
-    run(scenario)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (most, limits[1]))
+    try:
+        run(scenario)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
 
 
 def test_invalid_positions_and_hashes_are_rejected(tmp_path: Path) -> None:
@@ -237,5 +245,110 @@ def test_a_file_is_saved_by_one_transfer_at_a_time(tmp_path: Path) -> None:
                 await stub.put("a", io.BytesIO(b"other"))  # type: ignore[arg-type]
             await send.aclose()
         assert (tmp_path / "a").read_bytes() == CONTENT
+
+    run(scenario)
+
+
+def test_an_upload_can_be_resumed_soon_after_its_sender_was_killed(tmp_path: Path) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        store, stub = await started(cluster, tmp_path)
+        send, receive = trio.open_memory_channel[bytes](1)
+        await send.send(CONTENT[:2000])  # to the handler, a dead sender is one that sends nothing more
+
+        async def first() -> None:
+            with pytest.raises(rpcnet.Aborted, match="a: no data arrived, and another transfer has taken over"):
+                await stub.put("a", receive)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first)
+            await trio.sleep(3.5)
+            start = rpcnet.partial_size(store.folder / "a")
+            await stub.put("a", iter([CONTENT[start:]]), start, SHA256)  # type: ignore[arg-type]
+        assert (start, names(tmp_path), (tmp_path / "a").read_bytes()) == (2000, ["a"], CONTENT)
+
+    run(scenario)
+
+
+def test_slow_transfers_do_not_displace_each_other_for_ever(tmp_path: Path) -> None:
+    async def slowly() -> AsyncIterator[bytes]:
+        await trio.sleep(10)
+        yield CONTENT
+
+    async def scenario(_: SimulatedCluster) -> None:
+        async def retry() -> None:
+            while not nursery.cancel_scope.cancel_called:
+                try:
+                    await rpcnet.save_file(tmp_path / "a", slowly())
+                    nursery.cancel_scope.cancel()
+                except rpcnet.Aborted:
+                    await trio.sleep(1)
+
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(retry)
+                nursery.start_soon(retry)
+        assert (tmp_path / "a").read_bytes() == CONTENT
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("size", [len(CONTENT), 2 * len(CONTENT)])
+def test_a_file_that_is_overwritten_meanwhile_is_not_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, is_old: bool
+) -> None:
+    source = tmp_path / "a"
+    source.write_bytes(CONTENT)
+    os.utime(source, (1e9, 1e9))
+    if is_old:
+        monkeypatch.setattr(files, "_TIMESTAMP_RESOLUTION", -1.0)
+
+    def overwrite(position: int) -> None:
+        if position == 2000:
+            with source.open("r+b") as file:
+                file.write(b"N" * size)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        _, stub = await started(cluster, tmp_path)
+        with pytest.raises(rpcnet.DataLoss, match="a: was changed while it was sent"):
+            await stub.put("b", rpcnet.read_file(source, progress=overwrite))
+        await trio.sleep(1)
+        assert names(tmp_path) == ["a"]  # resuming the part would mix two versions as well
+
+    run(scenario)
+
+
+def test_a_file_that_only_grows_is_sent(tmp_path: Path) -> None:
+    source = tmp_path / "a"
+    source.write_bytes(CONTENT)
+
+    def append(position: int) -> None:
+        if position == 2000:
+            with source.open("ab") as file:
+                file.write(b"one more line")
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        _, stub = await started(cluster, tmp_path)
+        await stub.put("b", rpcnet.read_file(source, progress=append))
+        assert (tmp_path / "b").read_bytes() == CONTENT + b"one more line"
+
+    run(scenario)
+
+
+def test_a_stream_that_was_closed_does_not_pass_for_a_complete_file(tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(CONTENT)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        _, stub = await started(cluster, tmp_path)
+        async with stub.get("a") as blocks:
+            pass
+        with pytest.raises(rpcnet.Aborted, match="b: the stream was closed before its end"):
+            await rpcnet.save_file(tmp_path / "b", blocks)
+        used = rpcnet.read_file(tmp_path / "a")
+        await stub.put("c", used)
+        with pytest.raises(trio.ClosedResourceError, match="this stream has been used"):
+            await stub.put("c", used)
+        await trio.sleep(1)
+        assert (names(tmp_path), (tmp_path / "c").read_bytes()) == (["a", "c"], CONTENT)
 
     run(scenario)

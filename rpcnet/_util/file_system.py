@@ -1,0 +1,154 @@
+"""Locks, permissions and pipes, which differ between operating systems. All functions may block."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import select
+import stat
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+if sys.platform == "win32":
+    import msvcrt
+else:
+    import fcntl
+
+_POLL_INTERVAL = 0.05
+"""Seconds after which a thread that waits for a pipe checks whether its task is cancelled."""
+_LOCKED_BYTE = 1 << 40
+"""Windows forbids reading locked bytes, so the lock is on one far beyond the end of most files."""
+_ACL = "system.posix_acl_access"
+
+
+# --- locks
+
+
+def try_lock(file: io.FileIO) -> bool:
+    """Lock a file until it is closed or the process ends; return False if it is locked already.
+
+    On a file system without locks, it always succeeds.
+    """
+    try:
+        if sys.platform == "win32":
+            file.seek(_LOCKED_BYTE)
+            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+        else:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return error.errno not in (errno.EAGAIN, errno.EACCES)
+    return True
+
+
+def unlock_and_close(file: io.FileIO) -> None:
+    """Close a file, and release its lock even if a forked process has inherited it."""
+    if sys.platform != "win32" and not file.closed:
+        with suppress(OSError):
+            fcntl.flock(file, fcntl.LOCK_UN)
+    file.close()
+
+
+# --- names and permissions
+
+
+def status_or_none(path: Path, *, follow_symlinks: bool = True) -> os.stat_result | None:
+    """Return the status of a file; None if it does not exist."""
+    try:
+        return path.stat(follow_symlinks=follow_symlinks)
+    except FileNotFoundError:
+        return None
+
+
+def has_name(file: io.FileIO, path: Path) -> bool:
+    """Return whether an open file is the one at a path, and not a link to it."""
+    found = status_or_none(path, follow_symlinks=False)
+    return found is not None and os.path.samestat(found, os.fstat(file.fileno()))
+
+
+def open_without_following(path: Path, mode: int) -> io.FileIO:
+    """Open or create a file for reading and appending; where the system can, it refuses a symbolic link."""
+    no_follow = getattr(os, "O_NOFOLLOW", 0)
+    return io.FileIO(path, "a+", opener=lambda name, flags: os.open(name, flags | no_follow, mode))
+
+
+def copy_permissions(source: Path, file: io.FileIO, *, also: int = 0) -> None:
+    """Give an open file the owner, group and permissions of another file, as far as this user may.
+
+    On Windows it does nothing: a new file inherits the permissions of its folder.
+
+    Args:
+        source: the other file; nothing happens if it does not exist.
+        file: the file to change.
+        also: permission bits to add.
+    """
+    if sys.platform != "win32" and (old := status_or_none(source)) is not None:
+        descriptor = file.fileno()
+        for owner, group in ((-1, old.st_gid), (old.st_uid, -1)):
+            with suppress(OSError):
+                os.fchown(descriptor, owner, group)
+        if sys.platform == "linux":
+            with suppress(OSError):
+                os.removexattr(descriptor, _ACL)  # inherited from the folder
+            with suppress(OSError):
+                os.setxattr(descriptor, _ACL, os.getxattr(source, _ACL))
+        mode = old.st_mode & 0o777  # without set-user-ID, which writing to the old file would also have removed
+        if os.fstat(descriptor).st_gid != old.st_gid:  # the new group gets no more than everybody else
+            mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+        with suppress(OSError):  # some file systems have no permissions
+            os.fchmod(descriptor, mode | also)
+
+
+def sync_folder(folder: Path) -> None:
+    """Write the names in a folder to the disk, where the system can."""
+    with suppress(OSError):
+        descriptor = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+# --- pipes and devices, for threads of Trio. Except on Windows, cancelling the task ends a wait.
+
+
+def open_for_reading(path: Path) -> io.BufferedReader:
+    """Open any file. On Linux, this does not wait until a named pipe has a writer; :func:`wait_until_ready` does."""
+    more = getattr(os, "O_NONBLOCK", 0) if sys.platform == "linux" and path.is_fifo() else 0
+    return io.BufferedReader(io.FileIO(path, opener=lambda name, flags: os.open(name, flags | more)))
+
+
+def open_for_writing(path: Path) -> io.FileIO:
+    """Open an existing pipe or device; wait until a named pipe has a reader."""
+    more = getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_NOCTTY", 0)
+    while True:
+        try:
+            return io.FileIO(path, "w", opener=lambda name, flags: os.open(name, flags & ~os.O_CREAT | more))
+        except OSError as error:
+            if error.errno != errno.ENXIO or not path.is_fifo():
+                raise
+        trio.from_thread.check_cancelled()
+        time.sleep(_POLL_INTERVAL)
+
+
+def wait_until_ready(descriptor: int, *, to_write: bool = False) -> None:
+    """Wait until a pipe or a device can be read or written."""
+    if sys.platform != "win32":
+        poller = select.poll()
+        poller.register(descriptor, select.POLLOUT if to_write else select.POLLIN)
+        while not poller.poll(_POLL_INTERVAL * 1000):
+            trio.from_thread.check_cancelled()
+
+
+def write_all(file: io.FileIO, data: bytes) -> None:
+    """Write all of the data to a file of any kind."""
+    rest = memoryview(data)
+    while rest:
+        written: int | None = file.write(rest)
+        if written is None:
+            wait_until_ready(file.fileno(), to_write=True)
+        rest = rest[written:]
