@@ -39,7 +39,7 @@ from rpcnet.errors import (
     SecurityError,
     Unavailable,
 )
-from rpcnet.events import ClusterEvent, NodeInfo, NodeState
+from rpcnet.events import ClusterEvent, NodeInfo, NodeJoined, NodeState
 from rpcnet.selectors import Selector
 from rpcnet.service import rpc
 
@@ -158,9 +158,15 @@ class AdminService(Admin):
 
     @rpc(idempotent=True)
     async def events(self) -> AsyncIterator[EventReport]:
-        with self._followers.follow((ClusterEvent,), current_call().node.registry.nodes()) as events:
+        registry, now = current_call().node.registry, trio.current_time()
+        since = registry.snapshot().since
+        known = sorted(registry.nodes(), key=lambda node: since.get(node.id, now))
+        earlier = {node.id: since.get(node.id, now) for node in known if node.is_usable}
+        with self._followers.follow((ClusterEvent,), known) as events:
             async for event in events:
-                age = trio.current_time() - event.at
+                # The stream begins with a NodeJoined for each member, which may have joined long ago.
+                at = earlier.pop(event.node.id, event.at) if isinstance(event, NodeJoined) else event.at
+                age = trio.current_time() - at
                 yield EventReport(type(event).__name__, age, as_line(event), as_data(event))
 
     @rpc(idempotent=True)

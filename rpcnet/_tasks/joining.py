@@ -32,6 +32,7 @@ from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.membership_port import ReceivedRecords
+from rpcnet._net.rpc.ends import UDP_HINT
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet._signals import SeedsResolved
@@ -90,7 +91,8 @@ class Joiner:
             raise JoinError("there are no seeds to join through")
         listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
         within = f" within {self._config.join_timeout} s" if limit.cancelled_caught else ""
-        raise JoinError(f"no seed could be joined{within}: {listed}", answers)
+        hint = f" {UDP_HINT}" if _NO_ANSWER in attempt.asked.values() and UDP_HINT not in listed else ""
+        raise JoinError(f"no seed could be joined{within}: {listed}{hint}", answers)
 
     async def keep_joining(self, seeds: SeedBook) -> None:
         """Join through the seeds, and retry until it succeeds."""

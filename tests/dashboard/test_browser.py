@@ -18,10 +18,11 @@ from unittest import mock
 import playwright
 import pytest
 import trio
-from _fake_cluster import World
+from _fake_cluster import World, WorldAdmin
 from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright
 
 from rpcnet import PartitionStatus
+from rpcnet._dashboard import watcher
 from rpcnet._dashboard.server import serve_dashboard
 
 pytestmark = pytest.mark.untraced
@@ -142,6 +143,32 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
         page.keyboard.press("Enter")
         expect(page.locator("#member h1")).to_have_text("lead")
 
+    await show(chromium, world, see, DESK)
+
+
+async def test_the_page_claims_nothing_before_and_after_it_gets_news(
+    chromium: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world, may_answer, info = World(NAMES, Random(1)), trio.Event(), WorldAdmin.info
+
+    async def late_info(admin: WorldAdmin) -> object:
+        with trio.CancelScope(shield=True):
+            await may_answer.wait()
+        return await info(admin)
+
+    def see(page: Page) -> None:
+        verdict = page.locator("#verdict")
+        try:
+            expect(verdict).to_have_text("Waiting for the members.")
+        finally:
+            trio.from_thread.run_sync(may_answer.set)
+        expect(verdict).to_have_text("All 9 members answer.")
+        page.route("**/api/feed", lambda route: route.fulfill(body=""))
+        page.reload()
+        expect(verdict).to_have_text("The dashboard does not answer.")
+
+    monkeypatch.setattr(WorldAdmin, "info", late_info)
+    monkeypatch.setattr(watcher, "_SHARE", 0)  # the slow answer would delay the next question
     await show(chromium, world, see, DESK)
 
 

@@ -127,7 +127,7 @@ async def test_a_node_that_fails_to_join_releases_its_port(free_address: str) ->
         seed = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(rpcnet.JoinError) as caught:
             await enter(bind=free_address, seeds=[seed], config=attrs.evolve(config(), join_timeout=0.3))
-    assert str(caught.value) == f"no seed could be joined within 0.3 s: {seed}: no answer"
+    assert str(caught.value).startswith(f"no seed could be joined within 0.3 s: {seed}: no answer (rpcnet needs UDP")
     assert caught.value.answers == {seed: "no answer"}
     assert open_files() == before
     bind_udp(free_address).close()

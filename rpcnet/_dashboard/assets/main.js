@@ -26,6 +26,7 @@ const search = new Search($("search"), $("found"), store, (found) => {
   table.update();
 });
 let service = EVERYTHING;
+let isLost = false;
 
 // --- parts of the overview
 
@@ -41,7 +42,9 @@ function verdict() {
   const { alive, suspect, failed, left } = store.counts();
   const there = alive + suspect + failed;
   const lost = suspect + failed;
+  if (isLost) return ["The dashboard does not answer.", "What is shown here may be out of date."];
   if (cluster.problem) return [`${cluster.name ?? "The node"} does not tell anything.`, cluster.problem];
+  if (!there) return left ? ["All members have left.", ""] : ["Waiting for the members.", ""];
   if (store.isSplit()) return ["The cluster has fallen apart.", `${lost} of ${members(there)} are out of reach. ${PARTITION[cluster.partition]}`];
   if (lost) return [`${alive} of ${members(there)} answer.`, troubles({ suspect, failed })];
   const more = left ? ` ${left} left in good order.` : "";
@@ -186,12 +189,17 @@ route();
 follow({
   begin: () => {
     store.reset();
+    isLost = false;
     say("live");
   },
   news: (news) => {
     store.take(news);
     refresh();
   },
-  lost: () => say("no connection, trying again"),
+  lost: () => {
+    isLost = true;
+    say("no connection, trying again");
+    refresh();
+  },
   refused: askForToken,
 });

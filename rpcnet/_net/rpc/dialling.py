@@ -43,10 +43,13 @@ from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unava
 
 from .client_session import ClientSession
 from .early import EarlyClientSession
+from .ends import UDP_HINT
 from .reverse_session import ReverseClientSession
 from .server_session import ServerSession
 from .session import CLOSE_PEER_FAILED, Session
 from .shared_links import SharedLinks
+
+_NOBODY_ANSWERED = f"nobody answered {UDP_HINT}"
 
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
@@ -331,7 +334,7 @@ class Dialler:
             return Unauthenticated(error.message, never_ran=True)
         whom = f"{name} at {address}" if name else address
         kind = ResourceExhausted if isinstance(error, ResourceExhausted) else Unavailable
-        why = error or "nobody answered"
+        why = error or _NOBODY_ANSWERED
         timeout = self._config.connect_timeout
         return kind(f"no connection with {whom} within {timeout:g} s: {why}", never_ran=True)
 
@@ -454,7 +457,7 @@ class Dialler:
         if trio.current_time() >= session.dialled_at + self._config.connect_timeout:
             session.has_failed = True
             del self._current[key]
-            self.redialling.failed(key, Unavailable("nobody answered", never_ran=True), trio.current_time())
+            self.redialling.failed(key, Unavailable(_NOBODY_ANSWERED, never_ran=True), trio.current_time())
             session.shut()
 
     def forget(self, name: str, message: str) -> None:
