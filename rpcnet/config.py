@@ -40,6 +40,11 @@ def _is_limits(instance: object, attribute: attrs.Attribute[Any], value: Any) ->
             raise ConfigError(f"{name}[{called!r}] = {most!r}: must be a whole number from 1 to 1000000")
 
 
+def _is_queue_timeout(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if value is not None:
+        _between(0, 3600)(instance, attribute, value)
+
+
 def _names(value: Any) -> Any:
     return tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else value
 
@@ -253,8 +258,13 @@ class RpcConfig:
     """Open streams of built-in services, from clients that follow the cluster or watch health. Others are refused."""
     max_waiting_calls: int = attrs.field(default=10_000, validator=_between(0, 10_000_000))
     """Calls that may wait for a handler. Others are refused with ``ResourceExhausted``, and retried elsewhere."""
-    queue_timeout: float = attrs.field(default=30.0, validator=_between(0, 3600))
-    """Seconds for which each of these calls may wait before it is refused."""
+    queue_timeout: float | None = attrs.field(default=None, validator=_is_queue_timeout)
+    """Seconds for which a call may wait for a handler or a thread before it is refused.
+
+    None means 30, but a call then waits for a thread for as long as a unary handler has one.
+    """
+    refuse_late_calls: bool = attrs.field(default=True, validator=_is_bool)
+    """Whether an overloaded node refuses calls that would miss their deadline, so that other nodes can take them."""
     max_threads: int = attrs.field(default=40, validator=_between(1, 10_000))
     """Plain ``def`` handlers that run at once on this node, each in a thread. Further calls wait."""
     blocked_warning: float = attrs.field(default=1.0, validator=_between(0.001, 3600))

@@ -7,6 +7,8 @@ The rules of this file:
   and, if it holds the reading role, reads the port itself.
 * When a handler suspends for the first time, it keeps its worker, and another worker becomes the leader. Trio's traps
   are forwarded, so that scopes, nurseries, context variables and exceptions work in a handler as in a task of its own.
+* While calls have deadlines or handlers are slow, the leader measures each handler. When it falls behind, it pauses
+  every few milliseconds, so that answers are sent, probes are answered, and calls that would be late are refused.
 * A worker enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
   deadline. Each call gets a copy of a clean context with the environment of its node.
 * A handler that raises, hangs or floods only ends its own call, whatever it raises. Only Ctrl-C and a cancellation from
@@ -19,15 +21,14 @@ import contextvars
 import logging
 import random
 import traceback
-import types
-from collections.abc import Callable, Coroutine, Generator, Mapping
-from typing import Any, NamedTuple, cast
+from collections.abc import Callable, Iterator, Mapping
 
 import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
 from rpcnet import _attrs as attrs
 from rpcnet._context import call_maker, served_call
+from rpcnet._middleware import sole_error
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
 from rpcnet._net.pump import PortPump
@@ -40,43 +41,23 @@ from rpcnet.errors import (
     Unavailable,
     Unimplemented,
 )
+from rpcnet.service import Kind, Shape
 
 from .abandoning import end_tasks
 from .handler_table import HandlerTable
 from .handlers import Handler, answer_to, undeclared
 from .loop_watch import LoopWatch
-from .shedding import Shedder
+from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
+from .suspended import Suspended, drive, drive_measured
 
 log = logging.getLogger("rpcnet.rpc")
 _NEVER = float("inf")
 _MAX_IDLE = 64
 _SLICE = 256
+_SLICE_SECONDS = 0.01
+_PAUSE_TURNS = 4
+"""Turns of the scheduler that it takes to read a probe and answer it."""
 _set_served_call = served_call.set
-
-
-@types.coroutine
-def _drive(
-    coroutine: Coroutine[Any, Any, object], context: contextvars.Context, trap: object, watch: LoopWatch, name: str
-) -> Generator[Any, Any, object]:
-    """Run a suspended coroutine to its end, in its context and inside the current task, starting with its trap."""
-    run, clock, limit = context.run, watch.clock, watch.limit
-    driven = cast("Generator[Any, Any, object]", coroutine)  # `abandoning` looks for this variable by name
-    while True:
-        try:
-            resumed = yield trap
-        except BaseException as error:  # noqa: BLE001 - any exception belongs to the handler
-            step: Callable[[Any], Any] = driven.throw
-            argument: Any = error
-        else:
-            step, argument = driven.send, resumed
-        begun = clock()
-        try:
-            trap = run(step, argument)
-        except StopIteration as stop:
-            return stop.value
-        finally:
-            if clock() - begun > limit:
-                watch.on_step(name, begun)
 
 
 def _ends_the_worker(error: BaseException) -> bool:
@@ -112,7 +93,8 @@ class Dispatcher:
         draining: set when new calls are rejected.
         max_running: handlers that may be suspended at once, without those of built-in services; further calls wait.
         max_waiting: calls that may wait for that reason; further calls are rejected.
-        queue_timeout: seconds that each of them may wait.
+        queue_timeout: seconds that each of them may wait; None for the default.
+        refuses_late: whether calls that would miss their deadline are refused.
         rng: for call ids.
         sends_tracebacks: whether callers that request the tracebacks of handlers get them.
         watch: detects handlers that block the event loop.
@@ -128,7 +110,8 @@ class Dispatcher:
         draining: trio.Event,
         max_running: int,
         max_waiting: int = 10_000,
-        queue_timeout: float = 30.0,
+        queue_timeout: float | None = None,
+        refuses_late: bool = True,
         rng: random.Random,
         sends_tracebacks: bool = False,
         watch: LoopWatch | None = None,
@@ -144,15 +127,20 @@ class Dispatcher:
         self._table = table
         self._draining = draining
         self._max_running = max_running
-        self._shedder = Shedder(
+        self.now: Callable[[], float] = trio.lowlevel.current_clock().current_time
+        """As ``trio.current_time``, in a third of the time."""
+        self.shedder = Shedder(
             nursery,
             queue,
             max_waiting=max_waiting,
-            timeout=queue_timeout,
+            timeout=DEFAULT_QUEUE_TIMEOUT if queue_timeout is None else queue_timeout,
             refuse=self.refuse,
             drop=self.drop,
             may_pass=self._is_builtin,
             let_pass=self._start_worker,
+            max_running=max_running,
+            running=self._suspended_calls,
+            refuses_late=refuses_late,
         )
         self._rng = rng
         self._idle: list[trio.lowlevel.Task] = []
@@ -178,7 +166,7 @@ class Dispatcher:
             if self._wake_leader():
                 self.reads = self.pump.take_reading()
             else:
-                self._shedder.on_full()
+                self.shedder.on_full()
 
     def take_lead(self) -> bool:
         """Become the leader if calls are waiting and there is none."""
@@ -193,16 +181,31 @@ class Dispatcher:
         self.pump.busy = False
         if not self._wake_leader():
             if self.queue.waiting:
-                self._shedder.on_full()
+                self.shedder.on_full()
             self.give_up_lead()
 
     def give_up_lead(self) -> None:
         """Stop leading: the pump reads and flushes on its own."""
         self._has_leader = False
+        self.release_port()
+
+    def release_port(self) -> None:
+        """Send what was written, and let the pump read on its own."""
         self.pump.finish()
         if self.reads:
             self.reads = False
             self.pump.release_reading()
+
+    def review(self) -> None:
+        """Refuse the waiting calls that would be late, if it is time for that; only for the leader."""
+        now = self.now()
+        if now >= self.shedder.loop.review_at:
+            self.shedder.on_behind(now)
+            self.release_port()
+            self.pump.busy = True
+
+    def _suspended_calls(self) -> Iterator[tuple[int, float]]:
+        return (worker.slot for worker in self._tasks.values() if worker.slot is not None)
 
     def suspend(self, handler: Handler) -> None:
         """Count a suspended handler; built-in services have their own limit and do not count as load."""
@@ -295,7 +298,8 @@ class Dispatcher:
         handler = self._table.get(call.number)
         if self._draining.is_set() and not (handler is not None and handler.is_builtin):
             raise Unavailable("the node is draining")
-        if call.deadline != _NEVER and call.deadline <= trio.current_time():
+        now = -_NEVER if call.deadline == _NEVER else self.now()
+        if call.deadline <= now:
             raise DeadlineExceeded("the deadline passed before the call was started")
         if handler is None:
             raise Unimplemented(f"no method has the number {call.number}")
@@ -309,6 +313,12 @@ class Dispatcher:
                 raise ResourceExhausted(str(limit))
         if call.metadata:
             self._table.call_of(call)  # rejects malformed metadata
+        if call.deadline != _NEVER and not handler.is_builtin:
+            self.shedder.has_seen_deadline = True
+            self.watch.arm(self.watch.clock())
+            method = handler.definition
+            if method.shape is Shape.UNARY and method.kind is not Kind.THREAD:
+                self.shedder.check_limit(call, method.full_name, now)
         return handler
 
     def name_of(self, call: IncomingCall) -> str:
@@ -329,6 +339,11 @@ class Dispatcher:
 
     def fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None:
         """Answer a call whose handler raised an exception; undeclared ones are logged under a call id."""
+        refusal = sole_error(error)
+        if isinstance(refusal, Overloaded) and refusal.call is call:
+            self.queue.shed += 1
+            self.refuse(call, refusal)
+            return
         try:
             answer = answer_to(error, handler)
         except TypeError as problem:  # a declared error has a field that cannot be sent
@@ -355,17 +370,6 @@ class Dispatcher:
         self.queue.end(call, Status.CANCELLED)
 
 
-class _Suspended(NamedTuple):
-    """A call whose handler has suspended."""
-
-    call: IncomingCall
-    handler: Handler
-    coroutine: Coroutine[Any, Any, object]
-    context: contextvars.Context
-    trap: object
-    """The value that the handler yielded to Trio."""
-
-
 class _Worker:
     """One task of the pool, which runs handlers and may be the leader.
 
@@ -378,10 +382,12 @@ class _Worker:
         self._pool = pool
         self._first = first
         self._leads = first is None
-        self._is_suspended = False
+        self._is_suspended = self._has_run = False
         self._call: IncomingCall | None = None
         self._handler: Handler | None = None
         self._scope = trio.CancelScope()
+        self.slot: tuple[int, float] | None = None
+        """The method number and the start of its suspended handler, unless that is built in."""
 
     async def turn(self) -> bool:
         """Serve until the cancel scope is used up; return False when the worker is no longer needed."""
@@ -430,7 +436,7 @@ class _Worker:
         self._leads = True
         return True
 
-    async def _lead(self) -> None:
+    async def _lead(self) -> None:  # noqa: PLR0912 - a function call more would slow down every plain call
         pool = self._pool
         watch, clock = pool.watch, pool.watch.clock
         waiting = pool.queue.waiting
@@ -438,11 +444,15 @@ class _Worker:
         while self._leads:
             pool.pump.busy = True
             begun, unguarded = clock(), pool.unguarded
-            start = self._start_watched if watch.is_armed(begun) else self._start
+            if waiting and (begun < watch.armed_until or not waiting[0].is_plain):
+                suspended = self._run_measured(unguarded)
+                if suspended is not None or waiting or clock() - begun > _SLICE_SECONDS:
+                    await (self._pause() if suspended is None else self._finish(suspended))
+                    return
             for count in range(budget):
                 if not waiting:
                     break
-                suspended = start(call := waiting.popleft(), unguarded)
+                suspended = self._start(call := waiting.popleft(), unguarded)
                 if suspended is not None:
                     if clock() - begun > watch.limit:
                         watch.on_burst(count + 1, pool.name_of(call), begun)
@@ -465,7 +475,7 @@ class _Worker:
                 self._leads = False
                 pool.give_up_lead()
 
-    def _start(self, call: IncomingCall, unguarded: Mapping[int, Handler]) -> _Suspended | None:
+    def _start(self, call: IncomingCall, unguarded: Mapping[int, Handler]) -> Suspended | None:
         """Run a call until its handler ends or first suspends; :meth:`_finish` runs the rest of a suspended one.
 
         Nothing else runs in the meantime, so the call need not be registered: only a suspended call can be cancelled.
@@ -479,12 +489,13 @@ class _Worker:
         try:
             if handler is None or not call.is_plain:
                 if call.is_cancelled:
+                    self._has_run = False
                     pool.drop(call)
                     return None
                 handler = pool.admit(call)
             arguments = handler.codec.decode_arguments(call.body)
         except StatusError as error:
-            error.never_ran = True
+            error.never_ran, self._has_run = True, False
             pool.refuse(call, error)
             return None
         context = pool.base.copy()
@@ -501,19 +512,46 @@ class _Worker:
                 raise
             pool.fail(call, handler, error)
         else:
-            return _Suspended(call, handler, coroutine, context, trap)
+            return Suspended(call, handler, coroutine, context, trap)
         return None
 
-    def _start_watched(self, call: IncomingCall, unguarded: Mapping[int, Handler]) -> _Suspended | None:
-        """Like :meth:`_start`, and measure how long the handler blocks the loop."""
-        watch = self._pool.watch
-        begun = watch.clock()
-        try:
-            return self._start(call, unguarded)
-        finally:
-            watch.on_step(self._pool.name_of(call), begun)
+    def _run_measured(self, unguarded: Mapping[int, Handler]) -> Suspended | None:
+        """Start calls and measure each, until none waits, one suspends, or the leader has to pause."""
+        pool = self._pool
+        watch, waiting, shedder = pool.watch, pool.queue.waiting, pool.shedder
+        if shedder.is_behind:
+            pool.review()
+        now, begun, suspended = pool.now(), watch.clock(), None
+        pause_at = begun + _SLICE_SECONDS
+        for _ in range(_SLICE):
+            if not waiting or begun > pause_at or suspended is not None:
+                break
+            call, self._has_run = waiting.popleft(), True
+            suspended = self._start(call, unguarded)
+            ended = watch.clock()
+            if ended - begun > watch.limit:
+                watch.on_step(pool.name_of(call), begun)
+            if suspended is not None:
+                suspended.loop_seconds = ended - begun
+            elif self._has_run:
+                shedder.loop.record(call.number, ended - begun, now)
+            begun = ended
+        if waiting or (begun > pause_at and suspended is None):
+            shedder.is_behind = True
+        elif shedder.is_behind:
+            shedder.on_empty(pool.now())
+        return suspended
 
-    async def _finish(self, suspended: _Suspended) -> None:
+    async def _pause(self) -> None:
+        """Let the port and the other tasks of the node run."""
+        pool = self._pool
+        pool.release_port()
+        for _ in range(_PAUSE_TURNS):
+            await trio.lowlevel.checkpoint()
+        if not pool.queue.waiting:
+            pool.shedder.on_empty(pool.now())
+
+    async def _finish(self, suspended: Suspended) -> None:
         """Hand over the lead, if this worker has it, and run a suspended call to its end."""
         pool = self._pool
         call, handler = suspended.call, suspended.handler
@@ -527,8 +565,11 @@ class _Worker:
             self._leads = False
             pool.pass_on()
         try:
-            name = handler.definition.full_name
-            result = await _drive(suspended.coroutine, suspended.context, suspended.trap, pool.watch, name)
+            if pool.shedder.has_seen_deadline and not handler.is_builtin:
+                self.slot = (call.number, pool.now())
+                result = await drive_measured(suspended, pool.watch, pool.shedder, self._scope)
+            else:
+                result = await drive(suspended, pool.watch)
         except BaseException as error:
             if _ends_the_worker(error):
                 raise
@@ -537,7 +578,7 @@ class _Worker:
             pool.finish(self._clear(call), handler, result)
 
     def _clear(self, call: IncomingCall) -> IncomingCall:
-        self._call = None
+        self._call = self.slot = None
         call.scope = None
         if self._is_suspended and self._handler is not None:
             self._is_suspended = False

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-import trio
-
 from rpcnet import _attrs as attrs
 from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
@@ -35,6 +33,7 @@ from .handlers import (
     direct,
     end_of_results,
     guard_of,
+    in_turn,
     limited,
     sending_own_memory,
     streaming,
@@ -42,6 +41,7 @@ from .handlers import (
     threaded,
     with_middleware,
 )
+from .thread_pool import ThreadPool
 
 
 class HandlerTable:
@@ -67,7 +67,8 @@ class HandlerTable:
         self._config = config
         self._host = host
         self._middleware = check_middleware(middleware)
-        self._limiter = trio.CapacityLimiter(config.max_threads)
+        self.threads = ThreadPool(config)
+        """The threads of the plain ``def`` handlers."""
         self._asyncio: AsyncioRunner | None = None
         self._watchers = RunLimit("what every node serves as a stream", config.max_watchers, "max_watchers")
         self._limits = {
@@ -115,16 +116,18 @@ class HandlerTable:
         plain: Callable[..., Any] | None = None
         window = self._config.stream_window_bytes
         if method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
-            invoke = streaming_in_thread(method, codec, function, window, self._limiter)
+            invoke = streaming_in_thread(method, codec, function, window, self.threads.limiter)
         elif method.shape is not Shape.UNARY:
             invoke = streaming(method, codec, function, window)
         elif method.kind is Kind.THREAD:
-            invoke = threaded(function, self._limiter)
+            invoke = threaded(function, self.threads.limiter)
         elif method.kind is Kind.ASYNCIO:
             self._asyncio = self._asyncio or asyncio_runner(method.full_name)
             invoke = self._asyncio.invoking(function)
         else:
             plain, invoke = function, direct(function)
+        if method.kind is Kind.THREAD:
+            invoke = in_turn(invoke, method, self.threads)
         handler = Handler(method, codec, plain, invoke, guard_of(method, self._host))
         if method.shape.streams_results:
             handler = attrs.evolve(handler, encode=end_of_results)

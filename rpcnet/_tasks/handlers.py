@@ -47,6 +47,8 @@ from rpcnet.errors import (
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 from rpcnet.service import BUILTIN_PREFIX, MethodDefinition, Shape
 
+from .thread_pool import ThreadPool
+
 T = TypeVar("T")
 _MAX_CAUSES = 16
 
@@ -142,6 +144,20 @@ def threaded(function: Callable[..., Any], limiter: trio.CapacityLimiter) -> Inv
 
     async def invoke(_: IncomingCall, arguments: list[object]) -> object:
         return (await run_in_thread(run, *arguments, limiter=limiter)).pop()
+
+    return invoke
+
+
+def in_turn(run: Invoke, definition: MethodDefinition, threads: ThreadPool) -> Invoke:
+    """Return a function that waits for a thread before it runs a plain ``def``, or accepts its streams."""
+    name, is_stream = definition.full_name, definition.shape is not Shape.UNARY
+
+    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+        use = await threads.acquire(call, name, is_stream=is_stream)
+        try:
+            return await run(call, arguments)
+        finally:
+            threads.release(use)
 
     return invoke
 

@@ -64,6 +64,7 @@ class RpcServerTask:
                 max_running=config.max_running_handlers,
                 max_waiting=config.max_waiting_calls,
                 queue_timeout=config.queue_timeout,
+                refuses_late=config.refuse_late_calls,
                 rng=self._rng,
                 sends_tracebacks=config.tracebacks,
                 watch=LoopWatch(config.blocked_warning, clock, on_blocked=self._report_stall),
@@ -121,6 +122,7 @@ class RpcServerTask:
             due = min(trio.current_time() + _BUSY_INTERVAL, report_at) if is_busy else report_at
             await trio.sleep_until(due)
             now = trio.current_time()
+            dispatcher.watch.on_late_timer(due, self._table.threads.methods_since)
             was_called, calls.was_called = calls.was_called, False
             if meter.observe(calls.in_hand, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)

@@ -231,7 +231,7 @@ def test_a_queued_call_can_be_cancelled_and_does_not_run() -> None:
 
 def test_a_call_cancelled_while_it_waits_for_a_free_handler_does_not_run() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        world, *_ = await two(cluster, max_running_handlers=2)
+        world, *_ = await two(cluster, max_running_handlers=2, refuse_late_calls=False)
         one, other = world.handles
         async with trio.open_nursery() as nursery:
             for _ in range(2):

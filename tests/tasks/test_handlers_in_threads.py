@@ -133,9 +133,9 @@ async def test_calls_wait_while_the_maximum_of_threads_runs() -> None:
     async with serving(max_threads=2) as (node, press, stub), trio.open_nursery() as nursery:
         for key in "abc":
             nursery.start_soon(stub.hold, key)
-        limiter = node._running.table._limiter
-        await until(lambda: limiter.statistics().tasks_waiting == 1 and len(press.entered) == 2)
-        assert limiter.statistics().borrowed_tokens == 2
+        threads = node._running.table.threads
+        await until(lambda: threads.waiting == 1 and len(press.entered) == 2)
+        assert threads.limiter.statistics().borrowed_tokens == 2
         await stub.release()
     assert sorted(press.left) == ["a", "b", "c"]
 
@@ -173,7 +173,7 @@ async def test_a_call_that_is_cancelled_while_it_waits_for_a_thread_never_runs()
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as inner:
                 inner.start_soon(stub.hold, "b")
-                await until(lambda: node._running.table._limiter.statistics().tasks_waiting == 1)
+                await until(lambda: node._running.table.threads.waiting == 1)
                 scope.cancel()
         await until(lambda: node.statistics().active_calls == 1)
         await stub.release()
@@ -233,7 +233,7 @@ async def test_a_value_arrives_before_the_generator_goes_on() -> None:
     async with serving(max_threads=1) as (node, press, stub):
         async with stub.hold_after_one(iter([1, 2, 3])) as numbers:
             assert await anext(numbers) == 1
-            limiter = node._running.table._limiter
+            limiter = node._running.table.threads.limiter
             assert limiter.statistics().borrowed_tokens == 1
             press.go.set()
             assert [number async for number in numbers] == [2]

@@ -1,0 +1,152 @@
+"""Limits the concurrent calls of a method whose handlers wait for each other, at a lock, a pool or the processor.
+
+That queue is inside the handlers, so the node only sees how long calls take, and how many others ran at their start.
+
+The rules of this file:
+
+* Nothing is refused without evidence of a queue: recent calls took a good part of the timeout, and clearly longer than
+  calls that had less company. A method that is merely slow, or whose calls differ, gives no such evidence.
+* With evidence, a call is expected to take as long per call ahead of it as the recent ones did (Little's law), plus
+  twice the mean deviation, as for TCP's retransmission timer (RFC 6298). It is refused if it has less time.
+* A call that missed its deadline may have been cut short, and counts twice its time. Many of them in a row are
+  evidence too, if they could not be cancelled.
+* Starting to refuse needs strong evidence, and going on only weak evidence. If fewer calls turn out to be no faster,
+  the evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
+* The first refusal must also follow from the latest call alone, and only comes when more calls run than have just been
+  served in time. So bursts pass. So does any call if those with as much company needed less than half its time.
+* A method is only limited if its calls can explain the queue, by the time that they take apart from their longest wait.
+  That exempts long polling, and cheap methods that wait behind expensive ones.
+"""
+
+from __future__ import annotations
+
+import math
+
+from rpcnet import _attrs as attrs
+
+_GAIN = 1 / 8
+_MIN_RUNNING = 2
+"""So many calls are always admitted: one uses the resource, and the next is ready for it."""
+_LATE_SHARE = 1 / 3
+_STRONG_RATIO, _WEAK_RATIO = 1.5, 1.2
+_STANDARD_ERRORS = 3.0
+_LESS_COMPANY = 0.75
+_MARGIN = 0.05
+_GROWTH = 1.3
+_SLOWER = 4.0
+_OWN_SHARE = 1 / 4
+_WORK_DECAY = 1 / 256
+_FORGET_AFTER = 5.0
+_RECENT_CALLS = 32
+
+
+@attrs.define(eq=False)
+class _Average:
+    """A moving average, which is a plain average of its first values."""
+
+    mean: float = 0.0
+    deviation: float = 0.0
+    weight: float = 0.0
+
+    def add(self, value: float, most_weight: float = 1 / _GAIN) -> None:
+        error = value - self.mean
+        if self.weight:
+            self.deviation += (abs(error) - self.deviation) / self.weight
+        self.weight = min(self.weight + 1, most_weight)
+        self.mean += error / self.weight
+
+
+class ConcurrencyLimit:
+    """The limit of one method.
+
+    Args:
+        outlasts_deadline: whether a late handler goes on, as in a thread, and so holds up the others.
+    """
+
+    def __init__(self, *, outlasts_deadline: bool = False) -> None:
+        self._outlasts_deadline = outlasts_deadline
+        self.running = 0
+        """Calls that have started and not ended; counted by the owner."""
+        self._by_octave: dict[int, _Average] = {}
+        self._seconds, self._company, self._per_call = _Average(), _Average(), _Average()
+        self._ended_at = self._limited_until = -math.inf
+        self._work = 0.0
+        self._late_in_a_row = self._most_served = 0
+        self._last_per_call = 0.0
+        self._noise, self._last = _Average(), 0.0
+
+    def record(self, ahead: int, seconds: float, now: float, *, work: float, is_late: bool = False) -> None:
+        """Record a call that has ended.
+
+        Args:
+            ahead: the calls that were running when it started.
+            seconds: how long it ran.
+            now: the time.
+            work: the seconds without its longest wait; all of them if that is unknown.
+            is_late: whether it missed its deadline.
+        """
+        if is_late and seconds < self._seconds.mean / 2:
+            return  # its timeout was unusually short, which says nothing about the others
+        if now - self._ended_at > _FORGET_AFTER + 2 * seconds:
+            self._seconds, self._company, self._per_call = _Average(), _Average(), _Average()
+            self._late_in_a_row = self._most_served = 0
+        self._ended_at = now
+        self._late_in_a_row = self._late_in_a_row + 1 if is_late else 0
+        self._most_served = 0 if is_late else max(self._most_served, ahead + 1)
+        # A call that did not have to wait shows no work, because its work was its longest wait.
+        self._work += (work - self._work) * (_GAIN if work > self._work else _WORK_DECAY)
+        per_call = seconds / (ahead + 1)
+        self._add_to_octave(ahead.bit_length(), seconds, per_call)
+        if self._seconds.weight:  # unlike the deviation, this does not grow with a trend
+            self._noise.add(abs(seconds - self._last), _RECENT_CALLS / 2)
+        self._last = seconds
+        self._seconds.add(seconds)
+        self._company.add(ahead + 1)
+        self._last_per_call = max(2 * per_call, self._per_call.mean) if is_late else per_call
+        self._per_call.add(self._last_per_call)
+
+    def _add_to_octave(self, octave: int, seconds: float, per_call: float) -> None:
+        # If no queue can explain the difference to earlier calls, the method itself has become slower.
+        self._by_octave = {known: old for known, old in self._by_octave.items() if old.mean * _SLOWER >= per_call}
+        if octave not in self._by_octave:
+            self._by_octave[octave] = _Average()
+        # One rise of the concurrency through an octave replaces most of what was known about it.
+        self._by_octave[octave].add(seconds, max((1 << octave) / 4, 1))
+
+    def refusal(self, time_left: float, now: float) -> float | None:
+        """Return the seconds that a new call would take if it is to be refused; None if it may start."""
+        if self.running < _MIN_RUNNING or self._work * self.running < _OWN_SHARE * time_left:
+            return None
+        expected = (self._per_call.mean + 2 * self._per_call.deviation) * (self.running + 1)
+        similar = self._by_octave.get(self.running.bit_length())
+        if expected <= time_left * (1 - _MARGIN) or (similar is not None and similar.mean < time_left / 2):
+            return None
+        if now < self._limited_until:
+            is_refused = self.running >= _GROWTH * self._company.mean or self._has_queue(time_left, now)
+        else:
+            is_refused = not self._may_be_in_time(time_left) and self._has_queue(time_left, now)
+        if not is_refused:
+            return None
+        self._limited_until = now + 2 * max(time_left, self._seconds.mean)
+        return expected
+
+    def _may_be_in_time(self, time_left: float) -> bool:
+        has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
+        return has_served_as_many or self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
+
+    def _has_queue(self, time_left: float, now: float) -> bool:
+        recent = self._seconds
+        if now - self._ended_at > _FORGET_AFTER + 2 * recent.mean:
+            return False
+        if self._outlasts_deadline and self._late_in_a_row >= _RECENT_CALLS:
+            return True
+        seconds = weight = 0.0
+        for octave, average in sorted(self._by_octave.items()):
+            if 1 << octave > _LESS_COMPANY * self._company.mean:
+                break
+            seconds, weight = seconds + average.mean * average.weight, weight + average.weight
+            base = seconds / weight
+            error = self._noise.mean * math.sqrt(1 / weight + 1 / recent.weight)
+            if recent.mean > max(_LATE_SHARE * time_left, _STRONG_RATIO * base, base + _STANDARD_ERRORS * error):
+                return True
+        return now < self._limited_until and recent.mean * weight > _WEAK_RATIO * seconds

@@ -1,0 +1,164 @@
+"""Decides which of the calls that wait for a thread, a handler slot or the event loop are refused.
+
+The rules of this file:
+
+* Calls start in the order of their arrival. A review predicts when each would start, from the recent costs of the
+  methods before it, and refuses those that would miss their deadline. So a burst is served as far as time allows, and
+  the rest is refused while another node can still take it.
+* A call without a deadline is never refused. Neither is a call that hardly waits: if its deadline is too short for the
+  method, that is not an overload. These calls also keep the costs up to date.
+* Doubt favours the call. A method costs nothing until it has been measured a few times, its slowest call is ignored,
+  and the waiting call itself is expected to be a fast one.
+* A queue that has not been empty for a whole timeout and still refuses calls is a standing queue, which adds delay and
+  no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). Then each method may only queue a little work.
+  The limit is per method, so an expensive method cannot crowd out a cheap one. It ends when capacity goes unused.
+* Reviews take a bounded share of the time: the longer the queue, the rarer they are.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Collection, Iterable
+from typing import Protocol, TypeVar
+
+from rpcnet import _attrs as attrs
+
+_SAMPLES, _MIN_SAMPLES = 32, 3
+_FORGET_AFTER = 60.0
+_MARGIN = 0.05
+"""The share of a timeout that is left for the network and for errors of the prediction."""
+_SHORT_QUEUE = 0.1
+"""Seconds of work that one method may have in a standing queue."""
+_SIMILAR_TIMEOUT = 1.25
+_CALM_AFTER = 1.0
+_TOLERATED_IDLE = 0.05
+"""The share of the time for which a standing queue may be empty."""
+_REVIEW_INTERVAL, _REVIEW_INTERVAL_PER_CALL = 0.01, 2e-5
+
+
+class WaitingCall(Protocol):
+    """A call in a queue."""
+
+    number: int
+    """Identifies its method."""
+    deadline: float
+    waits_since: float | None
+    """When it entered the queue; None for just now."""
+
+
+C = TypeVar("C", bound=WaitingCall)
+
+
+@attrs.frozen
+class _Cost:
+    mean: float = 0.0
+    least: float = 0.0
+
+
+_UNKNOWN = _Cost()
+
+
+def _cost_of(samples: Collection[float]) -> _Cost:
+    if len(samples) < _MIN_SAMPLES:
+        return _UNKNOWN
+    usual = sorted(samples)[:-1]
+    return _Cost(sum(usual) / len(usual), usual[len(usual) // 8])
+
+
+class QueuePolicy:
+    """The policy of one queue.
+
+    Args:
+        servers: how many calls run at once.
+    """
+
+    def __init__(self, servers: int) -> None:
+        self._servers = servers
+        self._samples: dict[int, deque[float]] = {}
+        self._measured_at: dict[int, float] = {}
+        self._reviewed_at = self._refused_at = self._empty_since = -math.inf
+        self._busy_since = math.inf
+        self._idle = 0.0
+        self._standing_timeout = 0.0
+        self.review_at = -math.inf
+        """The earliest time for the next review."""
+
+    @property
+    def is_standing(self) -> bool:
+        """Whether the queue is kept short, as of the last review."""
+        return self._standing_timeout > 0.0
+
+    def record(self, method: int, seconds: float, now: float) -> None:
+        """Record for how long a call has occupied its server."""
+        if now - self._measured_at.get(method, -math.inf) > _FORGET_AFTER + seconds:
+            self._samples[method] = deque(maxlen=_SAMPLES)
+        self._samples[method].append(seconds)
+        self._measured_at[method] = now
+
+    def on_empty(self, now: float) -> None:
+        """Record that no call waits."""
+        if self._busy_since != math.inf:
+            self._busy_since, self._empty_since = math.inf, now
+
+    def review(self, waiting: Collection[C], running: Iterable[tuple[int, float]], now: float) -> dict[C, float]:
+        """Return the calls to refuse, each with the seconds that it would still have to wait.
+
+        Args:
+            waiting: the queue, oldest first.
+            running: the method and the start of each call that occupies a server.
+            now: the time, on the clock of the deadlines.
+        """
+        self._check_standing(now)
+        costs = {method: self._cost(method, now) for method in self._samples}
+        free_at = [_expected_end(begun, costs.get(method, _UNKNOWN).mean, now) for method, begun in running]
+        free_at += [now] * max(min(self._servers - len(free_at), len(waiting)), 0)
+        heapq.heapify(free_at)
+        queued: dict[int, float] = {}
+        refused: dict[C, float] = {}
+        for call in waiting:
+            cost, ahead = costs.get(call.number, _UNKNOWN), queued.get(call.number, 0.0)
+            if call.deadline != math.inf and self._refuses(call, free_at[0], cost, ahead, now):
+                refused[call] = free_at[0] - now
+                self._refused_at = now
+            else:
+                heapq.heapreplace(free_at, free_at[0] + cost.mean)
+                queued[call.number] = ahead + cost.mean / self._servers
+        self._reviewed_at = now
+        self.review_at = now + _REVIEW_INTERVAL + _REVIEW_INTERVAL_PER_CALL * (len(waiting) + len(free_at))
+        return refused
+
+    def _cost(self, method: int, now: float) -> _Cost:
+        samples = self._samples[method]
+        return _UNKNOWN if now - self._measured_at[method] > _FORGET_AFTER + samples[-1] else _cost_of(samples)
+
+    def _check_standing(self, now: float) -> None:
+        """Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
+        self._idle = max(self._idle - _TOLERATED_IDLE * (now - self._reviewed_at), 0.0)
+        if self._busy_since == math.inf:
+            self._busy_since = now
+            self._idle += now - self._empty_since
+        if self._idle > _SHORT_QUEUE or now - self._refused_at > max(_CALM_AFTER, self._standing_timeout):
+            self._idle = self._standing_timeout = 0.0
+
+    def _refuses(self, call: WaitingCall, start: float, cost: _Cost, ahead: float, now: float) -> bool:
+        """Return whether to refuse a call that would start then, behind so many seconds of calls of its own method."""
+        since = now if call.waits_since is None else call.waits_since
+        timeout = call.deadline - since
+        margin = _MARGIN * timeout
+        if start - since <= margin:
+            return False
+        if start + cost.least > call.deadline - margin:
+            if now - self._busy_since >= timeout:
+                self._standing_timeout = max(self._standing_timeout, timeout)
+            return True
+        # Callers with much more time than those that were refused are not affected by the overload.
+        is_affected = timeout <= self._standing_timeout * _SIMILAR_TIMEOUT
+        return is_affected and since >= self._reviewed_at and ahead > _SHORT_QUEUE
+
+
+def _expected_end(begun: float, cost: float, now: float) -> float:
+    """Return when a running call is expected to end; the more it is overdue, the longer it will probably go on."""
+    overdue = now - begun - cost
+    return now + overdue / 2 if overdue > 0 else begun + cost
