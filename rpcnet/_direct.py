@@ -29,6 +29,7 @@ from ._annotations import is_plain_stream, is_stream
 from ._blocks import Block
 from ._thread_streams import ValuesForThread, one_by_one, values_from_thread
 from ._threads import Portal, run_in_thread, run_with_portal
+from ._util.introspection import own_annotations
 
 CLOSE_TIMEOUT = 5.0
 """Seconds that the ``finally`` blocks of an abandoned generator may take."""
@@ -101,7 +102,7 @@ def streams_from_thread(function: Callable[..., Any]) -> bool:
 
 def _acting(function: Callable[..., Any]) -> Any:
     """Return the function that shows whether a result is a stream: without an annotation, that below the decorators."""
-    is_known = "return" in function.__annotations__ or inspect.isgeneratorfunction(function)
+    is_known = "return" in own_annotations(function) or inspect.isgeneratorfunction(function)
     return function if is_known or inspect.isasyncgenfunction(function) else inspect.unwrap(function)
 
 
@@ -111,7 +112,7 @@ def _result_of(function: Callable[..., Any]) -> Any:
     Raises:
         NameError: it contains an undefined name.
     """
-    holder = SimpleNamespace(__annotations__={"return": function.__annotations__.get("return", Any)})
+    holder = SimpleNamespace(__annotations__={"return": own_annotations(function).get("return", Any)})
     try:
         return typing.get_type_hints(holder, globalns=getattr(inspect.unwrap(function), "__globals__", {}))["return"]
     except (TypeError, SyntaxError):

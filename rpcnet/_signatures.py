@@ -36,6 +36,7 @@ from ._direct import answers_with_stream, is_covered, streams_from_thread, writt
 from ._fields import read_fields
 from ._services.binding import default_of, misplaced
 from ._services.constraints import is_dependency, is_field_info, with_constraints
+from ._util.introspection import own_annotations, signature_of
 from .errors import ApplicationError, ConfigError
 from .selectors import Selector
 
@@ -89,7 +90,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     if is_covered(member):
         raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
     function = written(member)
-    if function.__name__ != name and not function.__annotations__ and getattr(function, "__closure__", None):
+    if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
     hints = _resolve(function, names, where)
     hints |= _constrained(function, names, where)
@@ -135,12 +136,13 @@ def is_ours(cls: type) -> bool:
 def _resolve(
     function: Callable[..., Any], names: Mapping[str, type], where: str, *, include_extras: bool = False
 ) -> dict[str, Any]:
+    holder = types.SimpleNamespace(__annotations__=own_annotations(function), __wrapped__=function)
     try:
-        return typing.get_type_hints(function, localns=dict(names), include_extras=include_extras)
+        return typing.get_type_hints(holder, localns=dict(names), include_extras=include_extras)
     except NameError as error:
         word = re.compile(rf"\b{re.escape(str(error.name))}\b")
-        texts = function.__annotations__.items()
-        holders = [name for name, text in texts if isinstance(text, str) and word.search(text)]
+        texts = own_annotations(function).items()
+        holders = [name for name, text in texts if word.search(str(text))]
         place = _place(where, holders[0]) if holders else where
         raise ConfigError(
             f"{place}: {error.name!r} is not defined at module level, so its annotation cannot be read"
@@ -151,7 +153,7 @@ def _resolve(
 
 def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
     """Return the annotations that have constraints, in themselves or in a default such as ``Field(ge=1)``."""
-    parameters = inspect.signature(function).parameters
+    parameters = signature_of(function).parameters
     found = {}
     for name, hint in _resolve(function, names, where, include_extras=True).items():
         place, parameter = _place(where, name), parameters.get(name)
@@ -220,7 +222,7 @@ _KIND_RULES = {
 
 
 def _first_keyword(function: Callable[..., Any]) -> int | None:
-    kinds = [parameter.kind for parameter in inspect.signature(function).parameters.values()][1:]
+    kinds = [parameter.kind for parameter in signature_of(function).parameters.values()][1:]
     return kinds.index(inspect.Parameter.KEYWORD_ONLY) if inspect.Parameter.KEYWORD_ONLY in kinds else None
 
 
@@ -228,7 +230,7 @@ def _parameters(
     cls: type, function: Callable[..., Any], hints: Mapping[str, Any], where: str
 ) -> tuple[tuple[Parameter, ...], tuple[int, Parameter] | None]:
     """Return the value parameters, and the stream parameter with its position."""
-    declared = list(inspect.signature(function).parameters.values())
+    declared = list(signature_of(function).parameters.values())
     if not declared or declared[0].kind not in _SELF_KINDS:
         raise ConfigError(f"{where}: the first parameter must be self")
     first = declared[0].name
@@ -348,7 +350,7 @@ def _check_fit(
 ) -> None:
     streams = answers_with_stream(function)
     if method.shape.streams_results:
-        if "return" in function.__annotations__ and streams is False:
+        if "return" in own_annotations(function) and streams is False:
             raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
     elif streams or not (
         # A plain def that @rpc has not made awaitable is only awaitable on the server.

@@ -17,6 +17,7 @@ from typing import Any
 
 from rpcnet import _attrs as attrs
 from rpcnet._definitions import MethodDefinition, Parameter, Requirement
+from rpcnet._util.introspection import signature_of
 
 from .constraints import is_field_info
 
@@ -36,7 +37,7 @@ def default_of(parameter: inspect.Parameter) -> Any:
 
 def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | None:
     """Return a parameter of an implementation that would get the argument of another; None if there is none."""
-    declared = list(inspect.signature(function).parameters.values())[1:]
+    declared = list(signature_of(function).parameters.values())[1:]
     own = [one.name for one in declared if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
     names = method.names
     if hasattr(function, "__wrapped__"):  # a decorator may add arguments, so only the order is known
@@ -50,7 +51,7 @@ def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | N
 
 def by_position(function: Callable[..., Any], method: MethodDefinition) -> Callable[..., Any]:
     """Return a function that takes the arguments of a method by position, and calls a bound implementation."""
-    own, names = inspect.signature(function).parameters, method.names
+    own, names = signature_of(function).parameters, method.names
     keywords = [at for at, name in enumerate(names) if name in own and own[name].kind is inspect.Parameter.KEYWORD_ONLY]
     first = min([len(names) if method.first_keyword is None else method.first_keyword, *keywords])
     defaults = _defaults(own, method)

@@ -14,9 +14,9 @@ from typing import Any
 if sys.version_info >= (3, 14):  # pragma: no cover: coverage is measured on Python 3.11
     import annotationlib
 
-    def own_annotations(cls: type) -> dict[str, Any]:
-        """Return the annotations of a class, without those of its bases."""
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+    def own_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
+        """Return the annotations of a function, or of a class without those of its bases."""
+        return annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
 
     def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         """Return the signature of a function."""

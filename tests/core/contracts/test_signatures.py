@@ -9,6 +9,7 @@ import functools
 import http
 import io
 import ipaddress
+import sys
 import threading
 import typing
 import zoneinfo
@@ -280,6 +281,34 @@ def test_an_implementation_may_take_its_arguments_in_other_ways(function: Any) -
 
 def test_an_implementation_without_a_default_gets_that_of_the_contract() -> None:
     assert served(implemented(lambda self, source, target, note, fee=5: (note, fee)), "move", "a", "b") == ("none", 5)
+
+
+LAZY = """
+@service
+class Own:
+    @rpc
+    async def get(self: Own, key: int) -> int: ...
+
+class Loose(Own):
+    @rpc
+    @forwarded
+    async def get(self, key: OnlyForTypeCheckers) -> OnlyForTypeCheckers: ...
+
+class Wrong:
+    @rpc
+    async def get(self, key: list[Missing]) -> int: ...
+"""
+
+
+@pytest.mark.parametrize("is_postponed", [True, False])
+def test_annotations_may_name_what_is_not_defined_yet(is_postponed: bool) -> None:
+    if not is_postponed and sys.version_info < (3, 14):
+        pytest.skip("earlier versions evaluate annotations at once")
+    names: dict[str, Any] = {"service": service, "rpc": rpc, "forwarded": forwarded, "__name__": __name__}
+    exec(compile(LAZY, "lazy", "exec", dont_inherit=not is_postponed), names)
+    assert implementation_of(names["Loose"](), definition_of(names["Loose"]).methods["get"])
+    with pytest.raises(ConfigError, match=r"Wrong\.get: parameter 'key': 'Missing' is not defined"):
+        service(names["Wrong"])
 
 
 # --- decorators
