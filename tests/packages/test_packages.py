@@ -18,8 +18,12 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 HELLO = ROOT / "examples" / "hello.py"
-ONE_BUILD = {"CARGO_TARGET_DIR": os.environ.get("CARGO_TARGET_DIR", str(ROOT / "engine" / "target"))}
-"""Lets all builds of the engine share cargo's work."""
+ONE_BUILD = {
+    "CARGO_TARGET_DIR": str(ROOT / "engine" / "target" / "packages"),
+    "CARGO_PROFILE_RELEASE_OPT_LEVEL": "0",
+    "CARGO_PROFILE_RELEASE_LTO": "false",
+}
+"""Installs from the sources share the compiled dependencies, and do not optimise. Only `make wheels` does."""
 WITHOUT_RUST = {"PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("cargo", path=each))}
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "gateway", "media"}
@@ -120,7 +124,7 @@ def native_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.skip("cargo is not installed")
     directory = tmp_path_factory.mktemp("wheels")
     command = ["make", "-C", ROOT, "wheels", f"WHEELS={directory}"]
-    subprocess.run(command, check=True, capture_output=True, env={**os.environ, **ONE_BUILD})
+    subprocess.run(command, check=True, capture_output=True)
     [wheel] = directory.iterdir()
     return wheel
 
