@@ -18,7 +18,7 @@ def main() -> None:
     """
     for name in EXTRA:
         if find_spec(name) is None:
-            sys.stderr.write(f"rpcnet: the command line needs {name}: pip install 'rpcnet[cli]'\n")
+            sys.stderr.write(f"rpcnet: the command line needs {name}: pip install {' '.join(EXTRA)}\n")
             raise SystemExit(2)
     if sys.argv[1:2] == ["ping"]:
         from .cli._quick_ping import quick_ping  # noqa: PLC0415 - other commands do not need it

@@ -359,7 +359,7 @@ def _array(value: Any, kind: TypeDescription) -> Any:
     try:
         numpy = importlib.import_module("numpy")
     except ImportError:
-        raise Misfit("an array needs numpy: install rpcnet[numpy]") from None
+        raise Misfit("an array needs numpy: pip install numpy") from None
     try:
         typed = numpy.array(value, object)
         numbers = [_element(one) for one in typed.flat]

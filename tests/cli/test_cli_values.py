@@ -559,5 +559,5 @@ def test_numbers_that_an_array_cannot_hold_are_rejected(text: str, elements: tup
 def test_an_array_needs_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "numpy", None)
     array = TypeDescription("str", format="array")
-    with pytest.raises(Misfit, match=r"an array needs numpy: install rpcnet\[numpy\]"):
+    with pytest.raises(Misfit, match=r"an array needs numpy: pip install numpy"):
         Values(method_of("s.m", needed("image", array))).from_text("[1]", array)

@@ -154,7 +154,7 @@ async def test_a_missing_extra_is_reported_in_one_line(missing: str) -> None:
     code = f"import sys; sys.modules[{missing!r}] = None; from rpcnet.__main__ import main; main()"
     done = await trio.run_process([sys.executable, "-c", code], capture_stdout=True, capture_stderr=True, check=False)
     assert (done.returncode, done.stdout) == (2, b"")
-    assert done.stderr == f"rpcnet: the command line needs {missing}: pip install 'rpcnet[cli]'\n".encode()
+    assert done.stderr == f"rpcnet: the command line needs {missing}: pip install typer rich\n".encode()
 
 
 async def test_help_names_the_commands() -> None:
