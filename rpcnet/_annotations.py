@@ -30,7 +30,7 @@ from rpcnet import _attrs as attrs
 
 from ._arrays import TypedArray, read_array_type
 from ._fields import Field, Unsupported, own_code, read_fields, type_hints
-from ._models import is_model, is_typed_dict, read_model, without_pydantic
+from ._models import is_model, is_root_model, is_typed_dict, read_model, without_pydantic
 from ._services.aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, without_alias
 from ._services.constraints import with_constraints
 from ._services.text_types import text_type
@@ -49,7 +49,9 @@ __all__ = [
     "is_plain_stream",
     "is_stream",
     "parts",
+    "root_of",
     "runtime_types",
+    "sent_literal",
     "show",
     "stream_item",
     "strip",
@@ -270,9 +272,18 @@ def _describe_enum(cls: type[enum.Enum]) -> Description:
 def _describe_literal(annotation: Any) -> Description:
     values = typing.get_args(annotation)
     for value in values:
-        if type(value) not in PLAIN_TYPES:
-            raise Unsupported(f"a Literal holds None, bool, int, str or bytes, not {value!r}")
+        if isinstance(value, enum.Enum):
+            _describe_enum(type(value))
+        elif type(value) not in PLAIN_TYPES:
+            raise Unsupported(f"a Literal holds None, bool, int, str, bytes or members of enums, not {value!r}")
+    if len({(type(sent), sent) for sent in map(sent_literal, values)}) < len(values):
+        raise Unsupported("two of its values are sent alike, because a member of an enum is sent as its value")
     return Description(Form.LITERAL, annotation, values)
+
+
+def sent_literal(value: Any) -> Any:
+    """Return a value of a Literal as it is sent."""
+    return value.value if isinstance(value, enum.Enum) else value
 
 
 def _describe_tuple(annotation: Any) -> Description:
@@ -337,11 +348,20 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
         case Form.ENUM:
             return tuple({type(member.value): None for member in described.type.__members__.values()})
         case Form.LITERAL:
-            return runtime_types(annotation)
+            return tuple({type(sent_literal(value)): None for value in described.arguments})
+        case Form.CLASS if is_root_model(described.type):
+            root = strip(root_of(described))
+            is_open = root is Any or typing.get_origin(root) in (typing.Union, types.UnionType)
+            return (*PLAIN_TYPES, list, dict, TypedArray) if is_open else wire_types(root)
         case Form.CLASS | Form.DICT:
             return (dict,)
         case _:
             return (list,)
+
+
+def root_of(described: Description) -> Any:
+    """Return the annotation of the value that a pydantic ``RootModel`` is sent as."""
+    return class_fields(described.type)["root"].annotation
 
 
 def runtime_types(annotation: Any) -> tuple[type, ...]:

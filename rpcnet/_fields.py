@@ -28,6 +28,9 @@ _HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, 
 _HASH = "_attrs_cached_hash"
 """Where attrs stores the hash of an object with ``cache_hash=True``; its constructor sets it to None."""
 
+UNSET_KEY = "$rpcnet.unset"
+"""The key beside the fields of a pydantic model that lists those that are sent although they were never set."""
+
 
 class Unsupported(Exception):
     """An annotation that a service cannot use; the message is the rule.
@@ -68,6 +71,36 @@ class Field:
         if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
             return default.factory(made) if default.takes_self else default.factory()
         return default
+
+
+@attrs.frozen(eq=False)
+class Model:
+    """How the objects of a class are read and created."""
+
+    fields: Mapping[str, Field]
+    """The fields that are sent."""
+    build: Callable[[dict[str, Any]], Any]
+    """Creates an object from these fields and runs the class's code, which raises an error if they are invalid."""
+    content: Callable[[Any], dict[str, Any]]
+    """Returns the fields of an object for ``build``; raises an error if the object has more, which would be lost."""
+    has_code: bool = False
+    """Whether ``build`` runs code of the application, which may change the fields or the objects inside them."""
+    can_restore: bool = False
+    """Whether a change that this code makes on every run may be undone."""
+    is_validated: bool = False
+    """Whether a library validates the objects, at the sender too."""
+    knows_unset: bool = False
+    """Whether the content may have ``UNSET_KEY``."""
+    private: Callable[[Any], dict[str, Any]] | None = None
+    """Returns the attributes of an object that count in comparisons, but are not sent."""
+
+
+def is_default(value: Any, default: Any) -> bool:
+    """Return whether a default can take the place of a value."""
+    try:
+        return value is default or (type(value) is type(default) and not hasattr(value, "shape") and value == default)
+    except (ValueError, ArithmeticError):  # it contains arrays, or is a signalling NaN
+        return False
 
 
 _READ: weakref.WeakKeyDictionary[type, Mapping[str, Field]] = weakref.WeakKeyDictionary()
@@ -126,7 +159,26 @@ def _dataclass_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
             default = attrs.Factory(each.default_factory)
         elif default is dataclasses.MISSING:
             default = attrs.NOTHING
-        yield Field(each.name, _hint(cls, each, hints), each.name if each.init else None, default, each.compare)
+        field = Field(each.name, _hint(cls, each, hints), each.name if each.init else None, default, each.compare)
+        yield _with_pydantic(field, cls.__pydantic_fields__.get(each.name)) if is_pydantic_dataclass(cls) else field
+
+
+def is_pydantic_dataclass(cls: type) -> bool:
+    """Return whether a class is a dataclass whose constructor pydantic has generated."""
+    owner = next(base for base in cls.__mro__ if "__init__" in vars(base))
+    return dataclasses.is_dataclass(cls) and "__pydantic_validator__" in vars(owner)
+
+
+def _with_pydantic(field: Field, info: Any) -> Field:
+    """Return a field with the alias and the default from its ``pydantic.Field``."""
+    if info is None:  # pydantic does not know all fields with init=False
+        return field
+    default = attrs.NOTHING if info.is_required() else info.default
+    if info.default_factory is not None:
+        default = attrs.Factory(info.default_factory)
+    argument = info.validation_alias if isinstance(info.validation_alias, str) else field.name
+    is_taken = field.argument is not None and info.init is not False
+    return attrs.evolve(field, argument=argument if is_taken else None, default=default)
 
 
 def _hint(cls: type, field: Any, hints: Mapping[str, Any]) -> Any:
@@ -165,7 +217,7 @@ class OwnCode:
 
 
 def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
-    """Return the code that a class runs when an object is created; None if it only stores and validates the fields.
+    """Return the code that a class runs when an object is created; None if it only stores the fields.
 
     Raises:
         Unsupported: an object cannot be created from its fields alone.
@@ -181,9 +233,56 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
     is_stored = all(field.convert is None and field.argument is not None for field in fields)
     is_stored = is_stored and (not is_error or cls.__init__ is ApplicationError.__init__)
-    if hook is None and is_stored:
+    has_setters = _has_own_setattr(cls) or any(_is_property(cls, field.name) for field in fields)
+    if hook is None and is_stored and not has_setters and not any(field.validate for field in fields):
         return None
     return OwnCode(_generated_constructor(fields, hook), is_in_constructor=is_stored)
+
+
+def _has_own_setattr(cls: Any) -> bool:
+    method = cls.__setattr__
+    if not isinstance(method, types.FunctionType):
+        return False
+    return not _is_generated(method) and not method.__globals__.get("__name__", "").startswith("attr.")
+
+
+def _is_property(cls: type, name: str) -> bool:
+    found = inspect.getattr_static(cls, name, None)
+    return hasattr(type(found), "__set__") and not isinstance(found, types.MemberDescriptorType)
+
+
+def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
+    """Return how to use an attrs class or a dataclass, of which these fields are sent."""
+    code = own_code(cls, fields.values())
+    build = _caller(cls, fields) if code is None or code.is_in_constructor else _restorer(cls, code.run)
+
+    def content(value: Any) -> dict[str, Any]:
+        return {name: inner for name in fields if (inner := getattr(value, name, nothing)) is not nothing}
+
+    nothing = attrs.NOTHING
+    return Model(fields, build, content, has_code=code is not None, can_restore=True)
+
+
+def _caller(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[str, Any]], Any]:
+    renamed = {name: field.argument for name, field in fields.items() if field.argument != name}
+    if not renamed:
+        return lambda found: cls(**found)
+    return lambda found: cls(**{renamed.get(name) or name: value for name, value in found.items()})
+
+
+def _restorer(cls: type, run: Callable[[Any], object]) -> Callable[[dict[str, Any]], Any]:
+    new, fields = empty_object(cls), tuple(read_fields(cls).values())
+
+    def build(found: dict[str, Any]) -> Any:
+        made = new()
+        for field in fields:
+            value = found[field.name] if field.name in found else field.default_for(made)
+            if value is not attrs.NOTHING:
+                object.__setattr__(made, field.name, value)
+        run(made)
+        return made
+
+    return build
 
 
 def empty_object(cls: type) -> Callable[[], Any]:

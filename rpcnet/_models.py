@@ -4,7 +4,7 @@ The rules of this file:
 
 * msgspec and pydantic are no dependencies: their classes are recognized by their attributes, and the library is only
   imported for a program that uses such a class.
-* msgspec and pydantic create and validate their own objects, at the sender too, because fields may have been changed.
+* msgspec and pydantic create and validate their own objects; for pydantic, see ``_services/pydantic_classes.py``.
 * pydantic's own types for fields are sent as what they contain: text, a date or a number. Only a model checks more.
 * A field that an object does not have is not sent: a key of a typed dict that is not required, a field of a pydantic
   model that was never set, or one of a msgspec struct that is ``UNSET``. It is missing at the receiver as well.
@@ -23,25 +23,16 @@ from typing import Any
 
 from rpcnet import _attrs as attrs
 
-from ._fields import Field, Unsupported, type_hints
+from ._fields import Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
+from ._services.pydantic_classes import read_pydantic_dataclass, read_pydantic_model
 
-
-@attrs.frozen(eq=False)
-class Model:
-    """How objects of a class are read, checked and created."""
-
-    fields: Mapping[str, Field]
-    make: Callable[[dict[str, Any]], Any]
-    """Returns the object with these fields; raises an error if they are invalid."""
-    check: Callable[[Any], object] | None = None
-    """Raises an error if an object is invalid."""
-
-
-_PYDANTIC_TYPES: Mapping[str, type] = {
+_PYDANTIC_TYPES: Mapping[str, Any] = {
     "EmailStr": str,
     **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), dt.datetime),
     **dict.fromkeys(("PastDate", "FutureDate"), dt.date),
     "ByteSize": int,
+    "PaymentCardNumber": str,
+    "Json": Any,
 }
 """Classes that only occur in annotations, and the types of their values."""
 _PYDANTIC_URLS = ("_BaseUrl", "_BaseMultiHostUrl")
@@ -66,6 +57,17 @@ def is_typed_dict(cls: Any) -> bool:
     return issubclass(cls, dict) and hasattr(cls, "__total__")
 
 
+def is_root_model(cls: type) -> bool:
+    """Return whether a class is a pydantic ``RootModel``, which is sent as its only field."""
+    return getattr(cls, "__pydantic_root_model__", False)
+
+
+def same_classes(cls: type) -> tuple[type, ...]:
+    """Return the other classes that are accepted for a class: ``Page`` for the pydantic model ``Page[int]``."""
+    origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
+    return () if origin is None else (origin,)
+
+
 def is_model(cls: type) -> bool:
     """Return whether :func:`read_model` knows this kind of class."""
     return _reader(cls) is not None
@@ -80,7 +82,7 @@ def _reader(cls: type) -> Callable[[Any], Model] | None:
         return _named_tuple
     if hasattr(cls, "__struct_fields__"):
         return _struct
-    return _pydantic_model if hasattr(cls, "__pydantic_validator__") else None
+    return read_pydantic_model if hasattr(cls, "__pydantic_validator__") else None
 
 
 _READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
@@ -102,6 +104,12 @@ def read_model(cls: type) -> Model | None:
     return found
 
 
+def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
+    """Return how to use a class of any kind, of which these fields are sent."""
+    model = read_model(cls) or plain_model(cls, fields)
+    return read_pydantic_dataclass(cls, model) if is_pydantic_dataclass(cls) else model
+
+
 def _named_tuple(cls: Any) -> Model:
     if "_fields" not in vars(cls):
         raise Unsupported("it derives from a named tuple, and may have data of its own; use a dataclass")
@@ -111,7 +119,7 @@ def _named_tuple(cls: Any) -> Model:
             raise Unsupported(f"{cls.__name__}.{name} has no annotation")
     defaults = cls._field_defaults
     fields = {name: Field(name, hints[name], name, defaults.get(name, attrs.NOTHING)) for name in cls._fields}
-    return Model(fields, lambda found: cls(**found))
+    return Model(fields, lambda found: cls(**found), cls._asdict)
 
 
 def _typed_dict(cls: Any) -> Model:
@@ -121,18 +129,19 @@ def _typed_dict(cls: Any) -> Model:
         for name, hint in type_hints(cls).items()
     }
 
-    def check(value: dict[str, Any]) -> None:
+    def content(value: dict[str, Any]) -> dict[str, Any]:
         for key in value:
             if key not in fields:
                 raise ValueError(f"it has no key {key!r:.40}, which would be lost")
+        return value
 
-    return Model(fields, lambda found: found, check)
+    return Model(fields, lambda found: found, content)
 
 
 def _is_required(cls: Any, name: str, hint: Any) -> bool:
     """Return whether a key is required; the class itself does not know it if its annotations are strings."""
-    while typing.get_origin(hint) is typing.Annotated:
-        hint = hint.__origin__
+    while getattr(typing.get_origin(hint), "__name__", "") in ("Annotated", "ReadOnly"):
+        hint = typing.get_args(hint)[0]
     origin = typing.get_origin(hint)
     return origin is typing.Required or (origin is not typing.NotRequired and name in cls.__required_keys__)
 
@@ -151,43 +160,15 @@ def _struct(cls: Any) -> Model:
             hint = typing.Union[tuple(others)]  # noqa: UP007 - computed
         fields[each.name] = Field(each.name, hint, each.name, default, may_be_absent=default is msgspec.UNSET)
 
-    def make(found: dict[str, Any]) -> Any:
-        return msgspec.convert(types.SimpleNamespace(**found), cls, from_attributes=True)
+    def build(found: dict[str, Any]) -> Any:
+        # msgspec does not validate defaults.
+        given = {name: inner for name, inner in found.items() if not is_default(inner, fields[name].default)}
+        return msgspec.convert(types.SimpleNamespace(**given), cls, from_attributes=True)
 
-    def check(value: Any) -> None:
-        found = {name: getattr(value, name) for name in fields}
-        make({name: inner for name, inner in found.items() if inner is not msgspec.UNSET})
+    def content(value: Any) -> dict[str, Any]:
+        return {name: inner for name in fields if (inner := getattr(value, name)) is not msgspec.UNSET}
 
-    return Model(fields, make, check)
-
-
-def _pydantic_model(cls: Any) -> Model:
-    version = importlib.import_module("pydantic").VERSION
-    if tuple(map(int, version.split(".")[:2])) < (2, 11):
-        raise Unsupported(f"pydantic {version} is installed, at least 2.11 is needed")
-    if getattr(cls, "__pydantic_root_model__", False):
-        raise Unsupported("use the type of its root instead")
-    if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
-        raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
-    fields = {}
-    for name, each in cls.model_fields.items():
-        argument = each.validation_alias if isinstance(each.validation_alias, str) else name
-        if each.default_factory is not None:
-            fields[name] = Field(name, each.annotation, argument, attrs.Factory(each.default_factory))
-        elif each.is_required():
-            fields[name] = Field(name, each.annotation, argument, attrs.NOTHING)
-        else:
-            fields[name] = Field(name, each.annotation, argument, each.default, may_be_absent=True)
-
-    def make(found: dict[str, Any]) -> Any:
-        return cls.__pydantic_validator__.validate_python(found, by_name=True, by_alias=False)
-
-    def check(value: Any) -> None:
-        if value.__pydantic_extra__:
-            raise ValueError("its extra fields would be lost")
-        make({name: getattr(value, name) for name in fields})
-
-    return Model(fields, make, check)
+    return Model(fields, build, content, has_code=hasattr(cls, "__post_init__"), is_validated=True)
 
 
 def explain(error: Exception) -> tuple[str, str]:

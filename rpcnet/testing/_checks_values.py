@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from rpcnet._annotations import Description, Form, describe, fields_of, runtime_types, union_members
 from rpcnet._arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
+from rpcnet._core.contracts.copies import copied
 from rpcnet._models import read_model
 from rpcnet._services.constraints import Constraint, constraints_of
 from rpcnet._services.text_types import TextType, text_type
@@ -277,8 +278,8 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
     model = read_model(cls)
     try:
         made = cls(**values)
-        if model is not None and model.check is not None:
-            model.check(made)
+        if model is not None and model.is_validated:  # msgspec's constructors check no constraints
+            model.build(copied(model.content(made), {}))
     except Exception:  # noqa: BLE001 - raised by the user's validator
         return reject()
     return made

@@ -27,6 +27,8 @@ from rpcnet._annotations import (
     wire_types,
 )
 from rpcnet._core.cbor import Room
+from rpcnet._fields import UNSET_KEY
+from rpcnet._models import same_classes
 from rpcnet._services.constraints import constraints_of
 
 from .classes import class_conversion
@@ -41,6 +43,7 @@ from .scalars import (
     any_conversion,
     array_conversion,
     constrained,
+    drop_unset_key,
     enum_conversion,
     literal_conversion,
     text_conversion,
@@ -273,6 +276,8 @@ def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversi
     def unpack(mapping: Any, _: Any) -> Any:
         if type(mapping) is not dict:
             raise Mismatch.of(kind.__name__, mapping)
+        if UNSET_KEY in mapping:
+            drop_unset_key(mapping)
         if untouched(mapping):
             return mapping
         found = {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
@@ -321,6 +326,9 @@ def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], An
     exactly = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
     if float in members and int not in exactly:
         exactly[int] = float
+    others = [(other, annotation) for kind, annotation in exactly.items() for other in same_classes(kind)]
+    classes = [other for other, _ in others]
+    exactly |= {other: annotation for other, annotation in others if classes.count(other) == 1}
 
     def choose(value: Any) -> Any:
         annotation = exactly.get(type(value))

@@ -29,10 +29,11 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from rpcnet import _attrs as attrs
-from rpcnet._annotations import PLAIN_TYPES, Description, show
+from rpcnet._annotations import PLAIN_TYPES, Description, sent_literal, show
 from rpcnet._arrays import TypedArray, is_array, make_array, pack_array
 from rpcnet._core.cbor import Room
 from rpcnet._core.typed_arrays import LONG_MESSAGE, LongBuffer
+from rpcnet._fields import UNSET_KEY
 from rpcnet._models import explain
 from rpcnet._services.constraints import Constraint
 from rpcnet._services.text_types import TextType, text_type
@@ -337,9 +338,8 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
         if kind in PLAIN_TYPES:
             return value
         if kind not in (list, tuple, dict):
-            if isinstance(value, _BUILTINS):
-                return check(_as_builtin(value), depth, is_sent=is_sent)
-            return bytes(value) if kind is memoryview and not is_sent else _check_array(value)
+            is_subclass = isinstance(value, _BUILTINS)
+            return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else _other(value, is_sent=is_sent)
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
         if kind is dict and not _PLAIN.issuperset(map(type, value)):
@@ -348,6 +348,8 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
             room.count += len(value)
             if len(value) > _LONG:
                 room.check_plain(value)
+        elif kind is dict and UNSET_KEY in value:
+            drop_unset_key(value)
         found = value
         for step, inner in value.items() if kind is dict else enumerate(value):
             if type(inner) not in PLAIN_TYPES:
@@ -366,6 +368,18 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
         lambda value: check(value, max_depth, is_sent=True),
         lambda value, _: check(value, max_depth, is_sent=False),
     )
+
+
+def drop_unset_key(fields: dict[Any, Any]) -> None:
+    """Remove the list of unset fields from a model that has arrived as a dict; other data under its key stays."""
+    names = fields[UNSET_KEY]
+    if type(names) is list and names and all(type(name) is str and name in fields for name in names):
+        del fields[UNSET_KEY]
+
+
+def _other(value: Any, *, is_sent: bool) -> Any:
+    """Convert a part of plain data that is neither a builtin nor a subclass of one."""
+    return bytes(value) if type(value) is memoryview and not is_sent else _check_array(value)
 
 
 def _check_array(value: Any) -> Any:
@@ -448,11 +462,17 @@ def enum_conversion(cls: type[enum.Enum]) -> Conversion:
 
 
 def literal_conversion(described: Description) -> Conversion:
-    allowed = frozenset((type(value), value) for value in described.arguments)
+    sent = {(type(value), value): sent_literal(value) for value in described.arguments}
+    read = {(type(plain), plain): value for (_, value), plain in sent.items()}
 
-    def convert(value: Any, _: Any = None) -> Any:
-        if type(value) in PLAIN_TYPES and (type(value), value) in allowed:
-            return value
-        raise Mismatch.of(show(described.type), value)
+    def converter(table: dict[tuple[type, Any], Any]) -> Callable[..., Any]:
+        kinds = frozenset(kind for kind, _ in table)
 
-    return Conversion(frozenset(), convert, convert)
+        def convert(value: Any, _: Any = None) -> Any:
+            if type(value) in kinds and (key := (type(value), value)) in table:
+                return table[key]
+            raise Mismatch.of(show(described.type), value)
+
+        return convert
+
+    return Conversion(frozenset(), converter(sent), converter(read))

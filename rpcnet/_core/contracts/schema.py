@@ -31,11 +31,14 @@ from rpcnet._annotations import (
     describe,
     fields_of,
     parts,
+    root_of,
+    sent_literal,
     union_tags,
     wire_types,
 )
 from rpcnet._arrays import ELEMENTS, ArrayType
 from rpcnet._fields import Field
+from rpcnet._models import is_root_model
 from rpcnet._services.text_types import text_type
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
@@ -322,10 +325,12 @@ class _Describer:
                 return TypeDescription("bytes")
             case Form.ARRAY:
                 return _describe_array(described.arguments[0])
+            case Form.CLASS if is_root_model(described.type):
+                return inner(root_of(described))
             case Form.ENUM | Form.CLASS:
                 return TypeDescription(described.form.value, name=self._named(described))
             case Form.LITERAL:
-                return TypeDescription("literal", values=tuple(map(_literal, described.arguments)))
+                return TypeDescription("literal", values=tuple(map(_literal, map(sent_literal, described.arguments))))
             case Form.UNION:
                 return _union(described, tuple(map(inner, described.arguments)))
             case form:

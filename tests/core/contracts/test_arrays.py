@@ -319,6 +319,30 @@ def test_classes_with_their_own_code_can_contain_arrays() -> None:
         one.decode_arguments(one.encode_arguments((sent,), {}))
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda pixels: pixels.T,
+        lambda pixels: pixels[None],
+        lambda pixels: pixels.reshape(pixels.shape[::-1]),
+        lambda pixels: pixels.view(pixels.dtype.newbyteorder()),
+        lambda pixels: np.multiply(pixels, 2, out=pixels),
+    ],
+    ids=["transposed", "nested", "reshaped", "swapped", "in place"],
+)
+def test_the_code_of_a_class_does_not_change_an_array_again(change: Any) -> None:
+    @dataclasses.dataclass
+    class Batch:
+        images: list[np.ndarray]
+
+        def __post_init__(self) -> None:
+            self.images = [change(image) for image in self.images]
+
+    one, sent = codec(Batch), Batch([np.arange(6).reshape(2, 3)])
+    (found,) = one.decode_arguments(one.encode_arguments((sent,), {}))
+    assert same(sent.images[0], found.images[0])
+
+
 # --- schemas
 
 VERSIONS = [

@@ -5,8 +5,10 @@ from __future__ import annotations
 import abc
 import dataclasses
 import datetime as dt
+import decimal
 import functools
 import itertools
+import math
 import threading
 import uuid
 from collections import Counter, OrderedDict, defaultdict
@@ -520,3 +522,157 @@ def test_a_wrong_value_is_found_in_one_pass(wrap: Callable[[Any], dict[str, Any]
         one.decode_arguments(cbor2.dumps([sent]))
     with pytest.raises(TypeError, match="expected int, got Wrong"):
         one.encode_error(Failure(link))
+
+
+# --- code that changes what is inside the fields
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Line:
+    price: int
+    basket: Basket | None = dataclasses.field(init=False, compare=False, repr=False)
+    note: str = dataclasses.field(init=False)
+
+
+@dataclasses.dataclass
+class Basket:
+    lines: tuple[Line, ...]
+    extras: dict[str, list[Line]] | None
+    origins: list[Point]
+    seen: set[int]
+    data: bytearray
+    view: memoryview
+    rest: Any
+
+    def __post_init__(self) -> None:
+        for line in (*self.lines, *(self.extras or {}).get("gifts", ())):
+            line.price *= 100
+            line.basket = self
+        self.origins[0] = Point(self.origins[0].x + 1)
+        self.seen.add(len(self.seen))
+        self.data += b"!"
+        self.view[0] += 1
+        self.rest[len(self.rest)] = [None]
+
+
+def test_changes_at_every_depth_are_not_made_again() -> None:
+    basket = Basket((Line(3),), {"gifts": [Line(4)]}, [Point(0)], set(), bytearray(), memoryview(bytearray(1)), {})
+    one = codec(Basket)
+    arrived: Any = one.decode_arguments(one.encode_arguments((basket,), {}))[0]
+    assert [(line.price, line.basket) for line in (*arrived.lines, *arrived.extras["gifts"])] == [
+        (300, arrived),
+        (400, arrived),
+    ]
+    assert (arrived.origins, arrived.seen, arrived.rest) == ([Point(1)], {0}, {0: [None]})
+    assert (arrived.data, bytes(arrived.view)) == (b"!", b"\x01")
+
+
+@dataclasses.dataclass
+class Guarded:
+    """Remembers that it has converted its field."""
+
+    cents: int
+    is_converted: bool = dataclasses.field(init=False, default=False, compare=False)
+
+    def __post_init__(self) -> None:
+        if not self.is_converted:
+            self.cents *= 100
+            self.is_converted = True
+
+
+@dataclasses.dataclass
+class Intercepted:
+    cents: int
+
+    def __setattr__(self, name: str, value: int) -> None:
+        object.__setattr__(self, name, value * 100)
+
+
+@attrs.define
+class Appended:
+    tags: list[str] = attrs.field(validator=lambda _, __, tags: tags.append("checked"))
+
+
+@dataclasses.dataclass
+class Payment:
+    """Converts one field, computes one from it, and corrects a third."""
+
+    cents: int
+    country: str
+    is_large: bool = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+        self.country = self.country.lower()
+        self.is_large = self.cents > 1000
+
+
+@pytest.mark.parametrize("value", [Guarded(3), Intercepted(3), Appended([]), Payment(3, "FR")])
+def test_code_in_other_places_does_not_change_an_object_again(value: Any) -> None:
+    assert round_trip(type(value), value) == value
+
+
+def test_a_conversion_does_not_let_a_peer_skip_a_correction() -> None:
+    with pytest.raises(InvalidArgument, match=r"p0.country: Payment would change it, and it changes cents on every"):
+        received(Payment, cents=300, country="FR", is_large=False)
+
+
+@dataclasses.dataclass
+class Limited:
+    pieces: int
+    total: int = dataclasses.field(init=False, default=0)
+
+    def __post_init__(self) -> None:
+        if self.total > 10:
+            raise ValueError("too much")
+        self.total = 2 * self.pieces
+
+
+def test_a_correction_that_the_class_rejects_is_not_undone() -> None:
+    with pytest.raises(InvalidArgument, match=r"p0: Limited rejects it: too much$"):
+        received(Limited, pieces=50, total=1)
+
+
+class InCents:
+    """A descriptor that converts every value that is assigned."""
+
+    def __get__(self, owner: Any, kind: type) -> int:
+        return 0 if owner is None else int(owner.stored)
+
+    def __set__(self, owner: Any, euros: int) -> None:
+        owner.stored = euros * 100
+
+
+@dataclasses.dataclass
+class Described:
+    cents: int = InCents()  # type: ignore[assignment]
+
+
+def test_a_change_that_cannot_be_undone_is_rejected() -> None:
+    assert round_trip(Described, Described(0)) == Described(0)
+    with pytest.raises(InvalidArgument, match=r"p0.cents: Described would change it, so it cannot arrive as it was"):
+        round_trip(Described, Described(3))
+
+
+@dataclasses.dataclass
+class Measured:
+    """Replaces its numbers, and keeps objects in a field that could not be sent."""
+
+    ratio: float
+    amount: decimal.Decimal
+    parts: list[Any]
+
+    def __post_init__(self) -> None:
+        self.ratio += 0.0
+        self.amount = decimal.Decimal(str(self.amount))
+        self.parts = [Parsed(part) if isinstance(part, str) else part for part in self.parts]
+
+
+def test_values_that_are_not_equal_to_themselves_arrive() -> None:
+    arrived = round_trip(Measured, Measured(math.nan, decimal.Decimal("sNaN"), []))
+    assert math.isnan(arrived.ratio)
+    assert arrived.amount.is_snan()
+
+
+def test_a_correction_may_create_objects_that_could_not_be_sent() -> None:
+    assert received(Measured, ratio=1.0, amount="1", parts=["7"]).parts == [Parsed("7")]

@@ -115,6 +115,16 @@ def test_fields_that_are_unset_in_a_struct_are_not_sent() -> None:
         assert round_trip(Change, change) == change
 
 
+class Reader(msgspec.Struct):
+    nickname: Annotated[str, msgspec.Meta(min_length=3)] = ""
+
+
+def test_the_default_of_a_struct_is_not_validated() -> None:
+    assert round_trip(Reader, Reader()) == Reader()
+    with pytest.raises(InvalidArgument, match=r"p0.nickname: Reader rejects it"):
+        round_trip(Reader, Reader("x"))
+
+
 class Visitor(pydantic.BaseModel):
     """Has fields of the types that pydantic adds."""
 
@@ -214,7 +224,7 @@ def test_both_sides_validate_with_the_library(value: Any, sent: dict[str, Any], 
 
 def test_fields_that_were_never_set_arrive_so() -> None:
     arrived = round_trip(Order, ORDER)
-    assert arrived.model_dump(exclude_unset=True).keys() == {"id", "books", "note", "created"}
+    assert arrived.model_dump(exclude_unset=True).keys() == {"id", "books", "note"}
     changed = BookModel(title="w")
     changed.__dict__["pages"] = 3  # as a validator may do
     assert round_trip(BookModel, changed).pages == 3
@@ -259,7 +269,6 @@ class Dangling(pydantic.BaseModel):
     ("annotation", "problem"),
     [
         (Dangling, "Dangling names something that is not defined at module level"),
-        (pydantic.RootModel[int], "use the type of its root instead"),
         (Box, r"specify its types, as in Box\[str\]"),
         (set[BookModel], "the elements of a set must be hashable"),
         (Box[object], r"field Box\[object\].content: object is not supported"),

@@ -1,0 +1,216 @@
+"""Copies, compares and restores values at every depth, without running the code of their classes.
+
+The rules of this file:
+
+* An object consists of the fields that are sent. Its own ``__eq__``, ``__copy__`` and ``__setattr__`` are not used:
+  they may skip fields or change them.
+* Containers that are sent alike count as equal if their elements are, such as a list and a tuple.
+* Keys and the elements of sets are hashable, and count as immutable.
+* Values are restored in place, so references between the objects inside them stay valid.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import enum
+import functools
+import operator
+import types
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from rpcnet import _attrs as attrs
+from rpcnet._annotations import LEAF_TYPES, PLAIN_TYPES, class_fields
+from rpcnet._arrays import is_array, pack_array
+from rpcnet._fields import Unsupported, empty_object
+from rpcnet._models import is_model
+
+IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
+MISSING = object()
+"""Stands for a field or a key that is not there."""
+
+_CONTAINERS = frozenset({list, dict, set})
+_CHUNK = 1 << 20
+"""How many bytes of two arrays are compared at a time."""
+
+
+@attrs.frozen
+class _Layout:
+    """Where the objects of a class keep their data."""
+
+    names: tuple[str, ...]
+    """The fields that are sent."""
+    slots: Mapping[str, Any]
+    """The descriptors of all slots, by name."""
+    new: Callable[[Any], Any]
+    """Takes an object, and returns another one of its class."""
+
+    def store(self, target: Any, name: str, value: Any) -> None:
+        if name in self.slots:
+            self.slots[name].__set__(target, value)
+        else:
+            object.__setattr__(target, name, value)
+
+    def copy(self, value: Any, originals: dict[int, Any]) -> Any:
+        made = self.new(value)
+        for slot in self.slots.values():
+            with contextlib.suppress(AttributeError):  # the slot is empty
+                slot.__set__(made, _shallow_copy(slot.__get__(value)))
+        if hasattr(value, "__dict__"):
+            vars(made).update({name: _shallow_copy(inner) for name, inner in vars(value).items()})
+        for name in self.names:
+            inner = getattr(value, name, None)
+            if type(inner) not in IMMUTABLE:
+                self.store(made, name, copied(inner, originals))
+        return made
+
+
+def _shallow_copy(value: Any) -> Any:
+    return value.copy() if type(value) in _CONTAINERS else value
+
+
+@functools.lru_cache(maxsize=1024)
+def _layout(cls: type) -> _Layout | None:
+    """Return the layout of a class; None if its objects are not sent as their fields."""
+    if not (attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)):
+        return None
+    try:
+        names = tuple(class_fields(cls))
+    except Unsupported:
+        return None
+    members = (each for base in reversed(cls.__mro__) for each in vars(base).items())
+    slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
+    if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
+        return _Layout(names, slots, copy.copy)
+    new = empty_object(cls)
+    return _Layout(names, slots, lambda _: new())
+
+
+def copied(value: Any, originals: dict[int, Any]) -> Any:
+    """Return a copy that shares nothing mutable that is sent with the value.
+
+    Args:
+        value: the value.
+        originals: receives the original of each list, dict and object by the id of its copy, for :func:`restored`.
+    """
+    if type(value) in IMMUTABLE:
+        return value
+    made: Any
+    if isinstance(value, (list, tuple)):
+        made = list(value) if _are_immutable(value) else [copied(inner, originals) for inner in value]
+        if isinstance(value, tuple):
+            return tuple.__new__(type(value), made)
+    elif isinstance(value, Mapping):
+        made = dict(value)
+        if not _are_immutable(made.values()):
+            made = {key: copied(inner, originals) for key, inner in made.items()}
+    elif (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
+        made = layout.copy(value, originals)
+    elif isinstance(value, memoryview):
+        return memoryview(bytearray(value))
+    else:
+        return copy.copy(value) if isinstance(value, (set, bytearray)) or is_array(value) else value
+    originals[id(made)] = value
+    return made
+
+
+def _are_immutable(values: Iterable[Any]) -> bool:
+    return IMMUTABLE.issuperset(map(type, values))
+
+
+def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
+    """Undo all changes to a value that has arrived, and return it.
+
+    Args:
+        saved: the result of :func:`copied`.
+        originals: the dict that it filled.
+    """
+    if isinstance(saved, tuple):
+        return tuple.__new__(type(saved), [restored(inner, originals) for inner in saved])
+    value = originals.get(id(saved), saved)
+    if value is saved:
+        return saved
+    layout = _layout(type(saved))  # type: ignore[arg-type]
+    if layout is not None:
+        for name in layout.names:
+            if hasattr(saved, name):
+                layout.store(value, name, restored(getattr(saved, name), originals))
+    elif isinstance(saved, list):
+        value[:] = [restored(inner, originals) for inner in saved]
+    else:
+        value.clear()
+        value.update({key: restored(inner, originals) for key, inner in saved.items()})
+    return value
+
+
+def difference(one: Any, other: Any) -> str | None:
+    """Return the path of the first difference between two values, such as ``[0].price``; None if they are equal."""
+    if one is other:
+        return None
+    if type(one) not in IMMUTABLE:
+        if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
+            return _sequence_difference(one, other)
+        if isinstance(one, Mapping) and isinstance(other, Mapping):
+            return _mapping_difference(one, other)
+        layout = _layout(type(one))  # type: ignore[arg-type]
+        if layout is not None and type(one) is type(other):
+            for name in layout.names:
+                found = difference(getattr(one, name, MISSING), getattr(other, name, MISSING))
+                if found is not None:
+                    return f".{name}{found}"
+            return None
+    return None if _are_equal(one, other) else ""
+
+
+def _sequence_difference(one: Any, other: Any) -> str | None:
+    if len(one) != len(other):
+        return ""
+    if not all(map(operator.is_, one, other)):
+        for index, found in enumerate(map(difference, one, other)):
+            if found is not None:
+                return f"[{index}]{found}"
+    return None
+
+
+def _mapping_difference(one: Mapping[Any, Any], other: Mapping[Any, Any]) -> str | None:
+    if one.keys() != other.keys():
+        return ""
+    for key, inner in one.items():
+        found = difference(inner, other[key])
+        if found is not None:
+            return f"[{key!r:.40}]{found}"
+    return None
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    try:
+        if is_array(one) or is_array(other):
+            return is_array(one) and is_array(other) and _are_equal_arrays(one, other)
+        if type(one) is type(other) and _has_no_value(one):
+            return difference(_state(one), _state(other)) is None
+        return bool(one == other or (one != one and other != other))  # noqa: PLR0124 - NaN
+    except (ValueError, ArithmeticError):  # an array that cannot be sent, or a signalling NaN
+        return False
+
+
+def _has_no_value(value: Any) -> bool:
+    """Return whether an object is only equal to itself, although another can take its place, like a lock."""
+    kind: Any = type(value)
+    return kind.__eq__ is object.__eq__ and not isinstance(value, enum.Enum) and not callable(value)
+
+
+def _state(value: Any) -> Any:
+    """Return the data from which ``copy`` would create an object; None if it has none, like a lock."""
+    try:
+        return value.__reduce_ex__(4)[1:3]
+    except TypeError:
+        return None
+
+
+def _are_equal_arrays(one: Any, other: Any) -> bool:
+    """Compare element type, shape, order and content."""
+    first, second = pack_array(one), pack_array(other)
+    chunks = (slice(start, start + _CHUNK) for start in range(0, len(first.data), _CHUNK))
+    return first == second and all(bytes(first.data[chunk]) == bytes(second.data[chunk]) for chunk in chunks)
