@@ -293,13 +293,27 @@ def _describe_tuple(annotation: Any) -> Description:
     return Description(Form.TUPLE, tuple, arguments)
 
 
-def union_members(union: Any, above: tuple[Any, ...] = ()) -> Iterator[Any]:
-    """Yield the members of a union, including those of the unions among them."""
+def union_members(union: Any) -> list[Any]:
+    """Return the members of a union, including those of the unions among them.
+
+    Literals that the type of a value cannot tell apart are joined, without the values that another member accepts.
+    """
+    members = list(_flattened(union, ()))
+    literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
+    others = [member for member in members if member not in literals]
+    kinds = [kind for literal in literals for kind in runtime_types(literal)]
+    if len(set(kinds)) == len(kinds) and not any(kind in others for kind in kinds):
+        return members
+    values = [value for literal in literals for value in describe(literal).arguments if type(value) not in others]
+    return [typing.Literal[tuple(values)], *others] if values else others
+
+
+def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
     if union in above:
         raise Unsupported("an alias can contain itself only inside a list, tuple, dict or class")
     for member in typing.get_args(union):
         if typing.get_origin(strip(member)) in (typing.Union, types.UnionType):
-            yield from union_members(strip(member), (*above, union))
+            yield from _flattened(strip(member), (*above, union))
         else:
             yield member
 

@@ -512,7 +512,6 @@ REFUSED: list[tuple[Any, str]] = [
     (Dangling, "here: Dangling is not supported: Dangling names 'NotThere', which is not defined at module level"),
     (list[int] | list[str], "list[int] and list[str] cannot be distinguished: both are list"),
     (tuple[int, ...] | Sequence[int], "cannot be distinguished: both are tuple"),
-    (Literal["a"] | str, "Literal['a'] and str cannot be distinguished: both are str"),  # noqa: PYI051
     (dict[list[int], int], "here: list[int] is not supported: a dict's key must be a scalar"),
     (dict[None, int], "here: None is not supported: a dict's key must be a scalar"),
     (dict[object, int], "here: object is not supported: the only classes"),

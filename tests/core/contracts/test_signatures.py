@@ -15,7 +15,7 @@ import typing
 import zoneinfo
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, MutableMapping, Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
-from typing import Any, Protocol
+from typing import Any, Literal, NotRequired, Protocol
 
 import numpy as np
 import pydantic
@@ -39,6 +39,7 @@ from rpcnet.testing import check_service
 
 class Film(TypedDict):
     title: ReadOnly[str]
+    year: ReadOnly[NotRequired[int]]
 
 
 V4, V6 = ipaddress.ip_address("10.0.0.1"), ipaddress.ip_address("::1")
@@ -53,6 +54,9 @@ ORDINARY = [
     (Mapping, {"a": 1}),
     (MutableMapping[str, int], {"a": 1}),
     (list[dict] | None, [{"a": 1}]),
+    (Literal["a"] | Literal["b", "a"] | None, "b"),  # noqa: PYI030 - as if they were aliases
+    (Literal["auto"] | str, "other"),  # noqa: PYI051
+    (Literal["auto", 0] | str, 0),  # noqa: PYI051
     (Path, Path("a/b.txt")),
     (Path | str, Path("a")),
     (PureWindowsPath, PureWindowsPath(r"C:\a\b")),
@@ -104,6 +108,7 @@ def keyless_zone() -> zoneinfo.ZoneInfo:
         (dict, {(1, 2): 3}, "a key: expected None, bool, int, float, str or bytes, got tuple"),
         (set, {(1, 2)}, "expected None, bool, int, float, str or bytes, got tuple"),
         (list, [object()], "expected plain data, got object"),
+        (Literal["a"] | Literal["b"], "c", r"expected Literal\['a', 'b'\], got str"),  # noqa: PYI030
         (Path, "a", "expected Path, got str"),
         (SecretStr, "hunter2", "expected SecretStr, got str"),
         (IPvAnyAddress, ipaddress.ip_interface("10.0.0.1/8"), "got IPv4Interface, which is more precise"),
