@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Sequence
 from itertools import islice
 from random import Random
@@ -322,4 +323,6 @@ def _file_seed(where: str, seed: str, rest: str) -> Seed:
         raise ConfigError(f"{where}: the path must be absolute, with three slashes before it; write 'file:///path'")
     if "\0" in path or path.endswith("/"):
         raise ConfigError(f"{where}: the path must be that of a file; write 'file:///path'")
+    if sys.platform == "win32" and path[2:3] == ":":  # file:///C:/seeds
+        path = path[1:]
     return FileSeed(seed, path)
