@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from random import Random
 from typing import Unpack
@@ -27,6 +28,7 @@ from ._core.calls.bodies import Hello
 from ._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
 from ._core.membership.gossip import GossipQueue
 from ._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
+from ._core.registry.readiness import with_readiness
 from ._core.registry.snapshots import RegistrySnapshot
 from ._dashboard import ClusterSource, dashboard_task
 from ._middleware import Middleware, check_middleware
@@ -66,6 +68,8 @@ __all__ = [
     "ServerCall",
     "WorkerRegistry",
 ]
+
+log = logging.getLogger("rpcnet.node")
 
 
 class NodeAssembly(Assembly[NodeParts]):
@@ -167,6 +171,7 @@ class NodeAssembly(Assembly[NodeParts]):
             hub=self._hub,
             followers=self._followers,
             local=local,
+            publish_readiness=self._publish_tags,
             joiner=Joiner(self._bus, endpoint, local, self.config, joining),
             seeds=self._book,
             must_join=bool(self._seeds),
@@ -249,6 +254,16 @@ class NodeAssembly(Assembly[NodeParts]):
         """
         self._check_metadata(self.here.name, tags)
         self.tags = tags
+        await self._publish_tags()
+
+    async def _publish_tags(self) -> None:
+        """Publish the application's tags and, if there is room for it, the one that says what is not ready."""
+        name, tags = self.running.name, with_readiness(self.tags, self.health.not_ready())
+        try:
+            self._check_metadata(name, tags)
+        except ConfigError as error:
+            log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
+            tags = self.tags
         await self._bus.changes.request(UpdateRecord(tags, at=trio.current_time()))
 
     def statistics(self) -> NodeStatistics:

@@ -207,6 +207,7 @@ class Assembly(ABC, Generic[P]):
             "endpoint": endpoint,
             "table": self._table,
             "lifetimes": ServiceLifetimes(self._services, self._table.contexts),
+            "health": self.health,
             "config": self.config,
             "rng": rng,
         }

@@ -4,7 +4,7 @@ The rules of this file:
 
 * The balancing strategy chooses among the nodes that advertise the service and match the selector.
 * ``_clients/caller.py`` makes the calls and decides when to retry.
-* A node that was unreachable a moment ago is called only if there is no other.
+* A node that was unreachable a moment ago is called only if there is no other. So is one that is not ready.
 * A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
   ``_core/contracts/compatibility.py``.
 """
@@ -41,6 +41,7 @@ from ._core.balancing.resilience import RetryPolicy, RetryState
 from ._core.balancing.warm_policy import WarmPolicy
 from ._core.calls.bodies import encode_metadata
 from ._core.contracts.compatibility import Compatibility, count_arguments, explain
+from ._core.registry.readiness import ready_first
 from ._core.registry.snapshots import best_of
 from ._middleware import Middleware
 from ._net.endpoint import Endpoint
@@ -414,7 +415,7 @@ class ClusterClient(HedgingCaller[NodeInfo]):
         if target.node is not None or self._compatibility.known:
             nodes = self._matching(target, body)
         else:
-            nodes = snapshot.workers(target.name[0], target.where)
+            nodes = snapshot.ready_workers(target.name[0], target.where)
         if len(nodes) == 1 and not (self._has_policies or self._compatibility.known):
             self._routes[target] = Route(nodes[0])
             return nodes[0]
@@ -448,7 +449,10 @@ class ClusterClient(HedgingCaller[NodeInfo]):
     def _matching(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
         """Return the nodes that may receive a call, whatever their load."""
         if target.node is None:
-            return self._usable(target, count_arguments(body))
+            service, count = target.name[0], count_arguments(body)
+            ready = self._registry.snapshot().ready_workers(service, target.where)
+            compatible = self._compatibility.fitting(target.contracted, count, ready)
+            return compatible or ready_first(self._usable(target, count), service)
         pinned = self._registry.snapshot().get(target.node)
         return (pinned,) if pinned is not None and pinned.is_usable else ()
 

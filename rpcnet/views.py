@@ -276,7 +276,7 @@ class WorkerRegistry:
         Raises:
             NoWorkers: no worker matches.
         """
-        workers = self.workers(where)
+        workers = self._registry.snapshot().ready_workers(None, Selector.parse(where))
         if not workers:
             raise NoWorkers(f"no live node serves anything where {str(where)!r}")
         return self._choose(workers)

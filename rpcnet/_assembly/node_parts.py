@@ -38,6 +38,8 @@ class NodeParts(ServerParts):
     hub: SubscriptionHub
     followers: Followers
     local: MemberRecord
+    publish_readiness: Callable[[], Awaitable[None]]
+    """Publishes the tags, with the current readiness."""
     joiner: Joiner
     seeds: SeedBook
     """The configured seeds, and the nodes that this one knew before its restart."""
@@ -57,8 +59,9 @@ class NodeParts(ServerParts):
     _leave_requested: trio.Event = attrs.field(factory=trio.Event)
 
     async def start_more(self, nursery: trio.Nursery) -> None:
-        """Start the tasks for seeds and the snapshot file; join in the background if requested."""
+        """Start the tasks for readiness, seeds and the snapshot file; join in the background if requested."""
         book = self.seeds
+        await nursery.start(self._follow_readiness)
         if self.file is not None:
             writer = SnapshotWriter(bus=self.bus, file=self.file, local=self.local, is_killed=lambda: self.is_killed)
             await nursery.start(writer.run)
@@ -72,6 +75,18 @@ class NodeParts(ServerParts):
                 self.dashboard_url = await nursery.start(self.dashboard, self.dashboard_source())
             except ConfigError as error:
                 self._dashboard_error = error
+
+    async def _follow_readiness(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Tell the cluster about each change of readiness; the node does not join before the first is recorded."""
+        published = self.health.not_ready()
+        if published:
+            await self.publish_readiness()
+        task_status.started()
+        with contextlib.suppress(RuntimeError):  # membership has crashed
+            while True:
+                await self.health.wait_not_ready_changed(published)
+                published = self.health.not_ready()
+                await self.publish_readiness()
 
     def leave_soon(self) -> None:
         """Leave in the background."""

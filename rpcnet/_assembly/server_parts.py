@@ -2,7 +2,8 @@
 
 The rules of this file:
 
-* Service objects are entered first and left last. In between, the port is open and the tasks run.
+* Service objects are entered first and left last. In between, the port is open and the tasks run. While they are
+  entered, the port only answers health checks, so that a slow start does not look like a dead process.
 * A killed server skips the goodbye.
 """
 
@@ -15,6 +16,7 @@ from random import Random
 import trio
 
 from rpcnet import _attrs as attrs
+from rpcnet._builtin.health import HealthBoard
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.handler_table import HandlerTable
@@ -39,6 +41,7 @@ class ServerParts:
     endpoint: Endpoint
     table: HandlerTable
     lifetimes: ServiceLifetimes
+    health: HealthBoard
     config: NodeConfig
     rng: Random
     is_killed: bool = False
@@ -53,7 +56,10 @@ class ServerParts:
     ) -> None:
         """Enter the service objects, and run the port and the tasks until cancelled; then close the port."""
         try:
-            async with self.lifetimes.entered(on_crash, self._patience), trio.open_nursery() as nursery:
+            async with (
+                self.lifetimes.entered(on_crash, self._patience, self._answer_while_starting),
+                trio.open_nursery() as nursery,
+            ):
                 await nursery.start(self.endpoint.run)
                 for name, make in self.tasks().items():
                     await nursery.start(self._supervise, name, make, on_crash)
@@ -62,6 +68,13 @@ class ServerParts:
                 task_status.started()
         finally:
             self.close()
+
+    async def _answer_while_starting(self) -> None:
+        self.health.is_starting = True
+        try:
+            await self.endpoint.pump.answer_health_checks()
+        finally:
+            self.health.is_starting = False
 
     def measure_calls(self) -> None:
         """Count calls by method from now on; calling it again has no effect."""

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 import trio
 
 from rpcnet._builtin_contracts import Health, HealthStatus
+from rpcnet._core.registry.readiness import ALL_SERVICES
 from rpcnet._net.security.health_datagrams import HealthFlags
 from rpcnet._threads import check_thread
 from rpcnet.errors import ConfigError, NotFound
@@ -25,6 +26,8 @@ class HealthBoard:
         self._is_live = True
         self._draining = draining
         self._changed = trio.Event()
+        self.is_starting: bool = False
+        """Whether the service objects are being entered; the node is live then, but not ready."""
         self.thread: int | None = None
         """The thread of the node's Trio run, once it runs."""
 
@@ -33,7 +36,7 @@ class HealthBoard:
         self._ready.update(dict.fromkeys(services, True))
 
     def set_ready(self, ready: bool, service: str = "") -> None:  # noqa: FBT001 - set_ready(False) is clear enough
-        """Set whether this node should get calls. Clients see this when they check or watch; calls are not rejected.
+        """Set whether this node should get calls. Balancing prefers ready nodes, but calls are not rejected.
 
         Args:
             ready: whether it is ready.
@@ -63,8 +66,19 @@ class HealthBoard:
         if service not in self._ready:
             raise NotFound(f"there is no service {service!r} here")
         draining = self._draining().is_set()
-        ready = self._is_live and self._ready[""] and self._ready[service] and not draining
+        ready = self._is_live and self._ready[""] and self._ready[service] and not (draining or self.is_starting)
         return HealthStatus(live=self._is_live, ready=ready, draining=draining)
+
+    def not_ready(self) -> tuple[str, ...]:
+        """Return the services that the application has marked as not ready; ``("*",)`` for the whole node."""
+        if not (self._is_live and self._ready[""]):
+            return (ALL_SERVICES,)
+        return tuple([service for service, is_ready in self._ready.items() if not is_ready])
+
+    async def wait_not_ready_changed(self, known: tuple[str, ...]) -> None:
+        """Wait until :meth:`not_ready` returns something else. A checkpoint only if it waits."""
+        while self.not_ready() == known:
+            await self._changed.wait()
 
     def flags(self, service: str = "") -> HealthFlags:
         """Return the same information as flags, for the answer to a health check by datagram."""

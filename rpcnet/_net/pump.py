@@ -17,6 +17,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cache
 from threading import get_ident
@@ -43,6 +44,7 @@ _SEALED_FIRST, _SEALED_LAST = 0x20, 0x3F
 _LARGE_BLOCK = 8 << 20
 _MIN_BURST, _MAX_BURST = 4, 64
 _MAX_DROPPED = 512
+_MAX_BEFORE_START = 1024
 
 
 class Writer(Protocol):
@@ -106,6 +108,7 @@ class PortPump:
         self._on_refused = on_refused
         self._writers: list[Writer] = []
         self._quic_dirty = False
+        self._before_start: deque[tuple[bytes, Address]] = deque(maxlen=_MAX_BEFORE_START)
         self._strangers = UnknownSourceLimiter(connected, quic.awaits)
         self._burst = _MIN_BURST
         self._is_crowded = False
@@ -143,7 +146,29 @@ class PortPump:
             nursery.start_soon(self._read_by_default, name="rpcnet port reader")
             nursery.start_soon(self._flush_on_request, name="rpcnet port flusher")
             nursery.start_soon(self._alarm.run, name="rpcnet port timer")
+            if self._before_start:
+                self._deliver_kept()
             task_status.started()
+
+    async def answer_health_checks(self) -> None:
+        """Answer only health checks, until cancelled; the latest QUIC datagrams are kept for :meth:`run`."""
+        while True:
+            await self._port.wait_readable()
+            for _ in range(_MAX_BURST):
+                got = self._port.receive()
+                if got is None:
+                    break
+                if got[0] and got[0][0] & 0x40:
+                    self._before_start.append(got)
+                else:
+                    self._receive_other(*got)
+
+    def _deliver_kept(self) -> None:
+        self.now = now = self._clock.current_time()
+        while self._before_start:
+            self._quic.receive(*self._before_start.popleft(), now)
+        self._quic.settle(now)
+        self.finish()
 
     # --- reading
 

@@ -13,7 +13,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any
 
@@ -43,13 +43,17 @@ class ServiceLifetimes:
 
     @asynccontextmanager
     async def entered(
-        self, on_crash: Callable[[Exception], None], patience: Callable[[], float]
+        self,
+        on_crash: Callable[[Exception], None],
+        patience: Callable[[], float],
+        meanwhile: Callable[[], Awaitable[None]],
     ) -> AsyncGenerator[None, None]:
         """Enter all for the duration of a block. Not a checkpoint if there is nothing to enter.
 
         Args:
             on_crash: called with later errors.
             patience: called at the end of the block; returns the seconds that they have for leaving.
+            meanwhile: runs while they are entered, and is then cancelled.
 
         Raises:
             Exception: one of them failed while it was entered; those before it have been left.
@@ -59,7 +63,11 @@ class ServiceLifetimes:
             return
         outcome: BaseException | None = None
         async with trio.open_nursery() as nursery:
-            outcome = await nursery.start(self._live, on_crash, patience)
+            async with trio.open_nursery() as beside:
+                beside.start_soon(meanwhile)
+                outcome = await nursery.start(self._live, on_crash, patience)
+                beside.cancel_scope.shield = True  # once they are entered, a cancellation has to leave them too
+                beside.cancel_scope.cancel()
             if outcome is None:
                 try:
                     yield

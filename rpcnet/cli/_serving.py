@@ -51,6 +51,7 @@ from ._running import beside, ending_signals, started_beside
 __all__ = ["Server", "run_until_signal", "serve", "tell_service_manager"]
 
 log = logging.getLogger("rpcnet.cli")
+_SLOW_START = 2.0
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
@@ -78,7 +79,7 @@ async def serve(
     async with endpoint as serve_metrics:
         with ending_signals() as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
-            async with beside(output.run), beside(partial(serving.listen, signals)):
+            async with beside(output.run), beside(partial(serving.listen, signals)), beside(serving.say_starting):
                 try:
                     await serving.run()
                     serving.say_stopped()
@@ -165,6 +166,12 @@ class _Serving:
                     age = trio.current_time() - event.at
                     data = timed(type(event).__name__, as_data(event), age=age, now=dt.datetime.now(dt.UTC))
                     await self.output.tell(as_line(event), data)
+
+    async def say_starting(self) -> None:
+        """Print that the services are still being entered, if that takes long."""
+        await trio.sleep(_SLOW_START)
+        if isinstance(self.server, (rpcnet.Node, rpcnet.Server)) and self.server.health.is_starting:
+            self._say("starting: live, but not ready until the services' __aenter__ returns", "starting")
 
     def _say_ready(self, metrics: str | None) -> None:
         address, name = self.server.address, getattr(self.server, "name", None)

@@ -21,6 +21,8 @@ from rpcnet.events import ClusterEvent, NodeEvent, NodeInfo, NodeReaped, NodeSta
 from rpcnet.selectors import Selector
 from rpcnet.service import BUILTIN_PREFIX
 
+from .readiness import ready_first
+
 _MAX_REMEMBERED = 256
 """How many selections a snapshot caches. Most programs use a few selectors, but some create new ones for every call."""
 
@@ -37,7 +39,7 @@ class RegistrySnapshot:
         since: when each node entered its state, by id, in Trio time.
     """
 
-    __slots__ = ("_by_id", "_by_name", "_by_service", "_changed", "_known", "_nodes", "_selected", "_since")
+    __slots__ = ("_by_id", "_by_name", "_by_service", "_changed", "_known", "_nodes", "_ready", "_selected", "_since")
 
     def __init__(self, nodes: Iterable[NodeInfo] = (), since: Mapping[str, float] = MappingProxyType({})) -> None:
         self._known: Mapping[str, _Entry] = {node.id: (node, since.get(node.id)) for node in nodes}
@@ -48,6 +50,7 @@ class RegistrySnapshot:
         self._by_name: Mapping[str, NodeInfo] | None = None
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
         self._selected: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] = BoundedDict(_MAX_REMEMBERED)
+        self._ready: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] | None = None
 
     def __repr__(self) -> str:
         states = ", ".join(f"{node.name}={node.state.value}" for node in self.nodes)
@@ -123,6 +126,18 @@ class RegistrySnapshot:
         found = self._selected.get(key)
         if found is None:
             found = self._selected[key] = self._select(service, where)
+        return found
+
+    def ready_workers(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:
+        """Return the nodes that a balanced call may go to: as :meth:`workers`, but alive and ready ones come first."""
+        if self._ready is None:
+            self._ready = BoundedDict(_MAX_REMEMBERED)
+        key = (service, where)
+        found = self._ready.get(key)
+        if found is None:
+            nodes = self.all_workers(service, where)
+            alive = tuple([node for node in nodes if node.state is NodeState.ALIVE])
+            found = self._ready[key] = best_of(ready_first(alive or nodes, service))
         return found
 
     def _select(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:

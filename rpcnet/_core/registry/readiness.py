@@ -1,0 +1,36 @@
+"""Readiness in a cluster: a node that should get no calls says so in a tag, and balancing prefers the others.
+
+It is a tag because nodes of all versions relay tags, to members and to clients. The node still advertises its services,
+so it gets the calls that no other node can take.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from rpcnet.events import NodeInfo
+from rpcnet.service import BUILTIN_PREFIX
+
+NOT_READY_TAG = "rpcnet.not_ready"
+"""Its value is ``ALL_SERVICES``, or names of services with commas between them."""
+ALL_SERVICES = "*"
+
+
+def with_readiness(tags: Mapping[str, str], not_ready: Collection[str]) -> dict[str, str]:
+    """Return a node's tags with the services that are not ready, or ``ALL_SERVICES``."""
+    own = {name: value for name, value in tags.items() if name != NOT_READY_TAG}
+    return {**own, NOT_READY_TAG: ",".join(sorted(not_ready))} if not_ready else own
+
+
+def is_ready(node: NodeInfo, service: str | None) -> bool:
+    """Return whether a node should get calls of a service or, for None, of any."""
+    listed = node.tags.get(NOT_READY_TAG)
+    if listed is None or (service is not None and service.startswith(BUILTIN_PREFIX)):
+        return True
+    return listed != ALL_SERVICES and service not in listed.split(",")
+
+
+def ready_first(nodes: tuple[NodeInfo, ...], service: str | None) -> tuple[NodeInfo, ...]:
+    """Return the nodes that are ready for a service; all of them if none is."""
+    ready = tuple([node for node in nodes if is_ready(node, service)])
+    return ready if 0 < len(ready) < len(nodes) else nodes
