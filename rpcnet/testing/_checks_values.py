@@ -83,7 +83,7 @@ class Maker:
         try:
             from hypothesis import strategies  # noqa: PLC0415 - an extra
         except ImportError as error:
-            text = "check_service: generating values needs rpcnet[testing]: install it, or pass generated=0"
+            text = "check_service: generating values needs Hypothesis: pip install hypothesis, or pass generated=0"
             raise ConfigError(text) from error
 
         self._own = own

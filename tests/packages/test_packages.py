@@ -33,6 +33,7 @@ EXTRAS = {
     "async def main():\n    async with rpc.Node('a'): pass\nasyncio.run(main())",
     "dns": "import rpcnet\nrpcnet.Node('a', seeds=['dns://members:7946'])",
     "mdns": "from rpcnet.ext.mdns import LocalNetwork\nLocalNetwork('shop')",
+    "numpy": "import numpy",
     "testing": "from rpcnet.testing import strategies, run\nasync def main(cluster): await cluster.start(2)\nrun(main)",
     "dashboard": "import rpcnet._dashboard.server",
     "reload": "import watchfiles",

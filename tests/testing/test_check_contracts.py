@@ -271,7 +271,7 @@ def test_values_are_made_with_an_extra_only(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(builtins, "__import__", without)
     for name in [name for name in sys.modules if name.partition(".")[0] == "hypothesis"]:
         monkeypatch.delitem(sys.modules, name)
-    with pytest.raises(ConfigError, match=r"needs rpcnet\[testing\]: install it, or pass generated=0"):
+    with pytest.raises(ConfigError, match=r"needs Hypothesis: pip install hypothesis, or pass generated=0"):
         check_service(Everything)
     check_service(Everything, generated=0)
 
