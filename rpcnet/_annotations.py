@@ -29,8 +29,8 @@ from typing import Any
 from rpcnet import _attrs as attrs
 
 from ._arrays import TypedArray, read_array_type
-from ._fields import Field, Unsupported, own_code, read_fields, type_hints
-from ._models import is_model, is_root_model, is_typed_dict, read_model, without_pydantic
+from ._fields import Field, Unsupported, read_fields, type_hints
+from ._models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from ._services.aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, without_alias
 from ._services.constraints import with_constraints
 from ._services.text_types import text_type
@@ -447,7 +447,7 @@ def class_fields(cls: type) -> Mapping[str, Field]:
         return model.fields
     if fields is None:
         found = read_fields(cls)
-        own_code(cls, found.values())
+        model_of(cls, found)  # raises if the receiver could not create objects
         # This is what a class that contains itself finds.
         _FIELDS[cls] = {name: field for name, field in found.items() if field.argument is not None}
         fields = _FIELDS[cls] = {

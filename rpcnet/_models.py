@@ -31,7 +31,6 @@ _PYDANTIC_TYPES: Mapping[str, Any] = {
     **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), dt.datetime),
     **dict.fromkeys(("PastDate", "FutureDate"), dt.date),
     "ByteSize": int,
-    "PaymentCardNumber": str,
     "Json": Any,
 }
 """Classes that only occur in annotations, and the types of their values."""
@@ -161,13 +160,18 @@ def _struct(cls: Any) -> Model:
         fields[each.name] = Field(each.name, hint, each.name, default, may_be_absent=default is msgspec.UNSET)
 
     def build(found: dict[str, Any]) -> Any:
-        # msgspec does not validate defaults.
-        given = {name: inner for name, inner in found.items() if not is_default(inner, fields[name].default)}
-        return msgspec.convert(types.SimpleNamespace(**given), cls, from_attributes=True)
+        given = types.SimpleNamespace(**found)
+        for name, default in defaults:
+            if name in found and is_default(found[name], default):
+                delattr(given, name)  # msgspec does not validate defaults
+        return msgspec.convert(given, cls, from_attributes=True)
 
     def content(value: Any) -> dict[str, Any]:
-        return {name: inner for name in fields if (inner := getattr(value, name)) is not msgspec.UNSET}
+        return {name: inner for name, inner in msgspec.structs.asdict(value).items() if inner is not msgspec.UNSET}
 
+    defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
+    if not any(field.may_be_absent for field in fields.values()):
+        content = msgspec.structs.asdict
     return Model(fields, build, content, has_code=hasattr(cls, "__post_init__"), is_validated=True)
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import importlib
 import typing
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from types import UnionType
 from typing import Any
@@ -26,6 +26,7 @@ from rpcnet._util.introspection import signature_of
 _Adapter = Callable[[Any], Any]
 """Converts the value of a field; returns other values as they are."""
 _Fields = dict[str, Any]
+_EMPTY = (list, dict, set)
 
 
 def read_pydantic_model(cls: Any) -> Model:
@@ -44,7 +45,7 @@ def read_pydantic_model(cls: Any) -> Model:
         models.fields,
         models.build,
         models.content,
-        has_code=bool(models.encoders) or _has_code(cls.__pydantic_core_schema__),
+        has_code=models.has_code,
         is_validated=True,
         knows_unset=True,
         private=(lambda value: value.__pydantic_private__ or {}) if cls.__private_attributes__ else None,
@@ -99,7 +100,10 @@ class _Models:
         self._is_root = cls.__pydantic_root_model__
         self.fields = {name: _field(name, info, is_root=self._is_root) for name, info in infos.items()}
         self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
-        self.encoders = _adapters(infos, _encoder)
+        # Other factories are not called in advance: they may count, or read a clock.
+        self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
+        self._encoders = _adapters(infos, _encoder)
+        self.has_code = bool(self._encoders) or _has_code(cls.__pydantic_core_schema__)
         self._members = _adapters(infos, _member) if cls.model_config.get("use_enum_values") else {}
         self._paths = _input_paths(cls) if cls.__pydantic_custom_init__ and not self._is_root else {}
 
@@ -113,7 +117,7 @@ class _Models:
             if name in stored:
                 if name in given or name not in self._optional:
                     found[name] = stored[name]
-                elif not is_default(stored[name], field.default):
+                elif stored[name] is not field.default and not is_default(stored[name], field.default):
                     found[name] = stored[name]
                     unset.append(name)
         if unset:
@@ -124,14 +128,17 @@ class _Models:
         """Return the object with these fields."""
         if UNSET_KEY not in found:
             return self._validated(found)
-        unset = {name: found[name] for name in found[UNSET_KEY] if name in found and name in self._optional}
-        empty = [name for name, value in unset.items() if _is_empty_default(value, self.fields[name])]
+        given = found.copy()
+        unset = {name: found[name] for name in given.pop(UNSET_KEY) if name in found and name in self._optional}
+        for name, value in unset.items():
+            if type(value) is self._empty.get(name) and not value:
+                del given[name]
         try:
-            made = self._validated(_without(found, empty))
+            made = self._validated(given)
         except ValueError as error:
             # Defaults may be invalid. They are accepted if the class creates the same ones itself.
             try:
-                made = self._validated(_without(found, unset))
+                made = self._validated({name: value for name, value in given.items() if name not in unset})
             except ValueError:
                 raise error from None
             if not all(is_default(value, getattr(made, name)) for name, value in unset.items()):
@@ -140,20 +147,12 @@ class _Models:
         return made
 
     def _validated(self, found: _Fields) -> Any:
-        given: Any = _adapted(found, self.encoders)
+        given: Any = _adapted(found, self._encoders) if self.has_code else found
         if self._is_root:
             given = given["root"]
         elif self._paths:
             given = _by_alias(given, self._paths)
         return self._cls.__pydantic_validator__.validate_python(given, by_name=True, by_alias=False)
-
-
-def _without(found: _Fields, names: Container[str]) -> _Fields:
-    return {name: value for name, value in found.items() if name != UNSET_KEY and name not in names}
-
-
-def _is_empty_default(value: Any, field: Field) -> bool:
-    return type(value) in (list, dict, set) and type(value) is getattr(field.default, "factory", None) and not value
 
 
 def _field(name: str, info: Any, *, is_root: bool) -> Field:
@@ -225,7 +224,11 @@ def _is_foreign(function: Any) -> bool:
 
 def _adapted(found: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
     """Return a new dict with the converted values; validators may modify it."""
-    return found | {name: adapt(found[name]) for name, adapt in adapters.items() if name in found}
+    adapted = found.copy()
+    for name, adapt in adapters.items():
+        if name in found:
+            adapted[name] = adapt(found[name])
+    return adapted
 
 
 def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
@@ -289,9 +292,15 @@ def _member(annotation: Any) -> _Adapter | None:
 
 
 def _encoder(annotation: Any) -> _Adapter | None:
-    """Return the inverse of a type that decodes its input."""
+    """Return the inverse of a type that decodes its input.
+
+    Raises:
+        Unsupported: the type imports what its input names.
+    """
     pydantic = importlib.import_module("pydantic")
     for mark in (annotation, *getattr(annotation, "__metadata__", ())):
+        if isinstance(mark, pydantic.ImportString):
+            raise Unsupported("it has an ImportString, with which a peer could import any module")
         if mark is pydantic.Json or isinstance(mark, pydantic.Json):
             return functools.partial(importlib.import_module("pydantic_core").to_json, by_alias=False, round_trip=True)
         if isinstance(mark, pydantic.EncodedStr):

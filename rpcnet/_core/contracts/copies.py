@@ -11,7 +11,6 @@ The rules of this file:
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import dataclasses
 import enum
@@ -46,6 +45,14 @@ class _Layout:
     """The descriptors of all slots, by name."""
     new: Callable[[Any], Any]
     """Takes an object, and returns another one of its class."""
+    get: Callable[[Any], tuple[Any, ...]]
+    """Returns the values of the fields, and perhaps more; raises AttributeError if one is not set."""
+
+    def values(self, value: Any) -> tuple[Any, ...]:
+        try:
+            return self.get(value)
+        except AttributeError:
+            return tuple([getattr(value, name, MISSING) for name in self.names])
 
     def store(self, target: Any, name: str, value: Any) -> None:
         if name in self.slots:
@@ -56,25 +63,27 @@ class _Layout:
     def copy(self, value: Any, originals: dict[int, Any]) -> Any:
         made = self.new(value)
         for slot in self.slots.values():
-            with contextlib.suppress(AttributeError):  # the slot is empty
-                slot.__set__(made, _shallow_copy(slot.__get__(value)))
-        if hasattr(value, "__dict__"):
-            vars(made).update({name: _shallow_copy(inner) for name, inner in vars(value).items()})
-        for name in self.names:
-            inner = getattr(value, name, None)
-            if type(inner) not in IMMUTABLE:
-                self.store(made, name, copied(inner, originals))
+            try:
+                inner = slot.__get__(value)
+            except AttributeError:  # the slot is empty
+                continue
+            slot.__set__(made, inner.copy() if type(inner) in _CONTAINERS else inner)
+        if attributes := getattr(value, "__dict__", None):
+            own = made.__dict__
+            for name, inner in attributes.items():
+                own[name] = inner.copy() if type(inner) in _CONTAINERS else inner
+        values = self.values(value)
+        if not IMMUTABLE.issuperset(map(type, values)):
+            for name, inner in zip(self.names, values, strict=False):
+                if type(inner) not in IMMUTABLE and inner is not MISSING:
+                    self.store(made, name, copied(inner, originals))
         return made
-
-
-def _shallow_copy(value: Any) -> Any:
-    return value.copy() if type(value) in _CONTAINERS else value
 
 
 @functools.lru_cache(maxsize=1024)
 def _layout(cls: type) -> _Layout | None:
     """Return the layout of a class; None if its objects are not sent as their fields."""
-    if not (attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)):
+    if issubclass(cls, tuple) or not (attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)):
         return None
     try:
         names = tuple(class_fields(cls))
@@ -82,10 +91,11 @@ def _layout(cls: type) -> _Layout | None:
         return None
     members = (each for base in reversed(cls.__mro__) for each in vars(base).items())
     slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
+    get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
     if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
-        return _Layout(names, slots, copy.copy)
+        return _Layout(names, slots, copy.copy, get)
     new = empty_object(cls)
-    return _Layout(names, slots, lambda _: new())
+    return _Layout(names, slots, lambda _: new(), get)
 
 
 def copied(value: Any, originals: dict[int, Any]) -> Any:
@@ -98,16 +108,16 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     if type(value) in IMMUTABLE:
         return value
     made: Any
-    if isinstance(value, (list, tuple)):
+    if (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
+        made = layout.copy(value, originals)
+    elif isinstance(value, (list, tuple)):
         made = list(value) if _are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
             return tuple.__new__(type(value), made)
-    elif isinstance(value, Mapping):
+    elif isinstance(value, (dict, Mapping)):
         made = dict(value)
         if not _are_immutable(made.values()):
             made = {key: copied(inner, originals) for key, inner in made.items()}
-    elif (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
-        made = layout.copy(value, originals)
     elif isinstance(value, memoryview):
         return memoryview(bytearray(value))
     else:
@@ -150,18 +160,23 @@ def difference(one: Any, other: Any) -> str | None:
     if one is other:
         return None
     if type(one) not in IMMUTABLE:
+        layout = _layout(type(one))  # type: ignore[arg-type]
+        if layout is not None and type(one) is type(other):
+            return _field_difference(layout, one, other)
         if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
             return _sequence_difference(one, other)
         if isinstance(one, Mapping) and isinstance(other, Mapping):
             return _mapping_difference(one, other)
-        layout = _layout(type(one))  # type: ignore[arg-type]
-        if layout is not None and type(one) is type(other):
-            for name in layout.names:
-                found = difference(getattr(one, name, MISSING), getattr(other, name, MISSING))
-                if found is not None:
-                    return f".{name}{found}"
-            return None
     return None if _are_equal(one, other) else ""
+
+
+def _field_difference(layout: _Layout, one: Any, other: Any) -> str | None:
+    first, second = layout.values(one), layout.values(other)
+    if not all(map(operator.is_, first, second)):
+        for name, found in zip(layout.names, map(difference, first, second), strict=False):
+            if found is not None:
+                return f".{name}{found}"
+    return None
 
 
 def _sequence_difference(one: Any, other: Any) -> str | None:

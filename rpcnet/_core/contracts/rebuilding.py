@@ -52,9 +52,9 @@ class Rebuilder:
         make = self.make if model.can_restore else self._build
         made = make(copied(sent, {}) if model.has_code else sent)
         arrived = self._content(made)
-        if arrived.keys() != content.keys():  # a validator may have set a field that was unset
-            sent = {name: MISSING for name in arrived if name not in content} | sent
-        self._reject(_changes(sent, arrived), _CHANGES)
+        if model.has_code or sent != arrived:  # without code, the objects inside the fields are the same ones
+            added = {name: MISSING for name in arrived if name not in content}  # unset before the validators ran
+            self._reject(_changes(added | sent, arrived), _CHANGES)
         if model.private is not None:
             own, other = model.private(value), model.private(made)
             lost = _changes(dict.fromkeys(other, MISSING) | own, other)

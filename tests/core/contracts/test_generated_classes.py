@@ -128,6 +128,8 @@ class Part:
 
 
 def _store(target: Any, name: str, value: Any) -> None:
+    if value is getattr(target, name):
+        return  # msgspec 0.19 aborts if a __post_init__ assigns a list during a conversion
     if isinstance(target, msgspec.Struct):
         setattr(target, name, value)
     else:

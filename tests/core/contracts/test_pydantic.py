@@ -17,6 +17,7 @@ from typing import Annotated, Any, Generic, Literal, NewType, Self, TypeVar
 from zoneinfo import ZoneInfo
 
 import cbor2
+import numpy as np
 import pydantic
 import pytest
 from _contracts import Color, Level, codec, round_trip
@@ -27,7 +28,7 @@ from rpcnet._annotations import check_annotation, show
 from rpcnet._core.contracts.contracts import schema_hash
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method
-from rpcnet.errors import InvalidArgument
+from rpcnet.errors import ConfigError, InvalidArgument
 
 T = TypeVar("T")
 JPEG = b"\xff\xd8\xff\xe0"
@@ -172,8 +173,8 @@ class Animal(RootModel[Cat | Dog]):
     pass
 
 
-class Tree(RootModel[dict[str, "Tree | int"]]):
-    pass
+class Tree(RootModel):  # type: ignore[type-arg]
+    root: dict[str, Tree | int]
 
 
 class Shelter(BaseModel):
@@ -261,6 +262,34 @@ def test_a_model_that_was_not_validated_is_rejected_by_the_sender(value: Any, pr
 def test_what_a_peer_sends_is_validated(cls: type, content: Any, problem: str) -> None:
     with pytest.raises(InvalidArgument, match=f"p0.{problem}"):
         received(cls, content)
+
+
+class Plugin(BaseModel):
+    entry: pydantic.ImportString[Any]
+
+
+@pydantic.dataclasses.dataclass
+class Plugins:
+    entries: list[pydantic.ImportString[Any]]
+
+
+@pytest.mark.parametrize("cls", [Plugin, Plugins])
+def test_a_class_with_which_a_peer_could_import_modules_is_rejected_when_declared(cls: type) -> None:
+    with pytest.raises(ConfigError, match="it has an ImportString"):
+        check_annotation(cls, "here")
+
+
+class Samples(BaseModel, arbitrary_types_allowed=True):
+    values: np.ndarray = np.zeros(1)
+    limit: Annotated[decimal.Decimal, Field(allow_inf_nan=True)] = decimal.Decimal(0)
+    ratio: float = 0.0
+
+
+def test_a_model_may_have_values_that_cannot_be_compared() -> None:
+    samples = Samples()
+    samples.__dict__["values"] = np.zeros((1, 1))  # as a validator may do; it equals the default in numpy's sense
+    assert round_trip(Samples, samples).values.shape == (1, 1)
+    assert round_trip(Samples, Samples(values=np.arange(3), limit="sNaN", ratio="nan")).values.tolist() == [0, 1, 2]
 
 
 # --- root models and generic models
