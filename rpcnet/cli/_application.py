@@ -23,6 +23,8 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any, Protocol, Self, TypeGuard, cast
 
+from rpcnet._util.introspection import signature_of
+
 _HERE = str(Path(__file__).parent)
 _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RULE = (
@@ -144,7 +146,7 @@ def _service(place: str, found: object) -> object:
 
 def _check_no_arguments(what: str, function: Callable[..., Any]) -> None:
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = signature_of(function).parameters
     except (TypeError, ValueError):  # written in C, without a signature
         return
     required = [

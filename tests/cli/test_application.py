@@ -140,3 +140,22 @@ async def test_an_async_function_can_be_cancelled() -> None:
     with trio.move_on_after(0) as scope:
         await make_application("m:sleep_forever", trio.sleep_forever)
     assert scope.cancelled_caught
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated when they are defined")
+@pytest.mark.parametrize("name", ["Shop", "make"])
+async def test_annotations_may_name_what_only_type_checkers_import(name: str) -> None:
+    source = (
+        "import rpcnet\n"
+        "@rpcnet.service\n"
+        "class Shop:\n"
+        "    def __init__(self, database: Database | None = None) -> None: ...\n"
+        "    @rpcnet.rpc\n"
+        "    async def buy(self) -> None: ...\n"
+        "def make() -> Sequence[Shop]:\n"
+        "    return [Shop()]\n"
+    )
+    names = {"__name__": "shop"}
+    exec(compile(source, "shop.py", "exec", dont_inherit=True), names)
+    [service] = await make_application(f"shop:{name}", names[name])
+    assert type(service) is names["Shop"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import sys
 import termios
 from collections.abc import Iterator
 
@@ -40,6 +41,7 @@ async def test_q_quits_a_live_view_and_restores_the_terminal(terminal: tuple[int
     assert termios.tcgetattr(shown) == before
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems notice it with the next write")
 async def test_a_closed_pipe_is_noticed_without_writing() -> None:
     reader, writer = os.pipe()
     with os.fdopen(writer, "wb"), trio.fail_after(60):

@@ -15,6 +15,7 @@ import pytest
 import trio
 from _peer import PATIENCE, Peer, config
 
+import _open_files
 import rpcnet
 
 pytestmark = pytest.mark.traced
@@ -37,7 +38,7 @@ def free_address() -> str:
 
 def open_files() -> int:
     gc.collect()
-    return len(os.listdir("/proc/self/fd")) if os.path.isdir("/proc/self/fd") else 0  # noqa: PTH112, PTH208
+    return _open_files.open_files()
 
 
 async def enter(**settings: Any) -> None:
@@ -324,7 +325,6 @@ def test_an_invalid_configuration_is_rejected_with_field_value_and_rule(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="open files are counted in /proc")  # noqa: PTH112
 async def test_twenty_stopped_nodes_leave_no_file_and_no_task_behind() -> None:
     async def live(number: int, seed: str) -> None:
         seeds, services = [seed], [Peer(str(number))]

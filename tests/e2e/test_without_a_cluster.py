@@ -14,6 +14,7 @@ from _peer import PATIENCE, Peer, config, eventually
 from _processes import Processes, processes
 
 import rpcnet
+from _open_files import open_files
 from _pki import GOSSIP_KEY, Authority, Files, root
 from rpcnet._net.environment import set_environment
 from rpcnet._net.udp.udp import RealEnvironment
@@ -53,10 +54,6 @@ class Named(RealEnvironment):
             await trio.lowlevel.checkpoint()
             return list(self.ips)
         return await super().resolve(host)
-
-
-def open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 # --- both address families

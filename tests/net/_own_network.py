@@ -7,6 +7,7 @@ import fcntl
 import os
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -26,6 +27,8 @@ _IPV6 = Path("/proc/thread-self/net/if_inet6")
 
 def run_in_own_network(function: Callable[[], Awaitable[None]]) -> None:
     """Run an async function where a port bound to all addresses cannot be reached from outside."""
+    if sys.platform != "linux":
+        pytest.skip("only Linux has network namespaces")
     results: list[outcome.Outcome[None]] = []
 
     def work() -> None:

@@ -7,6 +7,7 @@ Each scenario ends with the checks of ``_hostile_streams.play``. The map from wh
 from __future__ import annotations
 
 import resource
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -203,6 +204,8 @@ def reserved_by(link: QuicLink) -> Callable[[], int]:
     """Return a function that tells how many bytes the engine of a link has set aside for input since now."""
     if engine_name("aioquic") == "aioquic":
         return lambda: sum(len(stream.receiver._buffer) for stream in engine_of(link)._streams.values())
+    if sys.platform != "linux":
+        pytest.skip("only Linux reports the resident memory in /proc")
     before = _resident_bytes()
     return lambda: _resident_bytes() - before
 

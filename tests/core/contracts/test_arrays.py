@@ -29,6 +29,7 @@ from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
 np = pytest.importorskip("numpy")
 numpy_strategies = pytest.importorskip("hypothesis.extra.numpy")
 LONG = 70_000
+CHARACTERS = "w" if sys.version_info >= (3, 13) else "u"
 
 
 def array_of(element: str, shape: Any = tuple[Any, ...]) -> Any:
@@ -225,7 +226,7 @@ def test_many_arrays_are_measured_while_they_are_packed() -> None:
             "shape (*, *, 3), got one of (2, 2, 4)",
         ),
         (array_of("uint8", tuple[int, int]), np.zeros(3, "u1"), "an array of shape (*, *), got one of (3)"),
-        (array.array, array.array("u", "a"), "an array of characters cannot be sent; pass a str"),
+        (array.array, array.array(CHARACTERS, "a"), "an array of characters cannot be sent; pass a str"),
         (np.ndarray, [1.0], "expected ndarray, got list; pass numpy.asarray(value)"),
         (np.ndarray, None, "expected ndarray, got None"),
         (np.ndarray, np.array(["a"]), "an array of str32 cannot be sent; only numbers, bool"),

@@ -16,6 +16,7 @@ import trio
 from trio.testing import MockClock, assert_no_checkpoints
 
 import rpcnet
+from _open_files import open_files
 from rpcnet._net.ports import ServiceRecord
 from rpcnet._net.seeds.seed_sources import in_order
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult, check_seed
@@ -60,10 +61,6 @@ def told(caplog: pytest.LogCaptureFixture) -> list[str]:
     lines = [record.getMessage() for record in caplog.records]
     caplog.clear()
     return lines
-
-
-def open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 def raiser(error: Exception) -> Callable[[], object]:
