@@ -26,11 +26,13 @@ from trio.lowlevel import current_task
 from rpcnet._context import served_call
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
 from rpcnet._core.bounded_dict import BoundedDict
+from rpcnet._core.bulky import BULKY_BYTES, Bulky
 from rpcnet._core.calls.bodies import MethodEntry, join_metadata
 from rpcnet._core.calls.framing import CALL, FrameKind, timeout_to_wire
 from rpcnet._middleware import Middleware, check_middleware
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
+from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread, encoded
 from rpcnet._net.rpc.early import EarlyDataLost
 from rpcnet._net.rpc.pending_call import PendingCall, Waiter
 from rpcnet._net.rpc.stream_values import send_values
@@ -128,7 +130,10 @@ class Caller(ABC, Generic[P]):
 
     async def call(self, target: Target, /, *args: object, **kwargs: object) -> object:
         """Call a unary method. A checkpoint."""
-        body = target.codec.encode_arguments(args, kwargs)
+        try:
+            body = target.codec.encode_arguments(args, kwargs, may_block=False)
+        except Bulky:
+            body = await encode_in_thread(target.codec.encode_arguments, args, kwargs)
         sent = self.send_now(target, body)
         if not isinstance(sent, Waiter):
             return await sent
@@ -140,6 +145,8 @@ class Caller(ABC, Generic[P]):
                 raise
             return await retry
         self._end(sent.peer, None)
+        if len(result) > BULKY_BYTES:
+            return await decoded(target.codec.decode_result, result)
         return target.codec.decode_result(result)
 
     async def call_encoded(self, target: Target, body: bytes) -> object:
@@ -214,7 +221,7 @@ class Caller(ABC, Generic[P]):
         except RpcNetError:
             self._failures += 1
             raise
-        return target.codec.decode_result(result)
+        return await decoded(target.codec.decode_result, result)
 
     def end_failed(self, target: Target, sent: Waiter, error: BaseException) -> Coroutine[Any, Any, object] | None:
         """Count the end of an attempt that failed; return a coroutine that retries the call, or None to raise."""
@@ -229,7 +236,7 @@ class Caller(ABC, Generic[P]):
         """Retry a unary call after its first attempt has failed, as far as the policy allows. A checkpoint."""
         request = self._request(target, body, deadline)
         result = await self._repeat(request, peer, error, lambda peer: self._attempt(target, peer, body, deadline))
-        return target.codec.decode_result(result)
+        return await decoded(target.codec.decode_result, result)
 
     async def _attempt(self, target: Target, peer: P, body: bytes, deadline: float) -> bytes:
         self._begin(peer)
@@ -396,7 +403,7 @@ class Caller(ABC, Generic[P]):
         """Call a method that takes a stream of requests and returns one result."""
         codec = target.codec
         args, rest, requests = codec.split_requests(args, kwargs)
-        call = await self.open(target, codec.encode_arguments(args, rest))
+        call = await self.open(target, await encoded(codec.encode_arguments, args, rest))
         done = False
         try:
             if requests is not None:
@@ -408,7 +415,7 @@ class Caller(ABC, Generic[P]):
             done = True
         finally:
             self.close(call, done=done)
-        return codec.decode_result(result)
+        return await decoded(codec.decode_result, result)
 
     async def send_requests(
         self, target: Target, call: OpenCall[P], requests: AsyncIterable[Any] | Iterable[Any]

@@ -28,6 +28,7 @@ from rpcnet._core.balancing.hedging import HedgePolicy, Hedging
 from rpcnet._core.balancing.resilience import RetryPolicy, may_retry
 from rpcnet._middleware import Middleware
 from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.codec_threads import decoded, encoded
 from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet.errors import RpcNetError, StatusError
 
@@ -105,7 +106,8 @@ class HedgingCaller(Caller[P]):
             answer = await self.call(target, *args, **kwargs)
             hedging.answered(target.name, trio.current_time() - begun)
             return answer
-        body, deadline, ended = target.codec.encode_arguments(args, kwargs), self.deadline(), trio.Event()
+        body = await encoded(target.codec.encode_arguments, args, kwargs)
+        deadline, ended = self.deadline(), trio.Event()
         peer = await self._admit(target, body, deadline)
         call = self.begin(target, peer, body, deadline, lambda _: ended.set(), about=ended)
         if call is not None:
@@ -118,10 +120,10 @@ class HedgingCaller(Caller[P]):
             if ended.is_set() and call.error is None:
                 self._leave(call, deadline)
                 hedging.answered(target.name, trio.current_time() - begun)
-                return target.codec.decode_result(call.body)
+                return await decoded(target.codec.decode_result, call.body)
         race = _Race(self._request(target, body, deadline), peer, delay, begun)
         try:
-            return target.codec.decode_result(await self._run(hedging, race, call))
+            return await decoded(target.codec.decode_result, await self._run(hedging, race, call))
         except RpcNetError:
             self._failures += 1
             raise

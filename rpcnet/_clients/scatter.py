@@ -30,6 +30,8 @@ from trio.lowlevel import ParkingLot
 
 from rpcnet import _attrs as attrs
 from rpcnet._blocks import AsyncOnlyStream
+from rpcnet._core.bulky import BULKY_BYTES, Bulky
+from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread
 from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._net.rpc.stream_values import BATCH, each_of, iterating
 from rpcnet._thread_streams import is_in_memory, values_from_thread
@@ -187,21 +189,26 @@ class ManyCalls:
             await self._call_each(_with_checkpoints(items.pop()), self._slot_for)
         else:
             async with values_from_thread(
-                lambda _: (self._slot_for(item) for item in items.pop()),
+                lambda _: (self._slot_in_thread(item) for item in items.pop()),
                 may_abandon=True,
                 wanted=lambda: self._concurrency - self._n_taken,
             ) as slots:
                 await self._call_each(slots, lambda slot: slot)
 
-    def _slot_for(self, item: object) -> Slot:
-        """Return the slot of an item, with what its call needs. This may run in a thread."""
+    def _slot_in_thread(self, item: object) -> Slot:
+        return self._slot_for(item, may_block=True)
+
+    def _slot_for(self, item: object, *, may_block: bool = False) -> Slot:
+        """Return the slot of an item, with what its call needs; raise ``Bulky`` if that needs a thread."""
         slot = Slot(item)
         try:
             if self._is_plain:
-                body = self._codec.encode_arguments((*self._args, item), self._kwargs)
+                body = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block=may_block)
                 slot.request = detached(body) if self._items_may_change else body
             elif self._items_may_change:
                 slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))
+        except Bulky:
+            raise
         except Exception as error:  # noqa: BLE001 - the reader gets it
             slot.error = error
         return slot
@@ -211,7 +218,10 @@ class ManyCalls:
             left = BATCH
             async for value in iterator:
                 self._n_taken += 1
-                slot = slot_for(value)
+                try:
+                    slot = slot_for(value)
+                except Bulky:
+                    slot = await encode_in_thread(self._slot_in_thread, value)
                 if self._is_ordered:
                     self._slots.append(slot)
                 self._begin(slot)
@@ -270,7 +280,10 @@ class ManyCalls:
         slot: Slot = call.about
         self._pending.pop(call, None)
         self._caller.finish(call)
-        if call.error is None:
+        if call.error is None and len(call.body) > BULKY_BYTES:
+            slot.peer = call.peer
+            self._start(self._call, slot, partial(decoded, self._codec.decode_result, call.body))
+        elif call.error is None:
             slot.answer, slot.peer = call.body, call.peer
             self._finish(slot, None)
         elif not isinstance(call.error, StatusError):

@@ -22,6 +22,7 @@ import trio
 from rpcnet._blocks import STREAM_USAGE, AsyncOnlyStream
 from rpcnet._core.contracts.contracts import Contract, contract_of
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet.config import RpcConfig
 from rpcnet.errors import StatusError
@@ -73,7 +74,8 @@ class StreamCall(AsyncOnlyStream, AbstractAsyncContextManager[AsyncIterator[T]])
         args, kwargs = self._args, self._kwargs
         if self._target.shape.streams_requests:
             args, kwargs, requests = codec.split_requests(args, kwargs)
-        self._call = call = await self._caller.open(self._target, codec.encode_arguments(args, kwargs))
+        body = await encoded(codec.encode_arguments, args, kwargs)
+        self._call = call = await self._caller.open(self._target, body)
         if requests is not None:
             self._manager = trio.open_nursery()
             self._nursery = await self._manager.__aenter__()

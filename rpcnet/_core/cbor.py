@@ -9,6 +9,7 @@ The rules of this file:
   and maps with duplicate keys are rejected.
 * Map keys other than text and bytes are accepted only on request, because the hashes of numbers can be chosen to
   collide.
+* A message with more values than the limit is refused before any is decoded; see ``bulky.py``.
 * Bytes after the item are ignored: the frame around the body defines where it ends.
 """
 
@@ -16,11 +17,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, cast
 
 import cbor2
 
+from .bulky import BULKY_BYTES, MAX_VALUES, TooManyValues, checkpoint, has_more_values, is_bulky
 from .typed_arrays import (
     ARRAY_DECODERS,
     LONG_MESSAGE,
@@ -35,7 +39,7 @@ MAX_INTEGER_BYTES = 1024
 """The largest integer, in bytes: 2,466 decimal digits, below the 4,300 that Python converts to text."""
 
 CBOR_ERRORS = (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError, MemoryError)
-"""The exceptions that reading and writing raise for invalid data."""
+"""The exceptions that reading and writing raise: for invalid data, unless ``bulky.is_out_of_memory`` says otherwise."""
 
 _KNOWN_TAGS = (0, 1, 4, 5, 25, 28, 29, 30, 35, 36, 37, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 """The tags that cbor2 decodes by default, except the two for integers."""
@@ -48,7 +52,11 @@ BYTES = 0x58
 _SHORT = 0xFF
 
 LARGE = 2000
-"""Messages with more values than this are measured while they are written; for smaller ones that is not worthwhile."""
+"""The arrays in a message with so many values are copied; finding out whether they must be would take longer."""
+_FEW = 16
+"""Messages with fewer values are not measured while they are written, which saves a fifth of the time."""
+_WRITES_PER_CHECKPOINT = 256
+_READ_BYTES = 64 << 10
 
 
 class TooLarge(Exception):
@@ -58,19 +66,31 @@ class TooLarge(Exception):
 class _Measured(list[bytes]):
     """A writable file that accepts a limited number of bytes."""
 
-    def __init__(self, max_bytes: int) -> None:
-        super().__init__()
-        self._left = max_bytes
+    left = 0
 
     def writable(self) -> bool:
         return True
 
     def write(self, data: bytes) -> int:
-        self._left -= len(data)
-        if self._left < 0:
+        self.left -= len(data)
+        if self.left < 0:
             raise TooLarge
         self.append(data)
+        if not len(self) % _WRITES_PER_CHECKPOINT:
+            checkpoint()
         return len(data)
+
+
+_encoders: list[tuple[cbor2.CBOREncoder, _Measured]] = []
+"""Idle encoders, at most one for each thread that has encoded at the same time. A new one takes 2 microseconds."""
+
+
+class _PacedInput(io.BytesIO):
+    """A message that cbor2 reads through Python, so that other threads can run."""
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        checkpoint()
+        return super().read(size)
 
 
 class Room:
@@ -82,12 +102,16 @@ class Room:
         max_bytes: the size limit of a message.
     """
 
-    __slots__ = ("count", "max_bytes")
+    __slots__ = ("count", "is_for_bulky", "max_bytes", "max_count")
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.count = 0
         """The approximate number of values converted so far."""
+        self.max_count = sys.maxsize
+        """A conversion raises ``Bulky`` instead of counting beyond this."""
+        self.is_for_bulky = False
+        """Whether conversions run in a thread. They copy each container then, because other tasks may change it."""
 
     def encode(self, packed: Any, *, may_change: bool = True) -> bytes:
         """Encode a message.
@@ -100,7 +124,7 @@ class Room:
             ``bytes``, or :class:`Parts` if it is long.
 
         Raises:
-            TooLarge: the message exceeds the limit; one of up to ``LARGE`` values is not measured.
+            TooLarge: the message exceeds the limit. The caller must check the length of the result as well.
         """
         if type(packed) is bytes:
             size = len(packed)
@@ -108,29 +132,43 @@ class Room:
                 return HEADS[size] + packed
             if size > LONG_STRING:
                 return cast(bytes, long_bytes(packed))
-        if self.count >= LARGE:
-            return self.write(packed)
+        elif type(packed) is str and len(packed) > self.max_bytes:
+            raise TooLarge
+        write: Callable[..., bytes] = cbor2.dumps if self.count < _FEW and not self.is_for_bulky else self._measure
         try:
-            return cbor2.dumps(packed)
+            return write(packed)
         except cbor2.CBOREncodeError:  # it may contain arrays, which is rare
-            parts = write_with_arrays(packed, cbor2.dumps)
-        return bytes(parts) if may_change or len(parts) <= LONG_MESSAGE else cast(bytes, parts)
+            parts = write_with_arrays(packed, write)
+        is_copied = may_change or len(parts) <= LONG_MESSAGE or self.count >= LARGE
+        return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
 
-    def write(self, packed: Any) -> bytes:
-        """Encode a message of more than ``LARGE`` values; for smaller ones ``dumps`` is faster.
+    def size_of(self, packed: Any) -> int:
+        """Return the size of a message, without copying its arrays.
 
         Raises:
             TooLarge: the message exceeds the limit.
         """
         try:
-            return self._measure(packed)
+            return len(self._measure(packed))
         except cbor2.CBOREncodeError:
-            return bytes(write_with_arrays(packed, self._measure))
+            size = len(write_with_arrays(packed, self._measure))
+        if size > self.max_bytes:
+            raise TooLarge
+        return size
 
-    def _measure(self, packed: Any, **options: Any) -> bytes:
-        measured = _Measured(self.max_bytes)
-        cbor2.dump(packed, measured, **options)  # type: ignore[arg-type] # it needs no more of a file
-        return b"".join(measured)
+    def _measure(self, packed: Any, default: Callable[..., object] | None = None) -> bytes:
+        try:
+            encoder, measured = _encoders.pop()
+        except IndexError:
+            measured = _Measured()
+            encoder = cbor2.CBOREncoder(measured)  # type: ignore[arg-type] # it needs no more of a file
+        measured.left, encoder.default = self.max_bytes, default
+        encoder.encode(packed)  # after an error, the encoder is not used again
+        data = b"".join(measured)
+        measured.clear()
+        encoder.default = None
+        _encoders.append((encoder, measured))
+        return data
 
     def check(self, packed: Any, start: int) -> int:
         """Measure the part of a message that exists so far, and return the count at which to measure again.
@@ -142,7 +180,7 @@ class Room:
         Raises:
             TooLarge: the part alone exceeds the limit.
         """
-        size = len(self.write(packed))
+        size = self.size_of(packed)
         return self.count + int((self.count - start) * max(0.25, self.max_bytes / size - 1))
 
     def check_plain(self, value: Any) -> None:
@@ -152,7 +190,7 @@ class Room:
             TooLarge: the value exceeds the limit.
         """
         with contextlib.suppress(*CBOR_ERRORS):
-            self.write(value)
+            self.size_of(value)
 
 
 def _refuse_tag(*_: object) -> NoReturn:
@@ -175,7 +213,9 @@ _DECODERS: Mapping[int, Any] = {**dict.fromkeys(_KNOWN_TAGS, _refuse_tag), 2: _p
 _WITH_ARRAYS: Mapping[int, Any] = {**_DECODERS, **ARRAY_DECODERS}
 
 
-def reader(*, max_depth: int, other_keys: bool, arrays: bool = False, buffers: bool = False) -> Callable[[bytes], Any]:
+def reader(
+    *, max_depth: int, other_keys: bool, arrays: bool = False, buffers: bool = False, max_values: int = MAX_VALUES
+) -> Callable[[bytes], Any]:
     """Return a function that decodes one item, or raises one of ``CBOR_ERRORS``.
 
     Args:
@@ -183,6 +223,7 @@ def reader(*, max_depth: int, other_keys: bool, arrays: bool = False, buffers: b
         other_keys: whether maps may have keys other than text and bytes.
         arrays: whether typed arrays are accepted.
         buffers: whether long strings of bytes may be returned as ``memoryview``, which avoids a copy.
+        max_values: how many values a bulky message may have; the function raises ``TooManyValues`` for more.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
     load = functools.partial(
@@ -195,6 +236,13 @@ def reader(*, max_depth: int, other_keys: bool, arrays: bool = False, buffers: b
         tag_hook=_refuse_tag,
     )
 
+    def load_long(data: bytes, **options: Any) -> Any:
+        if not is_bulky(data):
+            return load(data, **options)
+        if has_more_values(data, max_values):
+            raise TooManyValues(f"more than {max_values} values")
+        return cbor2.load(_PacedInput(data), read_size=_READ_BYTES, **{**load.keywords, **options})
+
     def read(body: bytes | bytearray | ReceivedParts) -> Any:
         if type(body) is ReceivedParts:
             string = None if buffers else body.only_string()
@@ -203,11 +251,11 @@ def reader(*, max_depth: int, other_keys: bool, arrays: bool = False, buffers: b
             body = body.joined()
         if type(body) is LongBody:
             rest, put_back = body.cut_out(buffers=buffers)
-            return load(rest, semantic_decoders={**decoders, **put_back})
+            return load_long(rest, semantic_decoders={**decoders, **put_back})
         size = len(body)
         if 2 < size <= _SHORT and body[0] == BYTES and body[1] == size - 2:
             return body[2:]  # many messages are a single string of bytes; this takes a fifth of the time
-        return load(body)
+        return load(body) if size <= BULKY_BYTES else load_long(bytes(body))
 
     return read
 

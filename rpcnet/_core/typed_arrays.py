@@ -313,6 +313,11 @@ class ReceivedParts:
             self._parts = []
         return self._joined
 
+    @property
+    def is_one_string(self) -> bool:
+        """Whether :meth:`only_string` can decode the message."""
+        return self._joined is None and _string_start(self._parts[0], self._size) > 0
+
     def only_string(self) -> bytes | list[bytes] | None:
         """Decode a message that is one string of bytes, or a list with one; return None for any other.
 

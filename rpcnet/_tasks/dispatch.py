@@ -28,6 +28,7 @@ from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protectio
 
 from rpcnet import _attrs as attrs
 from rpcnet._context import call_maker, served_call
+from rpcnet._core.bulky import BULKY_BYTES, is_bulky
 from rpcnet._middleware import sole_error
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
@@ -45,7 +46,7 @@ from rpcnet.service import Kind, Shape
 
 from .abandoning import end_tasks
 from .handler_table import HandlerTable
-from .handlers import Handler, answer_to, undeclared
+from .handlers import ArgumentsRefused, Handler, answer_to, decoding_in_thread, undeclared
 from .loop_watch import LoopWatch
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
 from .suspended import Suspended, drive, drive_measured
@@ -339,6 +340,9 @@ class Dispatcher:
 
     def fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None:
         """Answer a call whose handler raised an exception; undeclared ones are logged under a call id."""
+        if isinstance(error, ArgumentsRefused):
+            self.refuse(call, error.answer)
+            return
         refusal = sole_error(error)
         if isinstance(refusal, Overloaded) and refusal.call is call:
             self.queue.shed += 1
@@ -493,7 +497,10 @@ class _Worker:
                     pool.drop(call)
                     return None
                 handler = pool.admit(call)
-            arguments = handler.codec.decode_arguments(call.body)
+            if len(call.body) > BULKY_BYTES and is_bulky(call.body):
+                handler, arguments = decoding_in_thread(handler), []
+            else:
+                arguments = handler.codec.decode_arguments(call.body)
         except StatusError as error:
             error.never_ran, self._has_run = True, False
             pool.refuse(call, error)

@@ -31,6 +31,7 @@ from .handlers import (
     Host,
     RunLimit,
     direct,
+    encoding_bulky_results,
     end_of_results,
     guard_of,
     in_turn,
@@ -135,6 +136,8 @@ class HandlerTable:
             handler = with_middleware(handler, self._middleware, self.call_of)
         if codec.returns_buffers and not method.shape.streams_results:
             handler = sending_own_memory(handler)
+        elif codec.returns_containers and not method.shape.streams_results:
+            handler = encoding_bulky_results(handler)
         limits = self._limits_of(handler)
         return limited(handler, limits) if limits else handler
 

@@ -29,8 +29,10 @@ from typing import Any, Protocol, TypeVar
 import trio
 
 from rpcnet import _attrs as attrs
+from rpcnet._core.bulky import Bulky
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._middleware import Call, Middleware, chained, sole_error
+from rpcnet._net.rpc.codec_threads import decode_in_thread, encode_in_thread
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread, send_values
 from rpcnet._thread_streams import ValuesForThread
@@ -186,9 +188,55 @@ def sending_own_memory(handler: Handler) -> Handler:
         result = [await run(call, arguments)]
         arguments.clear()  # the result may be one of them
         call.body = b""
-        return encode(result)
+        try:
+            return encode(result, may_block=False)
+        except Bulky:
+            return await encode_in_thread(encode, result)
 
     return attrs.evolve(handler, method=None, invoke=invoke, encode=_unchanged)
+
+
+def encoding_bulky_results(handler: Handler) -> Handler:
+    """Return a handler that encodes its result itself, in a thread if it is bulky."""
+    method, run, encode = handler.method, handler.invoke, handler.codec.encode_result
+
+    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+        result = await (run(call, arguments) if method is None else method(*arguments))
+        try:
+            return encode(result, may_block=False)
+        except Bulky:
+            return await encode_in_thread(encode, result)
+
+    return attrs.evolve(handler, method=None, invoke=invoke, encode=_unchanged)
+
+
+class ArgumentsRefused(Exception):
+    """The arguments of a call could not be decoded in a thread; unlike a handler's error, it says "never ran"."""
+
+    def __init__(self, answer: StatusError) -> None:
+        super().__init__(answer.message)
+        self.answer = answer
+
+
+def decoding_in_thread(handler: Handler) -> Handler:
+    """Return a handler that ignores the arguments that it is given, and decodes those of its call in a thread."""
+
+    async def decode(call: IncomingCall, arguments: list[object]) -> None:
+        try:
+            arguments += await decode_in_thread(handler.codec.decode_arguments, call.body)
+        except StatusError as error:
+            error.never_ran = True
+            raise ArgumentsRefused(error) from None
+
+    decode_within_limits = limited(attrs.evolve(handler, invoke=decode), handler.limits).invoke
+
+    async def invoke(call: IncomingCall, _: list[object]) -> object:
+        arguments: list[object] = []
+        await decode_within_limits(call, arguments)
+        await trio.lowlevel.checkpoint_if_cancelled()
+        return await handler.invoke(call, arguments)
+
+    return attrs.evolve(handler, method=None, invoke=invoke)
 
 
 def _unchanged(body: bytes) -> bytes:

@@ -374,7 +374,7 @@ async def _stream(session: ClientSession, name: str) -> None:
 
 
 async def _send(stream: CallStream) -> None:
-    await send_values(stream, _values(), lambda body: body)
+    await send_values(stream, _values(), lambda body, **_: body)
     stream.send_end()
 
 

@@ -5,6 +5,8 @@ The rules of this file:
 * Packed data consists of None, bool, int, float, str, bytes, list and dict, without CBOR tags, and of arrays. Classes
   are maps keyed by field name, and sets are lists; for single values see ``scalars.py``.
 * Union members are sent as they are if their CBOR types differ, otherwise as ``[name, value]``.
+* Packing raises ``Bulky`` before it goes through more elements than its room allows. Loops over huge containers are
+  paced, because they run in a thread; see ``bulky.py``.
 * The conversion stops at the first error, to whose path each container adds its step. Nothing is converted twice.
 """
 
@@ -26,6 +28,7 @@ from rpcnet._annotations import (
     union_tags,
     wire_types,
 )
+from rpcnet._core.bulky import Bulky, paced
 from rpcnet._core.cbor import Room
 from rpcnet._fields import UNSET_KEY
 from rpcnet._models import same_classes
@@ -124,11 +127,21 @@ _LONG = 100
 """Containers with more elements than this are measured while they are packed."""
 _MEASURED = 5000
 """How many values of a container are packed before it is first measured."""
+_HUGE = 1_000_000
+"""A loop in C over more elements than this would keep other threads waiting."""
+
+
+def _elements(values: Collection[Any]) -> Iterable[Any]:
+    return values if len(values) <= _HUGE else paced(values)
 
 
 def _pack_each(values: Collection[Any], element: Conversion, room: Room) -> list[Any]:
     packed: list[Any] = []
     pack = element.pack
+    if room.count + len(values) > room.max_count:
+        raise Bulky
+    if room.is_for_bulky:
+        values = list(values)
     try:
         if len(values) > _LONG:
             _pack_long(values, packed, pack, room)
@@ -144,7 +157,7 @@ def _pack_each(values: Collection[Any], element: Conversion, room: Room) -> list
 def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, room: Room) -> None:
     start = room.count
     due = start + _MEASURED
-    for value in values:
+    for value in paced(values) if room.is_for_bulky else values:
         packed.append(pack(value))
         room.count += 1
         if room.count > due:
@@ -152,6 +165,8 @@ def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, room: Room)
 
 
 def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
+    if len(values) > _MEASURED:
+        return _unpack_long(values, element)
     if element.exact.issuperset(map(type, values)):
         return values
     unpacked: list[Any] = []
@@ -164,14 +179,32 @@ def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
     return unpacked
 
 
+def _unpack_long(values: list[Any], element: Conversion) -> list[Any]:
+    """Replace each element in its place, which frees the plain data while the objects are made."""
+    if element.exact.issuperset(map(type, _elements(values))):
+        return values
+    unpack, index = element.unpack, 0
+    try:
+        for index, value in enumerate(paced(values)):
+            values[index] = unpack(value, None)
+    except Mismatch as mismatch:
+        raise mismatch.inside(f"[{index}]") from None
+    return values
+
+
 def _list(name: str, accepted: Any, element: Conversion, room: Room) -> Conversion:
     def pack(value: Any) -> Any:
         if type(value) is not list:
             if not isinstance(value, accepted):
                 raise Mismatch.of(name, value)
             without_state(list if isinstance(value, list) else tuple, value)
-        if element.exact.issuperset(map(type, value)):
-            room.count += len(value)
+        count = room.count + len(value)
+        if count > room.max_count:
+            raise Bulky
+        if room.is_for_bulky:
+            value = list(value)
+        if element.exact.issuperset(map(type, value if count <= _HUGE else _elements(value))):
+            room.count = count
             return value
         return _pack_each(value, element, room)
 
@@ -188,6 +221,8 @@ def _set(kind: Any, element: Conversion, room: Room) -> Conversion:
         if not isinstance(value, kind):
             raise Mismatch.of(kind.__name__, value)
         packed = _pack_each(without_state(kind, value), element, room)
+        if len(packed) > _HUGE:
+            return packed
         try:
             packed.sort()  # if the elements are ordered, equal sets give equal bytes in every process
         except TypeError:
@@ -198,7 +233,7 @@ def _set(kind: Any, element: Conversion, room: Room) -> Conversion:
         if type(value) is not list:
             raise Mismatch.of(kind.__name__, value)
         try:
-            found = kind(_unpack_each(value, element))
+            found = kind(_elements(_unpack_each(value, element)))
         except TypeError:
             raise Mismatch(f"expected {kind.__name__}, got an element that is not hashable") from None
         if len(found) != len(value):
@@ -249,17 +284,25 @@ def _at(step: object, function: Callable[..., Any], *arguments: Any) -> Any:
         raise mismatch.inside(f"[{step!r:.40}]") from None
 
 
-def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversion:
-    def untouched(mapping: Mapping[Any, Any]) -> bool:
-        return key.exact.issuperset(map(type, mapping)) and value.exact.issuperset(map(type, mapping.values()))
+def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) -> bool:
+    """Return whether the keys and values of a mapping need no conversion."""
+    if len(mapping) > _HUGE:
+        return all(type(name) in key.exact and type(inner) in value.exact for name, inner in mapping.items())
+    return key.exact.issuperset(map(type, mapping)) and value.exact.issuperset(map(type, mapping.values()))
 
+
+def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversion:
     def pack(mapping: Any) -> Any:
         if not isinstance(mapping, kind):
             raise Mismatch.of(kind.__name__, mapping)
         if type(mapping) is not dict and isinstance(mapping, dict):
             without_state(dict, mapping)
         start = room.count
-        if untouched(mapping):
+        if start + len(mapping) > room.max_count:
+            raise Bulky
+        if room.is_for_bulky:
+            mapping = dict(mapping)
+        if _is_exact(mapping, key, value):
             room.count += len(mapping)
             return dict(mapping)
         packed: dict[Any, Any] = {}
@@ -278,7 +321,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversi
             raise Mismatch.of(kind.__name__, mapping)
         if UNSET_KEY in mapping:
             drop_unset_key(mapping)
-        if untouched(mapping):
+        if _is_exact(mapping, key, value):
             return mapping
         found = {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
         if len(found) != len(mapping):

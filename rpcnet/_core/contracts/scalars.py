@@ -18,6 +18,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import copy
 import datetime as dt
 import decimal
 import enum
@@ -31,6 +32,7 @@ from typing import Any, cast
 from rpcnet import _attrs as attrs
 from rpcnet._annotations import PLAIN_TYPES, Description, sent_literal, show
 from rpcnet._arrays import TypedArray, is_array, make_array, pack_array
+from rpcnet._core.bulky import Bulky, paced
 from rpcnet._core.cbor import Room
 from rpcnet._core.typed_arrays import LONG_MESSAGE, LongBuffer
 from rpcnet._fields import UNSET_KEY
@@ -342,13 +344,13 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
             return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else _other(value, is_sent=is_sent)
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
-        if kind is dict and not _PLAIN.issuperset(map(type, value)):
-            value = _with_plain_keys(value)
         if is_sent:
             room.count += len(value)
-            if len(value) > _LONG:
-                room.check_plain(value)
-        elif kind is dict and UNSET_KEY in value:
+            if room.count > room.max_count or room.is_for_bulky or len(value) > _LONG:
+                value = _large_plain(value, room)
+        if kind is dict and not _PLAIN.issuperset(map(type, value if len(value) <= _LONG else paced(value))):
+            value = _with_plain_keys(value)
+        if not is_sent and kind is dict and UNSET_KEY in value:
             drop_unset_key(value)
         found = value
         for step, inner in value.items() if kind is dict else enumerate(value):
@@ -368,6 +370,17 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
         lambda value: check(value, max_depth, is_sent=True),
         lambda value, _: check(value, max_depth, is_sent=False),
     )
+
+
+def _large_plain(value: Any, room: Room) -> Any:
+    """Return the container to send for one that is long, or belongs to a bulky message."""
+    if room.count > room.max_count:
+        raise Bulky
+    if room.is_for_bulky:
+        value = copy.copy(value)
+    if len(value) > _LONG:
+        room.check_plain(value)
+    return value
 
 
 def drop_unset_key(fields: dict[Any, Any]) -> None:

@@ -12,6 +12,9 @@ The rules of this file:
   or as the nearest declared base class, as in an ``except`` clause. The message and all fields are those of the
   original error. If the reader does not declare the name, or the fields do not match, it uses the status and the
   message, which are sent separately.
+* Encoding stops early at a bulky value, and starts again with a second codec, whose conversions suit a thread. With
+  ``may_block=False`` it raises ``Bulky`` instead, and the caller tries again in a thread. See ``bulky.py``.
+* Running out of memory is ``ResourceExhausted``: it says nothing about the data.
 * Plain builtins need only a type check and the CBOR encoding; everything else is converted by ``conversion.py``. A
   single short string of bytes is encoded and decoded here, which takes a fifth of the time.
 """
@@ -25,6 +28,7 @@ from typing import Any, NoReturn, cast
 from cbor2 import dumps
 
 from rpcnet._annotations import Form, class_fields, describe, parts
+from rpcnet._core.bulky import BULKY_ELEMENTS, MAX_VALUES, Bulky, TooManyValues, is_out_of_memory
 from rpcnet._core.cbor import CBOR_ERRORS, HEADS, MAX_INTEGER_BYTES, TooLarge, reader, reason
 from rpcnet._core.typed_arrays import Parts
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
@@ -132,6 +136,12 @@ For a short message, it is longer than the message, so that no message begins wi
 _NO_STREAMS = (str, bytes, bytearray, memoryview, Mapping)
 _SHORT = 16 << 10
 """Up to this many bytes, an invalid body is read several times to find the error."""
+_ERRORS = (Mismatch, *CBOR_ERRORS)
+
+
+def _problem(error: BaseException, verb: str) -> str:
+    """Return what follows the name of a value in the message for one of ``_ERRORS``."""
+    return f"{error.path}: {error.problem}" if isinstance(error, Mismatch) else f": cannot be {verb}: {reason(error)}"
 
 
 def _refuse(*_: object) -> NoReturn:
@@ -165,12 +175,14 @@ class MethodCodec:
     """
 
     __slots__ = (
+        "_bulky",
         "_conversions",
         "_errors",
         "_exact",
         "_first",
         "_is_plain",
         "_max_bytes",
+        "_max_depth",
         "_read",
         "_request",
         "_request_exact",
@@ -183,6 +195,7 @@ class MethodCodec:
         "_signature",
         "definition",
         "returns_buffers",
+        "returns_containers",
     )
 
     def __init__(
@@ -212,16 +225,34 @@ class MethodCodec:
             other_keys=_has_other_keys(annotations),
             arrays=_has(annotations, Form.ANY, Form.ARRAY),
             buffers=_has(annotations, Form.BUFFER),
+            max_values=max(MAX_VALUES, max_bytes // 4),
         )
         self._errors = ErrorCodec(definition, conversions, self._read, max_bytes)
-        self._max_bytes = max_bytes
+        self._max_bytes, self._max_depth = max_bytes, max_depth
+        self._bulky: MethodCodec | None = None
+        self.returns_containers: bool = _has([definition.result], Form.ANY, Form.LIST, Form.SET, Form.RUN, Form.DICT)
+        """Whether results may be bulky."""
         self.returns_buffers: bool = _has([definition.result], Form.ANY, Form.ARRAY, Form.BUFFER)
         """Whether results may contain memory that can change after they were returned."""
 
-    def encode_arguments(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+    def _for_bulky(self, *, may_block: bool = True) -> MethodCodec:
+        """Return the codec that encodes bulky values, or raise ``Bulky`` if the caller may not block."""
+        if not may_block:
+            raise Bulky
+        if self._bulky is None:
+            conversions = Conversions(self._max_depth, self._max_bytes)
+            conversions.room.is_for_bulky = True
+            limits = {"max_depth": self._max_depth, "max_bytes": self._max_bytes}
+            self._bulky = MethodCodec(self.definition, conversions, **limits)
+        return self._bulky
+
+    def encode_arguments(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object], *, may_block: bool = True
+    ) -> bytes:
         """Bind the arguments as Python would, and encode the body of the request.
 
         Raises:
+            Bulky: the arguments are bulky, and ``may_block`` is False.
             InvalidArgument: the arguments do not match the parameters; the message names method and parameter.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
@@ -232,7 +263,8 @@ class MethodCodec:
         packed: Sequence[object] = args
         try:
             if len(args) == 1 and not kwargs and type(args[0]) in self._first:
-                only: bytes | Parts = self._room.encode(args[0]) if type(args[0]) is bytes else dumps(args[0])
+                is_short = type(argument) is not bytes and (type(argument) is not str or len(argument) < _SHORT)
+                only: bytes | Parts = dumps(argument) if is_short else self._room.encode(argument)
                 body = _ONE + only if type(only) is bytes else cast(bytes, cast(Parts, only).after(_ONE))
             else:
                 room = self._room
@@ -240,14 +272,16 @@ class MethodCodec:
                 packed = self._pack(args, kwargs)
                 found: bytes | Parts = room.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
                 if isinstance(found, Parts):
-                    found = found.without_resizable()
+                    found = found.without_resizable() if len(found) <= self._max_bytes else found
                     body = cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
                 else:
                     body = _ONE + found if len(packed) == 1 else found
+        except Bulky:
+            return self._for_bulky(may_block=may_block).encode_arguments(args, kwargs)
         except TooLarge:
             raise self._too_large("arguments", None) from None
         except CBOR_ERRORS as error:
-            raise self._unwritable(packed, error) from None
+            raise self._exhausted("arguments", error) or self._unwritable(packed, error) from None
         if len(body) > self._max_bytes:
             raise self._too_large("arguments", body)
         return body
@@ -268,7 +302,7 @@ class MethodCodec:
         try:
             values = self._read(body)
         except CBOR_ERRORS as error:
-            raise self._unreadable(body, error) from None
+            raise self._exhausted("arguments", error) or self._unreadable(body, error) from None
         if type(values) is list and len(values) == 1 and type(values[0]) in self._first:
             return values
         return self._unpack(values)
@@ -299,10 +333,11 @@ class MethodCodec:
             raise self._invalid(f"{name}: {Mismatch.of('an iterable or async iterable', requests).problem}")
         return args, kwargs, requests
 
-    def encode_request(self, item: object) -> bytes:
+    def encode_request(self, item: object, *, may_block: bool = True) -> bytes:
         """Encode one item of the request stream.
 
         Raises:
+            Bulky: the item is bulky, and ``may_block`` is False.
             InvalidArgument: the item does not match the annotation, or cannot be sent; the message names method and
                 parameter.
             ResourceExhausted: the body is larger than ``max_bytes``.
@@ -311,12 +346,12 @@ class MethodCodec:
         try:
             packed = item if type(item) in self._request_exact else self._request.pack(item)
             body = self._room.encode(packed)
+        except Bulky:
+            return self._for_bulky(may_block=may_block).encode_request(item)
         except TooLarge:
             raise self._too_large("item", None) from None
-        except Mismatch as mismatch:
-            raise self._bad_item(f"{mismatch.path}: {mismatch.problem}") from None
-        except CBOR_ERRORS as error:
-            raise self._bad_item(f": cannot be sent: {reason(error)}") from None
+        except _ERRORS as error:
+            raise self._exhausted("item", error) or self._bad_item(_problem(error, "sent")) from None
         if len(body) > self._max_bytes:
             raise self._too_large("item", body)
         return body
@@ -333,11 +368,9 @@ class MethodCodec:
         try:
             value = self._read(body)
             return value if type(value) in self._request_exact else self._request.unpack(value, None)
-        except Mismatch as mismatch:
-            problem = f"{mismatch.path}: {mismatch.problem}"
-        except CBOR_ERRORS as error:
-            problem = f": cannot be read: {reason(error)}"
-        raise self._bad_item(problem)
+        except _ERRORS as error:
+            failure = self._exhausted("item", error) or self._bad_item(_problem(error, "read"))
+        raise failure
 
     def encode_error(self, error: ApplicationError) -> tuple[str, bytes] | None:
         """Return the name and the encoded fields of a declared error; None if the method does not declare it.
@@ -345,32 +378,38 @@ class MethodCodec:
         Raises:
             TypeError: a field does not match its annotation, cannot be sent, or is too large.
         """
-        return self._errors.encode(error)
+        try:
+            return self._errors.encode(error)
+        except Bulky:
+            return self._for_bulky().encode_error(error)
 
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
         """Return the declared error with this name, fields and message; None if the fields do not match."""
         return self._errors.decode(name, fields, message)
 
-    def encode_own_result(self, value: list[object]) -> bytes:
+    def encode_own_result(self, value: list[object], *, may_block: bool = True) -> bytes:
         """Encode the result without copying the memory to which only the result refers.
 
         Args:
             value: a list with the result. If nothing else refers to the result, the list must have the only reference.
+            may_block: as for :meth:`encode_result`.
 
         Raises:
-            TypeError, ResourceExhausted: as :meth:`encode_result`.
+            Bulky, TypeError, ResourceExhausted: as :meth:`encode_result`.
         """
-        body: bytes | Parts = self.encode_result(value[0], may_change=False)
+        body: bytes | Parts = self.encode_result(value[0], may_change=False, may_block=may_block)
         return cast(bytes, body.without_shared(value)) if isinstance(body, Parts) else body
 
-    def encode_result(self, value: object, *, may_change: bool = True) -> bytes:
+    def encode_result(self, value: object, *, may_change: bool = True, may_block: bool = True) -> bytes:
         """Encode the result, or one item of a result stream.
 
         Args:
             value: the result.
             may_change: whether its arrays may be modified before it has been sent. They are copied then.
+            may_block: whether to encode a bulky value, which takes long.
 
         Raises:
+            Bulky: the value is bulky, and ``may_block`` is False.
             TypeError: the value does not match the annotation, or cannot be sent; the message names the method.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
@@ -380,14 +419,16 @@ class MethodCodec:
         try:
             packed = value if type(value) in self._result_exact else self._result.pack(value)
             body = self._room.encode(packed, may_change=may_change)
+        except Bulky:
+            return self._for_bulky(may_block=may_block).encode_result(value, may_change=may_change)
         except TooLarge:
             raise self._too_large("result", None) from None
         except Mismatch as mismatch:
-            raise TypeError(
+            raise self._exhausted("result", mismatch) or TypeError(
                 f"{self.definition.full_name}: returned the wrong type: result{mismatch.path}: {mismatch.problem}"
             ) from None
         except CBOR_ERRORS as error:
-            raise TypeError(
+            raise self._exhausted("result", error) or TypeError(
                 f"{self.definition.full_name}: returned a value that cannot be sent: {reason(error)}"
             ) from None
         if len(body) > self._max_bytes:
@@ -410,10 +451,10 @@ class MethodCodec:
             value = self._read(body)
             return value if type(value) in self._result_exact else self._result.unpack(value, None)
         except Mismatch as mismatch:
-            problem = f"result{mismatch.path}: {mismatch.problem}"
+            exhausted, problem = self._exhausted("result", mismatch), f"result{mismatch.path}: {mismatch.problem}"
         except CBOR_ERRORS as error:
-            problem = f"the result cannot be read: {reason(error)}"
-        raise Internal(f"{self.definition.full_name}: {problem}")
+            exhausted, problem = self._exhausted("result", error), f"the result cannot be read: {reason(error)}"
+        raise exhausted or Internal(f"{self.definition.full_name}: {problem}")
 
     def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[object]:
         bound = list(args)
@@ -469,8 +510,8 @@ class MethodCodec:
         name = self.definition.parameters[index].name
         try:
             return function(*arguments)
-        except Mismatch as mismatch:
-            raise self._invalid(f"{name}{mismatch.path}: {mismatch.problem}") from None
+        except (Mismatch, MemoryError) as error:
+            raise self._exhausted("arguments", error) or self._invalid(name + _problem(error, "converted")) from None
         except RecursionError:
             raise self._invalid(f"{name}: nests too deep") from None
 
@@ -519,8 +560,25 @@ class MethodCodec:
         message = f"{name}: the {what} {has} {size} bytes, at most {self._max_bytes} are allowed; {_LARGER}"
         return ResourceExhausted(message, never_ran=what.startswith("argument"))
 
+    def _exhausted(self, what: str, error: BaseException) -> RpcNetError | None:
+        """Return the error for a message that needs too much memory; None if that is not the cause of ``error``."""
+        if isinstance(error, TooManyValues):
+            problem = f"{error} in the {what}; {_LARGER}"
+        elif is_out_of_memory(error):
+            problem = f"not enough memory to convert the {what}; send a stream of smaller parts"
+        else:
+            return None
+        return ResourceExhausted(f"{self.definition.full_name}: {problem}", never_ran=what == "arguments")
+
     def _invalid(self, problem: str) -> InvalidArgument:
         return InvalidArgument(f"{self.definition.full_name}: {problem}", never_ran=True)
+
+
+def _quick_conversions(max_depth: int, max_bytes: int) -> Conversions:
+    """Return conversions that stop at a bulky value."""
+    conversions = Conversions(max_depth, max_bytes)
+    conversions.room.max_count = BULKY_ELEMENTS
+    return conversions
 
 
 def compile_method(definition: MethodDefinition, *, max_depth: int, max_bytes: int) -> MethodCodec:
@@ -531,12 +589,12 @@ def compile_method(definition: MethodDefinition, *, max_depth: int, max_bytes: i
         max_depth: how deep values may nest.
         max_bytes: the size limit of a request or a response.
     """
-    return MethodCodec(definition, Conversions(max_depth, max_bytes), max_depth=max_depth, max_bytes=max_bytes)
+    return MethodCodec(definition, _quick_conversions(max_depth, max_bytes), max_depth=max_depth, max_bytes=max_bytes)
 
 
 def compile_service(definition: ServiceDefinition, *, max_depth: int, max_bytes: int) -> Mapping[str, MethodCodec]:
     """Compile the codecs of all methods of a service, by method name."""
-    conversions = Conversions(max_depth, max_bytes)
+    conversions = _quick_conversions(max_depth, max_bytes)
     codecs = {
         name: MethodCodec(method, conversions, max_depth=max_depth, max_bytes=max_bytes)
         for name, method in definition.methods.items()

@@ -7,6 +7,7 @@ The rules of this file:
   granted for them, while others are processed.
 * The function that sends values closes their iterator, in the same task, however sending ended. The iterator has
   ``CLOSE_TIMEOUT`` seconds to close, even if it is cancelled.
+* Bulky values are encoded and decoded in a thread; see ``codec_threads.py``.
 * Plain iterators may block, so they run in a thread. Only the elements of a list or another builtin collection are
   read directly. An open binary file is sent in blocks, not in lines.
 """
@@ -24,10 +25,11 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager
 from threading import get_ident
-from typing import Generic, Self, TypeVar, cast
+from typing import Any, Generic, Protocol, Self, TypeVar
 
 import trio
 
+from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
 from rpcnet._direct import close_iterator
 from rpcnet._thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._threads import Portal, check_thread
@@ -35,6 +37,7 @@ from rpcnet.errors import RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 
 from .call_stream import CallStream
+from .codec_threads import decode_in_thread, encode_in_thread
 
 T = TypeVar("T")
 
@@ -46,6 +49,13 @@ _BATCH_BYTES = 64 << 10
 """Bytes of values that a thread gets at once, apart from the first and the last."""
 
 
+class Encode(Protocol):
+    """Encodes one value of a stream."""
+
+    def __call__(self, value: Any, /, *, may_block: bool = True) -> bytes:
+        """Return the bytes; raise ``Bulky`` if that takes long and ``may_block`` is False."""
+
+
 class ReceivedValues(Generic[T]):
     """The values that arrive on a stream, as an async iterator.
 
@@ -55,7 +65,7 @@ class ReceivedValues(Generic[T]):
         explain: turns the error that ended the stream into the one that is raised.
     """
 
-    __slots__ = ("_decode", "_explain", "_failure", "_left", "_stream", "_thread", "was_cut_short")
+    __slots__ = ("_bulky", "_decode", "_explain", "_failure", "_left", "_stream", "_thread", "was_cut_short")
 
     def __init__(
         self,
@@ -67,6 +77,7 @@ class ReceivedValues(Generic[T]):
         self._decode = decode
         self._explain = explain
         self._failure: Exception | None = None
+        self._bulky: bytes | None = None
         self._left = BATCH
         self._thread = get_ident()
         self.was_cut_short = False
@@ -84,7 +95,7 @@ class ReceivedValues(Generic[T]):
             check_thread(self._thread)
         if self._left > 0:
             body = self._stream.receive_nowait()
-            if body is not None:
+            if body is not None and (len(body) <= BULKY_BYTES or not self._defer(body)):
                 self._left -= 1 + len(body) // _SMALL_BYTES
                 return self._decode(body)
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -96,8 +107,20 @@ class ReceivedValues(Generic[T]):
     def arrived(self) -> Iterator[T]:
         """Yield the values that have already arrived; for readers that are not Trio tasks."""
         check_thread(self._thread)
-        while (body := self._stream.receive_nowait()) is not None:
+        while (body := self._next_light()) is not None:
             yield self._decode(body)
+
+    def _next_light(self) -> bytes | None:
+        """Return the next value if it has arrived and can be decoded in the event loop."""
+        body = self._stream.receive_nowait() if self._bulky is None else None
+        return None if body is None or self._defer(body) else body
+
+    def _defer(self, body: bytes) -> bool:
+        """Keep a bulky value for :meth:`_receive`; return whether it is one."""
+        if not is_bulky(body):
+            return False
+        self._bulky, self._left = body, 0
+        return True
 
     async def batch(self) -> Sequence[T]:
         """Return the values that have arrived, for a thread; wait for the first, and return none after the last."""
@@ -108,7 +131,7 @@ class ReceivedValues(Generic[T]):
         except StopAsyncIteration:
             return []
         size = 0
-        while len(values) < BATCH and size < _BATCH_BYTES and (body := self._stream.receive_nowait()) is not None:
+        while len(values) < BATCH and size < _BATCH_BYTES and (body := self._next_light()) is not None:
             size += len(body)
             try:
                 values.append(self._decode(body))
@@ -118,6 +141,8 @@ class ReceivedValues(Generic[T]):
         return values
 
     async def _receive(self) -> T:
+        if self._bulky is not None:
+            return await self._decode_bulky(self._bulky)
         try:
             body = await self._stream.receive()
         except Exception as error:
@@ -127,10 +152,18 @@ class ReceivedValues(Generic[T]):
         if body is None:
             self.was_cut_short = self._stream.is_over
             raise StopAsyncIteration
-        return self._decode(body)
+        return await self._decode_bulky(body) if is_bulky(body) else self._decode(body)
+
+    async def _decode_bulky(self, body: bytes) -> T:
+        self._bulky = None
+        try:
+            return await decode_in_thread(self._decode, body)
+        except trio.Cancelled:
+            self._bulky, self._left = body, 0
+            raise
 
 
-async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T], encode: Callable[[T], bytes]) -> None:
+async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T], encode: Encode) -> None:
     """Send values until the other side accepts no more, and close their iterator.
 
     A checkpoint at least every 64 values.
@@ -145,7 +178,7 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
     """
     file = opened_file(values)
     if file is not None:
-        await _send_all(stream, FileBlocks(blocks_of(file)), cast("Callable[[bytes], bytes]", encode))
+        await _send_all(stream, FileBlocks(blocks_of(file)), encode)
     elif isinstance(values, AsyncIterable):
         await _send_all(stream, values, encode)
     elif is_in_memory(values):
@@ -173,11 +206,14 @@ async def send_from_thread(
         await _send_all(stream, bodies, _unchanged)
 
 
-async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Callable[[T], bytes]) -> None:
+async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
     left = BATCH
     async with iterating(values) as iterator:
         async for value in iterator:
-            body = encode(value)
+            try:
+                body = encode(value, may_block=False)
+            except Bulky:
+                body = await encode_in_thread(encode, value)
             if not stream.send_nowait(body) and not await stream.send(body):
                 return
             left -= 1 + len(body) // _SMALL_BYTES
@@ -192,7 +228,7 @@ async def each_of(values: Iterable[T]) -> AsyncGenerator[T, None]:
         yield value
 
 
-def _unchanged(body: bytes) -> bytes:
+def _unchanged(body: bytes, /, *, may_block: bool = True) -> bytes:  # noqa: ARG001 - an ``Encode``
     return body
 
 

@@ -1,0 +1,137 @@
+"""Bulky messages: those with so many values that converting them would block the event loop.
+
+The rules of this file:
+
+* The work on a message depends on the number of its values, not on its length: a long string or array is not bulky.
+* Values are counted without being decoded, so a message with too many is refused before it takes memory.
+* Bulky messages are converted in a thread; see ``_net/rpc/codec_threads.py``. A loop in C would keep the interpreter
+  lock, so long loops run through :func:`paced`, and cbor2 reads and writes through Python.
+* Those loops call :func:`checkpoint`, which ends the work if nobody waits for it or memory runs out.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import mmap
+import re
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from typing import TypeVar
+
+from .typed_arrays import ReceivedParts
+
+T = TypeVar("T")
+
+BULKY_BYTES = 256 << 10
+"""A shorter message is decoded in the event loop."""
+BULKY_ELEMENTS = 100_000
+"""A value whose containers have more elements is encoded in a thread. A smaller one takes about a tenth of a second."""
+MAX_VALUES = 1 << 25
+"""The default limit on the values of a message, which bounds its memory: one byte can become a list of 88."""
+
+_FEW_VALUES = 2048
+_STEP = 512
+_PACE = 4096
+_SPARE_BYTES = 64 << 20
+_LENGTH_BYTES = {0x59: 2, 0x5A: 4, 0x5B: 8, 0x79: 2, 0x7A: 4, 0x7B: 8}
+"""The size of the length of a long string, by its first byte (RFC 8949, 3.1)."""
+
+is_abandoned: ContextVar[Callable[[], bool]] = ContextVar("rpcnet conversion is abandoned", default=lambda: False)
+"""Returns whether the task that has started the conversion was cancelled."""
+
+
+class Bulky(Exception):
+    """A value has too many elements to be encoded in the event loop."""
+
+
+class TooManyValues(ValueError):
+    """A message has more values than allowed."""
+
+
+class Abandoned(BaseException):
+    """Ends a conversion whose result nobody wants."""
+
+
+def checkpoint() -> None:
+    """Check that a long conversion should go on.
+
+    Raises:
+        Abandoned: nobody waits for it.
+        MemoryError: a limit on memory is near. Extensions written in Rust abort the process if they reach it.
+    """
+    if is_abandoned.get()():
+        raise Abandoned
+    try:
+        mmap.mmap(-1, _SPARE_BYTES, access=mmap.ACCESS_COPY).close()  # only address space, which is never touched
+    except OSError:
+        raise MemoryError from None
+
+
+def paced(values: Iterable[T]) -> Iterator[T]:
+    """Yield values, so that other threads can run in between, with regular checkpoints."""
+    iterator = iter(values)
+    while part := list(itertools.islice(iterator, _PACE)):
+        yield from part
+        if len(part) == _PACE:
+            checkpoint()
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether an error is a ``MemoryError``, or was raised because of one."""
+    while error is not None and not isinstance(error, MemoryError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
+def is_bulky(body: bytes | bytearray | ReceivedParts) -> bool:
+    """Return whether a message that has not been decoded yet should be decoded in a thread."""
+    if len(body) <= BULKY_BYTES:
+        return False
+    if isinstance(body, ReceivedParts):
+        return not body.is_one_string and is_bulky(body.joined())
+    return has_more_values(body, _FEW_VALUES)
+
+
+def has_more_values(data: bytes | bytearray, limit: int) -> bool:
+    """Return whether CBOR data has more values than a limit, up to its end or its first invalid byte.
+
+    Containers, keys and tags count. Up to 64 values in a row that take one byte and no memory of their own count as
+    one: None, booleans and the numbers up to 23.
+    """
+    if len(data) <= limit:
+        return False
+    one, many, some = _patterns()
+    count = at = 0
+    while count <= limit and at < len(data):
+        if found := many.match(data, at):
+            count, at = count + _STEP, found.end()
+        elif found := some.match(data, at):
+            count, at = count + len(one.findall(data, at, found.end())), found.end()
+        elif size := _LENGTH_BYTES.get(data[at]):
+            count, at = count + 1, at + 1 + size + int.from_bytes(data[at + 1 : at + 1 + size])
+        else:
+            break
+    return count > limit
+
+
+@functools.cache
+def _patterns() -> tuple[re.Pattern[bytes], ...]:
+    """Return patterns for one value, for ``_STEP`` and for fewer; ten times as fast as a loop in Python.
+
+    They match the heads of containers, and whole values of other kinds, except strings of 256 bytes or more.
+    """
+
+    def heads(argument: int, majors: Iterable[int]) -> bytes:
+        return b"[%s]" % b"".join(b"\\x%02x" % (major << 5 | argument) for major in majors)
+
+    strings, others = (2, 3), (0, 1, 4, 5, 6, 7)
+    kinds = [
+        rb"[\x00-\x17\xf4-\xf6]{1,64}+",
+        rb"[\x20-\x37\x80-\x97\xa0-\xb7\xc0-\xd7\xe0-\xf3\xf7]",
+        *(heads(24 + exponent, others) + b".{%d}" % (1 << exponent) for exponent in range(4)),
+        *(heads(size, strings) + b".{%d}" % size for size in range(24)),
+        heads(24, strings) + b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256)),
+    ]
+    one = b"(?:%s)" % b"|".join(kinds)
+    return tuple(re.compile(one + count, re.DOTALL) for count in (b"", b"{%d}" % _STEP, b"{1,%d}" % _STEP))

@@ -1,0 +1,62 @@
+"""Encodes and decodes bulky messages in threads, so that the event loop keeps answering probes and other calls.
+
+The rules of this file:
+
+* One run of Trio has three threads for this: for encoding, for decoding long messages, and for decoding shorter ones.
+  More would only compete for the interpreter lock, and each holds the intermediate data of its message.
+* Cancelling returns at once. The thread stops at its next checkpoint; see ``_core/bulky.py``.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import trio
+
+from rpcnet._core.bulky import Bulky, is_abandoned, is_bulky
+
+T = TypeVar("T")
+
+_LONG_BYTES = 8 << 20
+_limiters: trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]] = trio.lowlevel.RunVar("rpcnet codec threads")
+
+
+async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
+    """Encode values with a method of a codec, in a thread if they are bulky. A checkpoint only then."""
+    try:
+        return encode(*values, may_block=False)
+    except Bulky:
+        return await encode_in_thread(encode, *values)
+
+
+async def encode_in_thread(encode: Callable[..., T], *values: Any) -> T:
+    """Encode bulky values. A checkpoint."""
+    return await _run("encode", functools.partial(encode, *values))
+
+
+async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
+    """Decode a message, in a thread if it is bulky. A checkpoint only then."""
+    return await decode_in_thread(decode, body) if is_bulky(body) else decode(body)
+
+
+async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
+    """Decode a bulky message. A checkpoint."""
+    return await _run("decode long" if len(body) > _LONG_BYTES else "decode", functools.partial(decode, body))
+
+
+async def _run(purpose: str, convert: Callable[[], T]) -> T:
+    limiters = _limiters.get({})
+    _limiters.set(limiters)
+    limiter = limiters.setdefault(purpose, trio.CapacityLimiter(1))
+    has_ended = trio.Event()
+
+    def run() -> list[T]:
+        is_abandoned.set(has_ended.is_set)  # in the thread's copy of the context
+        return [convert()]  # in a list that is emptied, so that the thread keeps no reference
+
+    try:
+        return (await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)).pop()
+    finally:
+        has_ended.set()

@@ -1,0 +1,180 @@
+"""Bulky messages are converted in threads, on both sides and for every shape of call, while the event loop runs."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+import trio
+
+import rpcnet
+from rpcnet._core.bulky import BULKY_ELEMENTS
+
+PATIENCE = 60
+NUMBERS = [1000] * (BULKY_ELEMENTS + 1)
+
+
+class Watch:
+    """Sees in which threads the field after the numbers is read and written, and can stop them there."""
+
+    def __init__(self) -> None:
+        self.threads: list[int] = []
+        self.may_decode = threading.Event()
+        self.may_decode.set()
+        self.is_decoding = threading.Event()
+
+
+WATCH = Watch()
+
+
+class Marks(list[int]):
+    """A list that is read when it is encoded."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[int]:
+        WATCH.threads.append(threading.get_ident())
+        return super().__iter__()
+
+
+@dataclass
+class Stamp:
+    number: int
+
+    def __post_init__(self) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            WATCH.is_decoding.set()
+            assert WATCH.may_decode.wait(PATIENCE)
+        WATCH.threads.append(threading.get_ident())
+
+
+@dataclass
+class Table:
+    numbers: list[int]
+    stamp: Stamp
+    marks: list[int] = field(default_factory=Marks)
+
+
+TABLE = Table(NUMBERS, Stamp(1))
+
+
+@rpcnet.service
+class Tables:
+    def __init__(self) -> None:
+        self.calls = 0
+
+    @rpcnet.rpc(idempotent=True)
+    async def swap(self, table: Table) -> Table:
+        self.calls += 1
+        assert table == TABLE
+        return TABLE
+
+    @rpcnet.rpc
+    async def swap_all(self, first: Table, tables: AsyncIterator[Table]) -> AsyncIterator[Table]:
+        assert [first, *[table async for table in tables]] == [TABLE] * 2
+        yield TABLE
+
+    @rpcnet.rpc
+    def last(self, tables: Iterator[Table]) -> Table:
+        assert list(tables) == [TABLE] * 2
+        return TABLE
+
+    @rpcnet.rpc
+    async def mixed(self) -> AsyncIterator[Table]:
+        yield TABLE
+        yield Table([], TABLE.stamp)
+
+    @rpcnet.rpc
+    async def anything(self, value: Any) -> Any:
+        return value
+
+    @rpcnet.rpc
+    async def small(self, number: int) -> Table:
+        return Table([number], TABLE.stamp, [])
+
+
+@pytest.fixture(autouse=True)
+def watch(monkeypatch: pytest.MonkeyPatch) -> Iterator[Watch]:
+    watch = Watch()
+    monkeypatch.setitem(globals(), "WATCH", watch)
+    yield watch
+    watch.may_decode.set()
+
+
+@asynccontextmanager
+async def connected(service: Tables, **settings: Any) -> AsyncIterator[Any]:
+    with trio.fail_after(PATIENCE):
+        async with (
+            rpcnet.Server([service], bind="127.0.0.1:0", config=rpcnet.RpcConfig(**settings)) as server,
+            rpcnet.connect(server.address) as connection,
+        ):
+            yield connection
+
+
+async def read_stream(stub: Tables) -> Table:
+    async with stub.swap_all(TABLE, [TABLE]) as tables:
+        [table] = [table async for table in tables]
+    return table
+
+
+async def scatter(stub: Tables) -> Table:
+    async with rpcnet.scatter(stub.swap, [TABLE]) as tables:
+        [table] = [table async for table in tables]
+    return table
+
+
+@pytest.mark.parametrize(
+    "call",
+    [lambda stub: stub.swap(TABLE), read_stream, lambda stub: stub.last([TABLE, TABLE]), scatter],
+    ids=["unary", "streams", "plain handler", "scatter"],
+)
+async def test_the_event_loop_converts_no_bulky_value(call: Any, watch: Watch) -> None:
+    async with connected(Tables()) as connection:
+        assert await call(connection.stub(Tables)) == TABLE
+    assert len(watch.threads) >= 4
+    assert threading.get_ident() not in watch.threads
+
+
+async def test_plain_data_arrives_intact() -> None:
+    async with connected(Tables()) as connection:
+        assert await connection.stub(Tables).anything({"numbers": NUMBERS}) == {"numbers": NUMBERS}
+
+
+async def test_a_call_that_is_being_decoded_delays_no_other_and_can_be_cancelled(watch: Watch) -> None:
+    service = Tables()
+    async with connected(service, method_limits={"Tables.swap": 1}) as connection:
+        stub = connection.stub(Tables)
+        watch.may_decode.clear()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stub.swap, TABLE)
+            await trio.to_thread.run_sync(watch.is_decoding.wait, PATIENCE)
+            assert (await stub.small(7)).numbers == [7]
+            with pytest.raises(rpcnet.ResourceExhausted, match="method_limits"):
+                await stub.swap(Table([], TABLE.stamp))
+            nursery.cancel_scope.cancel()
+        await stub.small(0)  # after the cancellation
+        watch.may_decode.set()
+        assert await stub.swap(TABLE) == TABLE
+    assert service.calls == 1
+
+
+async def test_cancelling_a_read_loses_no_bulky_value(watch: Watch) -> None:
+    async with connected(Tables()) as connection, connection.stub(Tables).mixed() as tables:
+        watch.may_decode.clear()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(anext, tables)
+            await trio.to_thread.run_sync(watch.is_decoding.wait, PATIENCE)
+            nursery.cancel_scope.cancel()
+        watch.may_decode.set()
+        assert [len(table.numbers) async for table in tables] == [len(NUMBERS), 0]
+
+
+async def test_invalid_bulky_arguments_are_refused_as_a_call_that_never_ran() -> None:
+    async with connected(Tables()) as connection:
+        with pytest.raises(rpcnet.InvalidArgument, match=r"table\.stamp: missing") as caught:
+            await connection.call("Tables.swap", {"numbers": NUMBERS})
+    assert caught.value.never_ran
