@@ -164,11 +164,19 @@ def _struct(cls: Any) -> Model:
         for name, default in defaults:
             if name in found and is_default(found[name], default):
                 delattr(given, name)  # msgspec does not validate defaults
+        if needs_dict:
+            return msgspec.convert(
+                {keys[name]: value for name, value in vars(given).items()}, cls, from_attributes=True
+            )
         return msgspec.convert(given, cls, from_attributes=True)
 
     def content(value: Any) -> dict[str, Any]:
         return {name: inner for name, inner in msgspec.structs.asdict(value).items() if inner is not msgspec.UNSET}
 
+    # Before 0.20, msgspec aborts the process if it converts an object and __post_init__ then assigns a container.
+    is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
+    needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
+    keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
     if not any(field.may_be_absent for field in fields.values()):
         content = msgspec.structs.asdict

@@ -34,7 +34,7 @@ CHARACTERS = "w" if sys.version_info >= (3, 13) else "u"
 
 def array_of(element: str, shape: Any = tuple[Any, ...]) -> Any:
     """Return the annotation of an array, as ``numpy.typing.NDArray`` does."""
-    return np.ndarray[shape, np.dtype[getattr(np, element)]]
+    return np.ndarray[shape, np.dtype[np.bool_ if element == "bool" else getattr(np, element)]]
 
 
 def same(sent: Any, read: Any) -> bool:
