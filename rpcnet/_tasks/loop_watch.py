@@ -41,6 +41,8 @@ class LoopWatch:
     """A clock that is fast to read."""
     on_blocked: Callable[[float, str | None], None] | None = None
     """Called each time with the number of seconds, and with the method if it is known."""
+    in_threads: Callable[[float], Sequence[str]] = lambda _: ()
+    """Returns the methods that have had a thread since a time."""
     armed_until: float = _NEVER
     """Until when each handler is to be measured separately."""
     _blocked_at: float = _NEVER
@@ -72,22 +74,18 @@ class LoopWatch:
         if now - begun > self.limit:
             self._report(name, now - begun, now)
 
-    def on_late_timer(self, due: float, in_threads: Callable[[float], Sequence[str]]) -> None:
-        """Report that a timer has fired, perhaps late.
-
-        Args:
-            due: when it should have fired.
-            in_threads: returns the methods that have had a thread since a time.
-        """
+    def on_late_timer(self, due: float) -> None:
+        """Report that a timer has fired, perhaps later than it was due."""
         now = self.clock()
-        if now - due > self.limit and self._blocked_at < due and (methods := in_threads(due)):
+        if now - due > self.limit and self._blocked_at < due and (methods := self.in_threads(due)):
             self._log(_USE_PROCESSES, " or ".join(methods), now - due, now, key=_USE_PROCESSES)
 
     def _report(self, method: str, seconds: float, now: float) -> None:
         self._blocked_at = now
         if self.on_blocked is not None:
             self.on_blocked(seconds, None if method is _ONE_OF_SEVERAL else method)
-        self._log(_USE_A_THREAD, method, seconds, now, key=method)
+        is_thread = method in self.in_threads(now - seconds)  # which can take the GIL during the step that starts it
+        self._log(_USE_PROCESSES if is_thread else _USE_A_THREAD, method, seconds, now, key=method)
 
     def _log(self, text: str, method: str, seconds: float, now: float, *, key: str) -> None:
         if now - self._reported.get(key, _NEVER) < _QUIET_FOR:

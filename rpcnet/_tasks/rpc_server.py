@@ -67,7 +67,7 @@ class RpcServerTask:
                 refuses_late=config.refuse_late_calls,
                 rng=self._rng,
                 sends_tracebacks=config.tracebacks,
-                watch=LoopWatch(config.blocked_warning, clock, on_blocked=self._report_stall),
+                watch=LoopWatch(config.blocked_warning, clock, self._report_stall, self._table.threads.methods_since),
             )
             endpoint.pump.on_calls = dispatcher.on_calls
             try:
@@ -122,7 +122,7 @@ class RpcServerTask:
             due = min(trio.current_time() + _BUSY_INTERVAL, report_at) if is_busy else report_at
             await trio.sleep_until(due)
             now = trio.current_time()
-            dispatcher.watch.on_late_timer(due, self._table.threads.methods_since)
+            dispatcher.watch.on_late_timer(due)
             was_called, calls.was_called = calls.was_called, False
             if meter.observe(calls.in_hand, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)

@@ -92,7 +92,7 @@ class Shedder:
         self._may_pass = may_pass
         self._let_pass = let_pass
         self._is_watching = False
-        self._running = running
+        self._running, self._max_running = running, max_running
         self._refuses_late = refuses_late
         self.loop = QueuePolicy(1)
         """Knows for how long methods occupy the event loop."""
@@ -127,7 +127,7 @@ class Shedder:
         """Record that no call waits."""
         self.is_behind = False
         self.loop.on_empty(now)
-        self.slots.on_empty(now)
+        self.slots.on_empty(now, self._max_running)
 
     def _review(self, policy: QueuePolicy, running: Iterable[tuple[int, float]], resource: str, now: float) -> None:
         waiting = self._queue.waiting

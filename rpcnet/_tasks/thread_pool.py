@@ -78,6 +78,7 @@ class ThreadPool:
         use = ThreadUse(call.number, method, call.deadline, is_stream, now)
         if len(self._running) < self._config.max_threads:
             self._begin(use, now)
+            self._note_free(now)
         else:
             try:
                 await self._wait(use, now)
@@ -109,6 +110,11 @@ class ThreadPool:
             first = next(iter(self._waiting))
             self._leave_queue(first, now)
             self._begin(first, now)
+        self._note_free(now)
+
+    def _note_free(self, now: float) -> None:
+        if not self._waiting:
+            self._policy.on_empty(now, self._config.max_threads - len(self._running))
 
     def _begin(self, use: ThreadUse, now: float) -> None:
         if use.is_stream:
@@ -166,8 +172,6 @@ class ThreadPool:
     def _leave_queue(self, use: ThreadUse, now: float) -> None:
         del self._waiting[use]
         self._with_deadline -= use.deadline != math.inf
-        if not self._waiting:
-            self._policy.on_empty(now)
         if use.lot is not None:
             use.lot.unpark()
 

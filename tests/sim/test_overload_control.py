@@ -105,9 +105,7 @@ class Outcomes:
     refused: list[float] = attrs.field(factory=list)
     late: int = 0
 
-    async def call(
-        self, method: Callable[[float], Awaitable[None]], seconds: float, due: float, within: float
-    ) -> None:
+    async def call(self, method: Callable[[float], Awaitable[None]], seconds: float, due: float, within: float) -> None:
         with trio.move_on_at(due + within):
             try:
                 await method(seconds)
@@ -371,3 +369,35 @@ def test_middleware_sees_that_a_call_gets_no_thread_and_the_caller_that_it_never
         assert seen == [rpcnet.Status.RESOURCE_EXHAUSTED]
 
     run(scenario)
+
+
+@pytest.mark.parametrize("is_in_step", [True, False])
+def test_the_log_names_a_plain_function_that_stops_the_event_loop(
+    caplog: pytest.LogCaptureFixture, is_in_step: bool
+) -> None:
+    @rpcnet.service
+    class Solver:
+        @rpcnet.rpc
+        def solve(self, seconds: float) -> None:
+            if is_in_step:
+                compute(5)  # as if it held the GIL
+
+        @rpcnet.rpc
+        def earlier(self, seconds: float) -> None: ...
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        [only] = await cluster.start(services=lambda _: [Solver()])
+        set_thread_runner(thread_of_given_seconds)
+        await only.node.stub(Solver).earlier(0.0)
+        await trio.sleep(2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(only.node.stub(Solver).solve, 2.0)
+            await trio.sleep(1)
+            if not is_in_step:
+                compute(5)
+        await trio.sleep(2)
+
+    run(scenario)
+    [warning] = [message for message in caplog.messages if "GIL" in message]
+    assert warning.startswith("Solver.solve ran in a thread")
+    assert "ProcessPoolExecutor" in warning

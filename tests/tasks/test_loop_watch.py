@@ -155,3 +155,22 @@ async def test_the_callback_gets_each_stall_and_its_handler_if_known(clock: Cloc
         await pool.outcomes(block)
         await pool.outcomes(block)
     assert told == [(2.0, None), (2.0, "service.block"), (2.0, "service.block")]
+
+
+def test_a_late_timer_is_blamed_on_threads_unless_a_step_explains_it(
+    clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    in_threads: list[str] = []
+    watch = LoopWatch(limit=1.0, clock=clock, in_threads=lambda _: in_threads)
+    watch.on_late_timer(clock.now - 5)
+    in_threads += ["solver.one", "solver.other"]
+    watch.on_late_timer(clock.now - 0.5)
+    watch.on_step("service.block", clock.now - 5)
+    watch.on_late_timer(clock.now - 5)
+    clock.now += 10
+    for _ in range(2):
+        watch.on_late_timer(clock.now - 5)
+    assert warnings(caplog) == [
+        "service.block blocked the event loop for 5.00 s",
+        "solver.one or solver.other ran in a thread while the event loop stood still for 5.00 s",
+    ]

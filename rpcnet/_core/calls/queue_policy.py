@@ -34,7 +34,7 @@ _SHORT_QUEUE = 0.1
 _SIMILAR_TIMEOUT = 1.25
 _CALM_AFTER = 1.0
 _TOLERATED_IDLE = 0.05
-"""The share of the time for which a standing queue may be empty."""
+"""The share of the capacity that a short queue may leave unused."""
 _REVIEW_INTERVAL, _REVIEW_INTERVAL_PER_CALL = 0.01, 2e-5
 
 
@@ -78,8 +78,9 @@ class QueuePolicy:
         self._servers = servers
         self._samples: dict[int, deque[float]] = {}
         self._measured_at: dict[int, float] = {}
-        self._reviewed_at = self._refused_at = self._empty_since = -math.inf
+        self._reviewed_at = self._refused_at = self._counted_at = -math.inf
         self._busy_since = math.inf
+        self._free = 0
         self._idle = 0.0
         self._standing_timeout = 0.0
         self.review_at = -math.inf
@@ -97,10 +98,16 @@ class QueuePolicy:
         self._samples[method].append(seconds)
         self._measured_at[method] = now
 
-    def on_empty(self, now: float) -> None:
-        """Record that no call waits."""
-        if self._busy_since != math.inf:
-            self._busy_since, self._empty_since = math.inf, now
+    def on_empty(self, now: float, free: int = 1) -> None:
+        """Record that no call waits, and how many servers are free from now on."""
+        self._count_idle(now)
+        self._busy_since, self._free = math.inf, free
+
+    def _count_idle(self, now: float) -> None:
+        if self.is_standing:
+            unused = self._free / self._servers - _TOLERATED_IDLE
+            self._idle = max(self._idle + unused * (now - self._counted_at), 0.0)
+        self._counted_at = now
 
     def review(self, waiting: Collection[C], running: Iterable[tuple[int, float]], now: float) -> dict[C, float]:
         """Return the calls to refuse, each with the seconds that it would still have to wait.
@@ -135,10 +142,8 @@ class QueuePolicy:
 
     def _check_standing(self, now: float) -> None:
         """Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
-        self._idle = max(self._idle - _TOLERATED_IDLE * (now - self._reviewed_at), 0.0)
-        if self._busy_since == math.inf:
-            self._busy_since = now
-            self._idle += now - self._empty_since
+        self._count_idle(now)
+        self._busy_since, self._free = min(self._busy_since, now), 0
         if self._idle > _SHORT_QUEUE or now - self._refused_at > max(_CALM_AFTER, self._standing_timeout):
             self._idle = self._standing_timeout = 0.0
 

@@ -30,12 +30,12 @@ def measured(*seconds: float, servers: int = 1) -> QueuePolicy:
     return policy
 
 
-def standing() -> QueuePolicy:
+def standing(servers: int = 1) -> QueuePolicy:
     """Return a policy whose queue has been too long from 0 s to 2 s."""
-    policy = measured()
+    policy = measured(servers=servers)
     for now in (0.0, 1.0, 2.0):
         assert not policy.is_standing
-        assert policy.review(calls(30, now), [], now)
+        assert policy.review(calls(30 * servers, now), [], now)
     assert policy.is_standing
     return policy
 
@@ -100,6 +100,13 @@ def test_a_queue_stops_standing_when_its_servers_are_idle() -> None:
     policy.on_empty(2.05)
     policy.on_empty(2.14)
     assert not policy.review(calls(10, 2.15), [], 2.15)
+
+
+@pytest.mark.parametrize(("free", "stays"), [(1, True), (20, False)])
+def test_a_few_idle_servers_of_many_do_not_end_a_standing_queue(free: int, stays: bool) -> None:
+    policy = standing(40)
+    policy.on_empty(2.0, free)
+    assert bool(policy.review(calls(200, 2.5), [], 2.5)) is stays
 
 
 def test_a_queue_stops_standing_when_it_refuses_nothing() -> None:
