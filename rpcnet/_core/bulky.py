@@ -117,7 +117,7 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
 
 @functools.cache
 def _patterns() -> tuple[re.Pattern[bytes], ...]:
-    """Return patterns for one value, for ``_STEP`` and for fewer; ten times as fast as a loop in Python.
+    """Return patterns for one value, for ``_STEP`` and for fewer; several times as fast as a loop in Python.
 
     They match the heads of containers, and whole values of other kinds, except strings of 256 bytes or more.
     """
@@ -134,4 +134,4 @@ def _patterns() -> tuple[re.Pattern[bytes], ...]:
         heads(24, strings) + b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256)),
     ]
     one = b"(?:%s)" % b"|".join(kinds)
-    return tuple(re.compile(one + count, re.DOTALL) for count in (b"", b"{%d}" % _STEP, b"{1,%d}" % _STEP))
+    return tuple(re.compile(one + count, re.DOTALL) for count in (b"", b"{%d}+" % _STEP, b"{1,%d}" % _STEP))

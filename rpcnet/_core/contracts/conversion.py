@@ -300,8 +300,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversi
         start = room.count
         if start + len(mapping) > room.max_count:
             raise Bulky
-        if room.is_for_bulky:
-            mapping = dict(mapping)
+        mapping = dict(mapping) if room.is_for_bulky else mapping
         if _is_exact(mapping, key, value):
             room.count += len(mapping)
             return dict(mapping)
