@@ -285,8 +285,9 @@ class _Transfer:
         output, transfers = self._output, _transfers_of_run()
         await self._take_over(transfers.get(output.path))
         try:
+            if isinstance(output, _PartialFile) and transfers.setdefault(output.path, self) is not self:
+                raise _busy(output.name)  # also on a file system without locks
             await run_in_thread(output.open)
-            transfers[output.path] = self
             with self._scope:
                 await self._write_all(blocks)
             if self._scope.cancel_called:
@@ -312,7 +313,7 @@ class _Transfer:
                 self._ended.set()
 
     async def _take_over(self, other: _Transfer | None) -> None:
-        """End another transfer if it has stalled. Otherwise, its lock refuses this one."""
+        """End another transfer if it has stalled."""
         if other is not None and other.is_stalled:
             self._stalled_after = 2 * other._stalled_after  # noqa: SLF001 - two slow senders must not alternate forever
             await other.give_way()
@@ -357,6 +358,10 @@ def _transfers_of_run() -> dict[Path, _Transfer]:
     except LookupError:
         _transfers.set({})
         return _transfers.get()
+
+
+def _busy(name: str) -> Aborted:
+    return Aborted(f"{name}: is already being saved; if that transfer has died, retry in a few seconds")
 
 
 def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
@@ -425,7 +430,7 @@ class _PartialFile(_Output):
         # Between opening and locking, another transfer may have finished and renamed the file.
         if not file_system.try_lock(file) or not file_system.has_name(file, partial):
             file.close()
-            raise Aborted(f"{self.name}: is already being saved; if that transfer has died, retry in a few seconds")
+            raise _busy(self.name)
         return file
 
     def finish(self) -> None:

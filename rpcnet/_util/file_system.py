@@ -23,6 +23,7 @@ _POLL_INTERVAL = 0.05
 """Seconds after which a thread that waits for a pipe checks whether its task is cancelled."""
 _LOCKED_BYTE = 1 << 40
 """Windows forbids reading locked bytes, so the lock is on one far beyond the end of most files."""
+_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)
 _ACL = "system.posix_acl_access"
 
 
@@ -41,7 +42,7 @@ def try_lock(file: io.FileIO) -> bool:
         else:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        return error.errno not in (errno.EAGAIN, errno.EACCES)
+        return error.errno in _NO_LOCKS
     return True
 
 

@@ -14,6 +14,7 @@ import trio
 
 import rpcnet
 from rpcnet import files
+from rpcnet._util import file_system
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced
@@ -233,7 +234,13 @@ def test_invalid_positions_and_hashes_are_rejected(tmp_path: Path) -> None:
     run(scenario)
 
 
-def test_a_file_is_saved_by_one_transfer_at_a_time(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_locks", [True, False])
+def test_a_file_is_saved_by_one_transfer_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_locks: bool
+) -> None:
+    if not has_locks:
+        monkeypatch.setattr(file_system, "try_lock", lambda _: True)
+
     async def scenario(cluster: SimulatedCluster) -> None:
         _, stub = await started(cluster, tmp_path)
         send, receive = trio.open_memory_channel[bytes](0)
