@@ -14,6 +14,9 @@ The rules of this file:
 from __future__ import annotations
 
 import array
+import gc
+import sys
+import types
 from collections import deque
 from collections.abc import (
     AsyncGenerator,
@@ -31,7 +34,7 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from ._arrays import is_array
-from ._threads import Portal, run_abandonable, run_with_portal
+from ._threads import Portal, has_real_threads, run_abandonable, run_with_portal
 from .files import blocks_of, opened_file
 
 T = TypeVar("T")
@@ -44,6 +47,7 @@ _NEXT_VALUE_TIMEOUT = 0.2
 """Seconds that an iterator has to return its next value after its reader has left, before it is abandoned."""
 CLOSE_TIMEOUT = 5.0
 """Seconds that an iterator has to close itself."""
+_MAX_SEARCHED = 200
 _COLLECTIONS: tuple[Any, ...] = ([], (), range(0), set(), frozenset(), deque(), array.array("b"), {}, "", b"")
 _IN_MEMORY = frozenset(
     type(values).__iter__
@@ -55,6 +59,33 @@ _IN_MEMORY = frozenset(
 def is_in_memory(values: object) -> bool:
     """Return whether an iterable only hands out existing values, so that iterating cannot block or change them."""
     return getattr(type(values), "__iter__", None) in _IN_MEMORY or is_array(values)
+
+
+def may_move_to_thread(values: object) -> bool:
+    """Return whether an iterable may run in another thread: not if it uses sqlite3, which refuses that by default.
+
+    Only the objects close to the iterable are searched: its attributes, variables and arguments, and theirs.
+    """
+    sqlite3 = sys.modules.get("sqlite3")
+    if sqlite3 is None:
+        return True
+    found = [values]
+    for value in found:
+        if issubclass(type(value), (sqlite3.Cursor, sqlite3.Connection)):
+            return False
+        found += _used_by(value)[: _MAX_SEARCHED - len(found)]
+    return True
+
+
+def _used_by(value: Any) -> list[object]:
+    kind = type(value)
+    if kind is types.GeneratorType and value.gi_frame is not None:
+        frame = value.gi_frame
+        return [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+    if issubclass(kind, (type, types.ModuleType, types.FunctionType)):  # through these, everything can be reached
+        return []
+    is_large = kind in (list, tuple, set, dict, deque) and len(value) > _MAX_SEARCHED // 4
+    return [] if is_large else [other for other in gc.get_referents(value)[:_MAX_SEARCHED] if gc.is_tracked(other)]
 
 
 class ValuesForThread(Iterator[T]):
@@ -200,7 +231,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     ) -> None:
         """Run the function until it ends or is cancelled."""
         try:
-            if may_abandon:
+            if may_abandon and has_real_threads():
                 await self._run_abandonable(start)
             else:
                 await run_with_portal(lambda portal: self._produce(portal, start), limiter=limiter)
@@ -295,6 +326,6 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
 
 
 def _report(portal: Portal, function: Callable[[], object]) -> None:
-    """Run a function in the event loop, unless the thread has outlived the loop or its simulated node."""
-    with suppress(trio.RunFinishedError, trio.Cancelled):
+    """Run a function in the event loop, unless the thread has outlived the loop."""
+    with suppress(trio.RunFinishedError):
         portal.run_soon(function)

@@ -83,13 +83,16 @@ async def run_with_portal(function: Callable[[Portal], T], *, limiter: trio.Capa
     return await _portal_runner.get()(function, limiter=limiter or trio.CapacityLimiter(1))
 
 
-async def run_abandonable(function: Callable[[Portal], T]) -> T:
-    """Run a function like :func:`run_with_portal`, but do not wait for it when the task is cancelled. A checkpoint.
+def has_real_threads() -> bool:
+    """Return whether threads run beside the event loop, unlike in a simulation."""
+    return _portal_runner.get() is _run_with_trio_portal
 
-    What it runs through the portal is not cancelled with the task. A simulation still waits: there, no thread blocks.
+
+async def run_abandonable(function: Callable[[Portal], T]) -> T:
+    """Run a function that takes a portal in a real thread; if the task is cancelled, it does not wait. A checkpoint.
+
+    What the function runs through the portal is not cancelled with the task.
     """
-    if _portal_runner.get() is not _run_with_trio_portal:
-        return await run_with_portal(function)
     limiter = trio.CapacityLimiter(1)
     return await trio.to_thread.run_sync(function, _TrioPortal(), abandon_on_cancel=True, limiter=limiter)
 

@@ -9,6 +9,7 @@ from collections import UserList
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 
+import numpy as np
 import pytest
 import trio
 
@@ -35,6 +36,10 @@ class Meter:
     @rpcnet.rpc
     async def square(self, number: int) -> int:
         return number * number
+
+    @rpcnet.rpc
+    async def last(self, frame: memoryview) -> int:
+        return frame[-1]
 
     @rpcnet.rpc
     async def add(self, row: tuple[int, int]) -> int:
@@ -112,6 +117,18 @@ async def test_scatter_takes_no_more_items_than_it_has_room_for_and_leaves_the_r
     assert 20 <= next(numbers) <= 25
 
 
+@pytest.mark.parametrize("size", [10, 1_100_000])
+async def test_scatter_sends_each_item_as_its_thread_has_yielded_it(meter: Meter, size: int) -> None:
+    def frames() -> Iterator[memoryview]:
+        frame = np.zeros(size, np.uint8)
+        for number in range(3):
+            frame[:] = number
+            yield frame.data
+
+    async with rpcnet.scatter(meter.last, frames()) as results:
+        assert [result async for result in results] == [0, 1, 2]
+
+
 async def test_scatter_raises_the_error_of_a_plain_generator(meter: Meter) -> None:
     with pytest.raises(ZeroDivisionError):
         async with rpcnet.scatter(meter.square, (1 // number for number in (1, 0))) as results:
@@ -138,6 +155,14 @@ async def test_scatter_reads_rows_of_sqlite_in_their_own_thread(meter: Meter) ->
         def rows() -> Iterator[tuple[int, int]]:
             yield from database.execute(query)
 
-        for items in (database.execute(query), (row for row in database.execute(query)), rows()):
+        class Table:
+            def __init__(self) -> None:
+                self.database = database
+
+            def rows(self) -> Iterator[tuple[int, int]]:
+                yield from self.database.execute(query)
+
+        run = database.execute
+        for items in (run(query), (row for row in run(query)), map(tuple, run(query)), rows(), Table().rows()):
             async with rpcnet.scatter(meter.add, items) as results:
                 assert [result async for result in results] == [3, 7]

@@ -6,7 +6,8 @@ The rules of this file:
 * Items with a running call and items with an unread result are at most ``concurrency`` together. An item is only taken
   when there is room for it. So a slow reader stops new calls, and memory is bounded.
 * An item is encoded or copied before the next one is taken, because a generator may use one buffer for all of them.
-* A plain iterator may block, so it runs in a thread, which takes as many items at once as there is room for.
+* A plain iterator may block, so it runs in a thread, which takes as many items at once as there is room for. In
+  a simulation nothing blocks, and taking items costs no virtual time.
 * A small call over an existing connection has no task of its own, and the reader wakes once for all answers that arrive
   together. A call that needs more, such as a connection, a retry or middleware, gets a task.
 * The first error cancels running calls, but not the block: the reader gets it at its next step. With
@@ -15,8 +16,6 @@ The rules of this file:
 
 from __future__ import annotations
 
-import inspect
-import sys
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
@@ -34,8 +33,8 @@ from rpcnet._core.bulky import BULKY_BYTES, Bulky
 from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread
 from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._net.rpc.stream_values import BATCH, each_of, iterating
-from rpcnet._thread_streams import is_in_memory, values_from_thread
-from rpcnet._threads import check_run
+from rpcnet._thread_streams import is_in_memory, may_move_to_thread, values_from_thread
+from rpcnet._threads import check_run, has_real_threads
 from rpcnet.errors import RpcNetError, StatusError
 from rpcnet.selectors import Selector
 
@@ -185,7 +184,7 @@ class ManyCalls:
         elif is_in_memory(items[0]):
             self._items_may_change = False
             await self._call_each(each_of(items.pop()), self._slot_for)
-        elif _uses_sqlite(items[0]):
+        elif not has_real_threads() or not may_move_to_thread(items[0]):
             await self._call_each(_with_checkpoints(items.pop()), self._slot_for)
         else:
             async with values_from_thread(
@@ -335,20 +334,6 @@ class ManyCalls:
     def _end(self) -> None:
         self._is_over = True
         self._readable.unpark_all()
-
-
-def _uses_sqlite(items: object) -> bool:
-    """Return whether items are a cursor of sqlite3, or a generator that refers to one or to a connection.
-
-    By default, these refuse to work in another thread.
-    """
-    sqlite3 = sys.modules.get("sqlite3")
-    if sqlite3 is None:
-        return False
-    used = [items]
-    if inspect.isgenerator(items) and (frame := items.gi_frame) is not None:
-        used = [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
-    return any(isinstance(value, (sqlite3.Cursor, sqlite3.Connection)) for value in used)
 
 
 async def _with_checkpoints(items: Iterable[object]) -> AsyncGenerator[object, None]:
