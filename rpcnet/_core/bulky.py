@@ -27,6 +27,8 @@ BULKY_BYTES = 256 << 10
 """A shorter message is decoded in the event loop."""
 BULKY_ELEMENTS = 100_000
 """A value whose containers have more elements is encoded in a thread. A smaller one takes about a tenth of a second."""
+BULKY_PART_BYTES = 4 << 20
+"""So is a value with a long container that takes more bytes than this: its elements may have many fields."""
 MAX_VALUES = 1 << 25
 """The default limit on the values of a message, which bounds its memory: one byte can become a list of 88."""
 

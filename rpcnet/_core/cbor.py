@@ -24,7 +24,16 @@ from typing import Any, NoReturn, cast
 
 import cbor2
 
-from .bulky import BULKY_BYTES, MAX_VALUES, TooManyValues, checkpoint, has_more_values, is_bulky
+from .bulky import (
+    BULKY_BYTES,
+    BULKY_PART_BYTES,
+    MAX_VALUES,
+    Bulky,
+    TooManyValues,
+    checkpoint,
+    has_more_values,
+    is_bulky,
+)
 from .typed_arrays import (
     ARRAY_DECODERS,
     LONG_MESSAGE,
@@ -179,9 +188,13 @@ class Room:
 
         Raises:
             TooLarge: the part alone exceeds the limit.
+            Bulky: the part is long, and this room has a ``max_count``.
         """
         size = self.size_of(packed)
-        return self.count + int((self.count - start) * max(0.25, self.max_bytes / size - 1))
+        most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
+        if size > most:
+            raise Bulky
+        return self.count + int((self.count - start) * max(0.25, most / size - 1))
 
     def check_plain(self, value: Any) -> None:
         """Measure a value that is expected to be plain data; values that CBOR cannot encode are ignored here.

@@ -34,7 +34,7 @@ from rpcnet._annotations import PLAIN_TYPES, Description, sent_literal, show
 from rpcnet._arrays import TypedArray, is_array, make_array, pack_array
 from rpcnet._core.bulky import Bulky, paced
 from rpcnet._core.cbor import Room
-from rpcnet._core.typed_arrays import LONG_MESSAGE, LongBuffer
+from rpcnet._core.typed_arrays import LONG_STRING, LongBuffer
 from rpcnet._fields import UNSET_KEY
 from rpcnet._models import explain
 from rpcnet._services.constraints import Constraint
@@ -193,7 +193,7 @@ def _read_buffer(value: bytearray | memoryview) -> bytes | LongBuffer:
     view = memoryview(value)
     if view.itemsize != 1:
         raise Mismatch("expected bytes, got a memoryview of larger elements; pass value.cast('B')")
-    return LongBuffer(view.cast("B")) if view.nbytes > LONG_MESSAGE and view.c_contiguous else bytes(view)
+    return LongBuffer(view.cast("B")) if view.nbytes > LONG_STRING and view.c_contiguous else bytes(view)
 
 
 def _buffer(kind: type, make: Callable[[bytes | memoryview], Any]) -> Conversion:

@@ -88,6 +88,14 @@ def test_a_bulky_value_is_encoded_only_where_that_may_block(annotation: Any, mak
         assert decode(encode(make(2 * MOST))) == make(2 * MOST)
 
 
+def test_fewer_elements_are_bulky_if_they_are_large() -> None:
+    codec, rows = codec_of(list[tuple[str, int]]), [("x" * 700, 1)] * 8000
+    assert codec.decode_result(codec.encode_result(rows[:5500], may_block=False)) == rows[:5500]
+    with pytest.raises(Bulky):
+        codec.encode_result(rows, may_block=False)
+    assert codec.decode_result(codec.encode_result(rows)) == rows
+
+
 @pytest.mark.usefixtures("low_limits")
 def test_a_declared_error_may_be_bulky() -> None:
     codec, numbers = codec_of(int), list(range(2 * MOST))
@@ -110,13 +118,14 @@ MEGABYTE = bytes(1 << 20)
     [
         (Any, [MEGABYTE] * 100),
         (list[bytes], [MEGABYTE] * 100),
+        (list[bytes], [bytearray(MEGABYTE)] * 100),
         (dict[int, str], dict.fromkeys(range(100), "x" * (1 << 20))),
         (list[np.ndarray], [np.zeros(1 << 20, np.uint8)] * 100),
         pytest.param(Any, [np.zeros(1 << 14, np.uint8)] * 5001, marks=pytest.mark.slow),
         (np.ndarray, np.zeros(100 << 20, np.uint8)),
         (str, "x" * (20 << 20)),
     ],
-    ids=["Any", "list", "dict", "arrays", "many arrays", "array", "text"],
+    ids=["Any", "list", "buffers", "dict", "arrays", "many arrays", "array", "text"],
 )
 def test_a_value_far_above_the_limit_is_refused_without_being_encoded(annotation: Any, value: object) -> None:
     def refuse() -> None:
