@@ -220,7 +220,7 @@ def make_array(cls: type | None, typed: TypedArray) -> Any:
         return _make_plain(typed)
     numpy = sys.modules.get("numpy")
     if numpy is None:
-        raise ValueError("got an array, which needs numpy: install rpcnet[numpy] and import numpy")
+        raise ValueError("got an array, which needs numpy: install and import it")
     dtype = numpy.dtype(typed.element).newbyteorder("<" if typed.is_little else ">")
     found = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
     if not found.flags.writeable or not found.flags.aligned:

@@ -451,7 +451,7 @@ def test_bool_arrays_contain_only_zero_and_one() -> None:
 def test_without_numpy_an_array_for_any_is_rejected_and_plain_arrays_work(monkeypatch: pytest.MonkeyPatch) -> None:
     body = codec(np.ndarray).encode_arguments((np.zeros(2, ">i4"),), {})
     monkeypatch.delitem(sys.modules, "numpy")
-    with pytest.raises(InvalidArgument, match=r"p0: got an array, which needs numpy: install rpcnet\[numpy\]"):
+    with pytest.raises(InvalidArgument, match=r"p0: got an array, which needs numpy: install and import it"):
         codec(Any).decode_arguments(body)
     assert codec(array.array).decode_arguments(body) == [array.array("i", [0, 0])]
     with pytest.raises(InvalidArgument, match="expected plain data, got set"):
