@@ -13,6 +13,7 @@ import pytest
 
 import rpcnet
 from rpcnet._core.bulky import Bulky
+from rpcnet._core.cbor import Room, TooLarge
 from rpcnet._core.contracts import conversion, values
 from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet.service import definition_of
@@ -108,6 +109,16 @@ def test_a_declared_error_may_be_bulky() -> None:
 def test_an_invalid_element_of_a_long_list_is_named() -> None:
     with pytest.raises(rpcnet.InvalidArgument, match=r"value\[200\]\.number: expected int"):
         codec_of(list[Row]).decode_arguments(cbor2.dumps([[{"number": 1}] * 200 + [{"number": ""}]]))
+
+
+def test_a_truncated_bulky_message_is_invalid() -> None:
+    with pytest.raises(rpcnet.InvalidArgument, match="the arguments cannot be read"):
+        codec_of(list[float]).decode_arguments(cbor2.dumps([[1.5] * 40_000])[:-1])
+
+
+def test_arrays_count_when_a_part_of_a_message_is_measured() -> None:
+    with pytest.raises(TooLarge):
+        Room(1000).size_of([np.zeros(600, np.uint8)] * 2)
 
 
 MEGABYTE = bytes(1 << 20)
