@@ -33,13 +33,14 @@ def read_pydantic_model(cls: Any) -> Model:
     """Return how to use a subclass of ``BaseModel``.
 
     Raises:
-        Unsupported: pydantic is too old, or an annotation contains an undefined name.
+        Unsupported: pydantic is too old, an annotation contains an undefined name, or a field imports modules.
     """
     version = importlib.import_module("pydantic").VERSION
     if not _validates_by_name(version):
         raise Unsupported(f"pydantic {version} is installed, at least 2.11 is needed")
     if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
+    _reject_imports(cls.__pydantic_core_schema__)
     models = _Models(cls)
     return Model(
         models.fields,
@@ -61,6 +62,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model) -> Model:
     """
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
+    _reject_imports(cls.__pydantic_core_schema__)
     arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
     infos, fields = cls.__pydantic_fields__, plain.fields
     encoders = _adapters(infos, _encoder)
@@ -198,6 +200,11 @@ def _has_code(schema: Any) -> bool:
     )
 
 
+def _reject_imports(schema: Any) -> None:
+    if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in _parts(schema)):
+        raise Unsupported("it has an ImportString, with which a peer could import any module")
+
+
 def _parts(schema: Any) -> Iterator[Mapping[str, Any]]:
     if isinstance(schema, dict):
         is_schema = isinstance(schema.get("type"), str)  # and no dict of fields, which may have any names
@@ -292,15 +299,9 @@ def _member(annotation: Any) -> _Adapter | None:
 
 
 def _encoder(annotation: Any) -> _Adapter | None:
-    """Return the inverse of a type that decodes its input.
-
-    Raises:
-        Unsupported: the type imports what its input names.
-    """
+    """Return the inverse of a type that decodes its input."""
     pydantic = importlib.import_module("pydantic")
     for mark in (annotation, *getattr(annotation, "__metadata__", ())):
-        if isinstance(mark, pydantic.ImportString):
-            raise Unsupported("it has an ImportString, with which a peer could import any module")
         if mark is pydantic.Json or isinstance(mark, pydantic.Json):
             return functools.partial(importlib.import_module("pydantic_core").to_json, by_alias=False, round_trip=True)
         if isinstance(mark, pydantic.EncodedStr):

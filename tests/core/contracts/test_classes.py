@@ -612,9 +612,19 @@ def test_code_in_other_places_does_not_change_an_object_again(value: Any) -> Non
     assert round_trip(type(value), value) == value
 
 
-def test_a_conversion_does_not_let_a_peer_skip_a_correction() -> None:
-    with pytest.raises(InvalidArgument, match=r"p0.country: Payment would change it, and it changes cents on every"):
-        received(Payment, cents=300, country="FR", is_large=False)
+@dataclasses.dataclass
+class Transfer:
+    cents: int
+    needs_approval: bool = False
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+        self.needs_approval = self.cents > 1000
+
+
+def test_a_change_that_follows_from_a_conversion_is_undone_with_it() -> None:
+    arrived = round_trip(Transfer, Transfer(3))
+    assert (arrived.cents, arrived.needs_approval) == (300, False)
 
 
 @dataclasses.dataclass

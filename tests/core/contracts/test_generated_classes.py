@@ -351,12 +351,9 @@ def test_a_peer_gets_nothing_past_the_validators(kind: str, seeds: range) -> Non
                 one.decode_arguments(cbor2.dumps(message))
             if part.code == "correct":
                 holder[part.name] = leaf.untidy
-                try:
-                    (arrived,) = one.decode_arguments(cbor2.dumps(message))
-                except InvalidArgument:
+                (arrived,) = one.decode_arguments(cbor2.dumps(message))
+                if (part, leaf.untidy) in leaves(shape, arrived):
                     assert any(each.converts for each in shape.shapes()), seed
-                else:
-                    assert (part, leaf.untidy) not in leaves(shape, arrived), seed
             holder.clear()
             holder.update(honest)
             attempts += 1

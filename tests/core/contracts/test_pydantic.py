@@ -11,6 +11,7 @@ import functools
 import html
 import itertools
 import threading
+import urllib.parse
 import uuid
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, Literal, NewType, Self, TypeVar
@@ -273,7 +274,16 @@ class Plugins:
     entries: list[pydantic.ImportString[Any]]
 
 
-@pytest.mark.parametrize("cls", [Plugin, Plugins])
+@dataclasses.dataclass
+class Entry:
+    target: pydantic.ImportString[Any]
+
+
+class Registry(BaseModel, revalidate_instances="always"):
+    entries: list[Entry]
+
+
+@pytest.mark.parametrize("cls", [Plugin, Plugins, Registry])
 def test_a_class_with_which_a_peer_could_import_modules_is_rejected_when_declared(cls: type) -> None:
     with pytest.raises(ConfigError, match="it has an ImportString"):
         check_annotation(cls, "here")
@@ -393,6 +403,35 @@ class Stamped(BaseModel):
         return self
 
 
+class Attachment(BaseModel):
+    data: Annotated[bytes, pydantic.AfterValidator(base64.b64decode)] = b""
+
+
+class Link(BaseModel):
+    path: Annotated[str, pydantic.AfterValidator(urllib.parse.unquote)]
+    query: Annotated[str, pydantic.AfterValidator(urllib.parse.unquote)] = ""
+
+
+class Cart(BaseModel):
+    prices: list[int]
+    total: int = 0
+
+    @pydantic.model_validator(mode="after")
+    def _add_up(self) -> Self:
+        self.total = sum(self.prices)
+        return self
+
+
+class Article(BaseModel, str_strip_whitespace=True):
+    tags: list[str]
+
+
+class Event(BaseModel):
+    at: Annotated[dt.datetime, pydantic.AfterValidator(lambda at: at.replace(tzinfo=dt.UTC))] = Field(
+        default_factory=lambda: dt.datetime.fromisoformat("2030-01-02")
+    )
+
+
 def changed(value: Any, **fields: Any) -> Any:
     return value.model_copy(update=fields)
 
@@ -402,9 +441,10 @@ def changed(value: Any, **fields: Any) -> Any:
     [
         (Price(amounts=[0, 100]), r"amounts\[1\]: Price"),
         (Comment(text="<b>"), "text: Comment"),
-        (changed(Comment(text=""), country="FR"), "country: Comment"),
+        (Attachment(data=ENCODED), "data: Attachment"),
+        (Link(path="a%2520b"), "path: Link"),
+        (Link(path="", query="a%2520b"), "query: Link"),
         (Upload(data=ENCODED), "data: Upload"),
-        (changed(Stamped(draft=True), draft=False), "sent_on: Stamped"),
     ],
 )
 def test_the_sender_rejects_a_model_that_its_validators_would_change(value: BaseModel, place: str) -> None:
@@ -414,10 +454,27 @@ def test_the_sender_rejects_a_model_that_its_validators_would_change(value: Base
     assert value.model_dump() == before
 
 
+@pytest.mark.parametrize(
+    ("value", "corrected"),
+    [
+        (changed(Comment(text=""), country="FR"), Comment(text="", country="fr")),
+        (changed(Article(tags=[]), tags=[" a", "b"]), Article(tags=["a", "b"])),
+        (changed(Cart(prices=[1]), prices=[1, 2]), Cart(prices=[1, 2])),
+        (changed(Cart(prices=[1]), prices=[]), Cart(prices=[])),
+        (changed(Stamped(draft=True), draft=False), Stamped(draft=False)),
+        (Event(), Event(at="2030-01-02")),
+    ],
+)
+def test_a_model_that_was_not_validated_since_it_got_a_value_is_corrected(value: Any, corrected: Any) -> None:
+    before = value.model_dump()
+    assert round_trip(type(value), value) == corrected
+    assert value.model_dump() == before
+
+
 def test_a_peer_is_corrected_and_cannot_skip_a_validator() -> None:
     assert received(Comment, {"text": "a", "country": "FR"}) == Comment(text="a", country="fr")
-    with pytest.raises(InvalidArgument, match=r"p0.text: Comment would change it"):
-        received(Comment, {"text": "<script>"})
+    assert received(Comment, {"text": "<script>"}).text == "&lt;script&gt;"  # raw input, as from a call by name
+    assert received(Price, {"amounts": [100]}).amounts == [120]
 
 
 def test_the_old_kind_of_validators_does_not_see_the_objects_of_the_sender() -> None:
