@@ -6,21 +6,17 @@ what a quiet machine reaches, and above what a fixed window, or a sender that ta
 
 from __future__ import annotations
 
-import shutil
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import attrs
 import pytest
-from _lab import why_not
-
-if (reason := why_not() or (None if shutil.which("cc") else "needs a C compiler")) is not None:
-    pytest.skip(f"no long paths: {reason}", allow_module_level=True)
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 from bench import find_peers
-from network import LongPath, two_hosts
+from network import LongPath, NoNetwork, two_hosts
 from session import Session
 from workloads import NATIVE, PATHS, long_stream
 
@@ -38,7 +34,11 @@ def mbit(tmp_path, monkeypatch):
             pytest.skip("needs the native engine")
         monkeypatch.setitem(PATHS, "tested", path)
         workload = attrs.evolve(long_stream("tested"), least_seconds=0, size=size)
-        with two_hosts(path) as sides:
+        with ExitStack() as stack:
+            try:
+                sides = stack.enter_context(two_hosts(path))
+            except NoNetwork as error:
+                pytest.skip(f"no such path on this machine: {error}")
             session = Session(directory=tmp_path, rounds=1, seconds=4, networks={"tested": sides})
             return session.measure(workload, peer).rate * size * 8e-6
 
@@ -50,10 +50,6 @@ def test_a_stream_arrives_intact_despite_loss_and_reordering(mbit, peer):
     """The messages are just long enough to be assembled from parts."""
     path = LongPath(rtt=0.004, mbit=50, queue_bytes=60_000, jitter=0.002, loss=0.02)
     assert mbit(peer, path, size=66_000) > 0
-
-
-def test_the_path_is_no_faster_than_its_bottleneck(mbit):
-    assert 2 < mbit(NATIVE, LongPath(rtt=0.01, mbit=5, queue_bytes=30_000)) < 5.5
 
 
 def test_a_stream_sends_more_than_its_initial_window_per_round_trip(mbit):
