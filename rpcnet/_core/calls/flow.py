@@ -5,8 +5,8 @@ The rules of this file:
 * A sender needs credit. Each value costs its length plus a fixed overhead, so the receiver holds at most its window and
   one more value, however small the values are.
 * The receiver grants new credit for what the application has read, once that is half the initial window.
-* A window doubles if it limits the rate: the application has waited for values, and has read a whole window within two
-  round trips. TCP's receive buffers grow by the same rule. The sender only sees a larger grant.
+* A window doubles if it limits the rate: the application has waited for values, and has read a whole window within four
+  round trips, which it takes if lost packets have to be repeated. The sender only sees a larger grant.
 * A window grows to at most ``MAX_GROWTH_FACTOR`` times its initial size, and all windows of a connection share one
   :class:`GrowthBudget`.
 * A value that arrives without credit is a protocol error.
@@ -145,7 +145,7 @@ class ReceiveWindow:
             self._read += granted
             if self._read < self._size:
                 return 0
-            is_limiting = self._ran_empty and (now - self._since) * self._size < 2 * rtt * self._read
+            is_limiting = self._ran_empty and (now - self._since) * self._size < 4 * rtt * self._read
             if is_limiting and self._budget is not None:
                 growth = min(self._size, MAX_GROWTH_FACTOR * self._initial - self._size, self._budget.left)
                 self._budget.left -= growth

@@ -93,7 +93,7 @@ def test_a_window_doubles_with_each_round_trip_up_to_its_limit() -> None:
 
 
 def test_a_window_that_does_not_limit_the_rate_keeps_its_size() -> None:
-    assert read_window(started(GrowthBudget(1 << 20)), 256, 2.0) == 0
+    assert read_window(started(GrowthBudget(1 << 20)), 256, 4.0) == 0
     assert read_window(started(GrowthBudget(1 << 20)), 256, 1.0, waits=False) == 0
     assert read_window(started(None), 256, 1.0) == 0
 
