@@ -29,6 +29,11 @@ def _is_bool(instance: object, attribute: attrs.Attribute[Any], value: Any) -> N
         raise ConfigError(f"{type(instance).__name__}.{attribute.name} = {value!r}: must be True or False")
 
 
+def _is_congestion_control(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if value not in ("cubic", "bbr"):
+        raise ConfigError(f"{type(instance).__name__}.{attribute.name} = {value!r}: must be 'cubic' or 'bbr'")
+
+
 def _is_limits(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
     if value is None:
         return
@@ -326,6 +331,11 @@ class RpcConfig:
     """
     reconnect_max: float = attrs.field(default=10.0, validator=_between(0.001, 3600))
     """Upper limit of this time, which doubles with every failure. Must not be below ``reconnect_min``."""
+    congestion_control: Literal["cubic", "bbr"] = attrs.field(default="cubic", validator=_is_congestion_control)
+    """How a sender finds the rate of a path. ``"bbr"`` keeps its rate on long paths that lose packets at random.
+
+    It may take more than its share from other traffic. Only the native engine has it; aioquic ignores the setting.
+    """
     resumption: bool = attrs.field(default=True, validator=_is_bool)
     """Whether to issue and use session tickets, with which two nodes reconnect without sending certificates."""
     early_data: bool = attrs.field(default=True, validator=_is_bool)

@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::panic::{catch_unwind, AssertUnwindSafe};
 use std::sync::atomic::Ordering;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use pyo3::exceptions::PyRuntimeError;
@@ -16,12 +15,12 @@ use pyo3::types::{PyBytes, PyList, PyTuple};
 use quinn_proto::{ConnectionError, ConnectionHandle, Dir, Event, FrameStats, StreamEvent, VarInt};
 use rustls::pki_types::CertificateDer;
 
-use crate::congestion::Flight;
 use crate::endpoint::{Endpoint, LinkId, FIRST_STREAMS};
 #[cfg(target_os = "linux")]
 use crate::socket::Local;
 use crate::streams::{stream_id, Input, Streams};
 use crate::tls::Handshake;
+use crate::transport::Transport;
 
 /// Ids that lead to a connection: those that quinn issues at a time, and some that were replaced.
 const MAX_IDS: usize = 16;
@@ -47,14 +46,12 @@ pub struct Link {
     /// Where the peer's datagrams arrive, if the socket is bound to every address.
     #[cfg(target_os = "linux")]
     pub local: Option<Local>,
-    /// Shared with the congestion control.
-    flight: Arc<Flight>,
-    handshake: Handshake,
+    transport: Transport,
+    pub handshake: Handshake,
     /// Streams that the peer may open per direction, in the end.
     max_streams: u32,
     /// Bytes that an unverified peer may still send, and those of them that early data may not use.
     allowance: Option<(usize, usize)>,
-    idle_timeout: Duration,
     /// When the idle timeout began: with input, or with the first output after it.
     active_at: Instant,
     has_spoken: bool,
@@ -96,8 +93,7 @@ impl Link {
         quic: quinn_proto::Connection,
         address: Py<PyTuple>,
         handshake: Handshake,
-        flight: Arc<Flight>,
-        idle_timeout: f64,
+        transport: Transport,
         now: Instant,
     ) -> Self {
         Self {
@@ -109,11 +105,10 @@ impl Link {
             address,
             #[cfg(target_os = "linux")]
             local: None,
-            flight,
+            transport,
             handshake,
             max_streams: FIRST_STREAMS,
             allowance: None,
-            idle_timeout: Duration::from_secs_f64(idle_timeout),
             active_at: now,
             has_spoken: false,
             received: 0,
@@ -172,6 +167,7 @@ impl Link {
 
     /// Note what a datagram has changed. Its source may have become the peer's address.
     pub fn heard(&mut self, now: Instant, source: Option<(SocketAddr, &Bound<'_, PyTuple>)>) {
+        self.transport.follow_reordering(&mut self.quic);
         let stats = self.quic.stats();
         let (lost, stats) = (stats.path.lost_packets, stats.frame_rx);
         let received = frames(&stats) + stats.acks;
@@ -180,7 +176,8 @@ impl Link {
         self.control = control;
         if received != self.received {
             if stats.handshake_done > 0 {
-                self.flight.is_handshaking.store(false, Ordering::Relaxed); // the server has the client's last packet
+                self.transport.flight.is_handshaking.store(false, Ordering::Relaxed);
+                // the server has the client's last packet
             }
             self.received = received;
             self.active_at = now;
@@ -281,7 +278,7 @@ impl Connection {
         let Some(link) = endpoint.links.get_mut(&self.id) else {
             return Ok(None);
         };
-        let in_flight = link.flight.bytes.load(Ordering::Relaxed);
+        let in_flight = link.transport.flight.bytes.load(Ordering::Relaxed);
         (link.has_output, link.streams.has_output) = (false, false);
         link.peer_streams = link.peer_streams();
         endpoint.output.clear();
@@ -297,7 +294,7 @@ impl Connection {
         };
         link.unanswered = 0;
         if !link.spoke(now) {
-            link.flight.bytes.store(in_flight, Ordering::Relaxed); // nobody acknowledges acknowledgements
+            link.transport.flight.bytes.store(in_flight, Ordering::Relaxed); // nobody acknowledges acknowledgements
         }
         let segment_bytes = burst.segment_size.unwrap_or(burst.size);
         Ok(Some(Burst {
@@ -495,11 +492,13 @@ impl Connection {
             let (Some(socket), data) = (socket, &output[..burst.size]) else {
                 break;
             };
-            taken += if burst.is_probe {
-                socket.send_probe(data, burst.to, from)
-            } else {
-                socket.send(data, burst.segment_bytes, burst.to, from)
-            };
+            let sent = socket.send(data, burst.segment_bytes, burst.to, from);
+            taken += sent.datagrams;
+            if sent.is_too_large && !burst.is_probe {
+                if let Some(link) = endpoint.links.get_mut(&self.id) {
+                    link.guarded(|link| link.transport.shrink_datagrams(&mut link.quic, now));
+                }
+            }
         }
         let link = endpoint.links.get_mut(&self.id);
         let at = link.and_then(|link| link.guarded(|link| link.quic.poll_timeout()).flatten());
@@ -541,8 +540,8 @@ impl Connection {
     fn patience(&self, py: Python<'_>, now: f64) -> (f64, f64) {
         let now = self.endpoint.borrow_mut(py).clock.set(now);
         self.with(py, |link| {
-            let left = (link.active_at + link.idle_timeout).saturating_duration_since(now);
-            (left.as_secs_f64(), link.idle_timeout.as_secs_f64())
+            let left = (link.active_at + link.transport.idle_timeout).saturating_duration_since(now);
+            (left.as_secs_f64(), link.transport.idle_timeout.as_secs_f64())
         })
     }
 
@@ -587,7 +586,7 @@ impl Connection {
 
     #[getter]
     fn bytes_in_flight(&self, py: Python<'_>) -> u64 {
-        self.with(py, |link| link.flight.bytes.load(Ordering::Relaxed))
+        self.with(py, |link| link.transport.flight.bytes.load(Ordering::Relaxed))
     }
 
     #[getter]
@@ -615,7 +614,7 @@ fn take_events<'py>(py: Python<'py>, link: &mut Link) -> PyResult<Bound<'py, PyL
                         link.streams.clear();
                     }
                     if link.quic.side().is_server() {
-                        link.flight.is_handshaking.store(false, Ordering::Relaxed);
+                        link.transport.flight.is_handshaking.store(false, Ordering::Relaxed);
                     }
                     link.streams.end_handshake(&mut link.quic);
                     events.append((kind::CONNECTED,))?;
@@ -694,7 +693,13 @@ fn end_of(reason: ConnectionError) -> Option<(u64, bool, String, bool, bool)> {
         ConnectionError::ConnectionClosed(close) => (close.error_code.into(), false, text(&close.reason), true, false),
         ConnectionError::TransportError(error) => (error.code.into(), false, error.reason, false, false),
         ConnectionError::TimedOut => (INTERNAL_ERROR, false, "Idle timeout".into(), false, true),
-        ConnectionError::Reset => (INTERNAL_ERROR, false, "the peer has restarted".into(), true, true),
+        ConnectionError::Reset => (
+            INTERNAL_ERROR,
+            false,
+            "the peer has lost this connection, probably in a restart".into(),
+            true,
+            true,
+        ),
         ConnectionError::VersionMismatch | ConnectionError::CidsExhausted => {
             (INTERNAL_ERROR, false, reason.to_string(), false, false)
         }

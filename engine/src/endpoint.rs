@@ -1,5 +1,8 @@
 //! All connections of one UDP port: finds the connection of each datagram, and opens new ones.
 
+#[cfg(target_os = "linux")]
+mod socket_input;
+
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,35 +15,24 @@ use pyo3::pybacked::PyBackedStr;
 use pyo3::types::{PyBytes, PyTuple};
 use quinn_proto::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn_proto::{ConnectionEvent, ConnectionHandle, DatagramEvent, EndpointConfig, EndpointEvent};
-use quinn_proto::{MtuDiscoveryConfig, ServerConfig, TransportConfig, VarInt};
+use quinn_proto::{ConnectionId, ServerConfig};
 use ring::{hkdf, hmac};
 
-use crate::clock::Clock;
-use crate::congestion::{Congestion, Flight};
-use crate::connection::{caught, engine_error, Link, FULL_BYTES};
-use crate::ids::{Ids, ID_BYTES};
 #[cfg(target_os = "linux")]
-use crate::socket::{Local, Message, Socket, MESSAGES};
+use self::socket_input::SocketInput;
+use crate::clock::Clock;
+use crate::connection::{caught, engine_error, Link};
+use crate::ids::Ids;
+#[cfg(target_os = "linux")]
+use crate::socket::{Local, Socket, Traffic};
 use crate::tls::{Handshake, Ticket, Tls};
+use crate::transport::{Settings, Transport, SAFE_BYTES};
 
 /// Streams that a peer may open per direction before it is verified.
 pub const FIRST_STREAMS: u32 = 128;
-/// Streams that a peer may open before it uses many: the permanent ones, and a few for large results. Quinn allocates
-/// memory for each.
-const LEAST_BIDI_STREAMS: u32 = 80;
-const LEAST_UNI_STREAMS: u32 = 16;
-/// Full datagrams that share memory; a peer can make a few bytes keep that of all of them.
-#[cfg(target_os = "linux")]
-const BLOCK_DATAGRAMS: usize = 8;
 const MAX_UDP_PAYLOAD: u16 = 65527;
-/// A packet is lost if it is this many packets late, or this many round-trip times. RFC 9002 (6.1.1) allows more than
-/// three packets, which a path may reorder within a burst; the time is that of RACK for TCP (RFC 8985, 6.2).
-const REORDERED_PACKETS: u32 = 1 << 10;
-const REORDERED_TIME: f32 = 1.25;
 /// Hosts whose datagram size is remembered.
 const MAX_SIZES: usize = 4096;
-/// Python bounds what it writes; the engine takes everything.
-const UNLIMITED: u64 = 1 << 40;
 
 pub fn value_error(error: impl std::fmt::Display) -> PyErr {
     PyValueError::new_err(error.to_string())
@@ -86,46 +78,6 @@ impl Incoming {
     }
 }
 
-/// The limits of one connection.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-struct Settings {
-    max_datagram_bytes: u16,
-    /// What the path may turn out to carry.
-    max_probe_bytes: u16,
-    window_bytes: u32,
-    idle_timeout: f64,
-}
-
-impl Settings {
-    fn transport(&self, flight: Arc<Flight>) -> PyResult<Arc<TransportConfig>> {
-        let mut config = TransportConfig::default();
-        let window = VarInt::from_u32(self.window_bytes);
-        let idle = Duration::try_from_secs_f64(self.idle_timeout).map_err(value_error)?;
-        let congestion = Congestion::new(self.max_datagram_bytes, flight);
-        let discovery = (self.max_probe_bytes > self.max_datagram_bytes).then(|| {
-            let mut discovery = MtuDiscoveryConfig::default();
-            discovery.upper_bound(self.max_probe_bytes);
-            discovery
-        });
-        config
-            .stream_receive_window(window)
-            .receive_window(window)
-            .send_window(UNLIMITED)
-            .max_concurrent_bidi_streams(LEAST_BIDI_STREAMS.into())
-            .max_concurrent_uni_streams(LEAST_UNI_STREAMS.into())
-            .max_idle_timeout(Some(idle.try_into().map_err(value_error)?))
-            .datagram_receive_buffer_size(None)
-            .crypto_buffer_size(32 << 10)
-            .initial_mtu(self.max_datagram_bytes)
-            .mtu_discovery_config(discovery)
-            .packet_threshold(REORDERED_PACKETS)
-            .time_threshold(REORDERED_TIME)
-            .congestion_controller_factory(Arc::new(congestion));
-        Ok(Arc::new(config))
-    }
-}
-
 fn socket_address(source: &Bound<'_, PyTuple>) -> PyResult<SocketAddr> {
     let (host, port): (PyBackedStr, u16) = source.extract()?;
     let (host, scope) = host.split_once('%').unwrap_or((&host, "0"));
@@ -151,17 +103,28 @@ fn scope_number(scope: &str) -> u32 {
 #[pymethods]
 #[allow(clippy::too_many_arguments)] // Python names what it passes
 impl Endpoint {
+    /// `reset_key` outlives the process, unlike `seed`. `is_signed` checks the signatures that the engine cannot.
     #[new]
-    fn new(seed: &[u8], now: f64, wall_now: f64, max_sessions: usize, ticket_lifetime: f64) -> PyResult<Self> {
+    fn new(
+        seed: &[u8],
+        reset_key: &[u8],
+        now: f64,
+        wall_now: f64,
+        max_sessions: usize,
+        ticket_lifetime: f64,
+        is_signed: Py<PyAny>,
+    ) -> PyResult<Self> {
         let clock = Clock::new(now, wall_now);
-        let tls = Tls::new(clock.dates.clone(), max_sessions, ticket_lifetime);
-        let ids = Ids::new(seed);
+        let tls = Tls::new(clock.dates.clone(), max_sessions, ticket_lifetime, is_signed);
+        let reset_key = hmac::Key::new(hmac::HMAC_SHA256, reset_key);
+        let ids = Ids::new(seed, reset_key.clone());
         let key = |label: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, seed), label);
-        let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, key(b"reset").as_ref())));
+        let mut config = EndpointConfig::new(Arc::new(reset_key));
         let issued = ids.clone();
         let rng_seed = key(b"rng").as_ref().try_into().map_err(value_error)?;
         config
             .cid_generator(move || Box::new(issued.clone()))
+            .min_reset_interval(Duration::ZERO) // Python limits how many it sends
             .supported_versions(vec![1])
             .grease_quic_bit(false) // it tells QUIC from membership datagrams
             .rng_seed(Some(rng_seed));
@@ -183,21 +146,22 @@ impl Endpoint {
             socket: None,
         };
         let any = Settings {
-            max_datagram_bytes: 1200,
+            max_datagram_bytes: SAFE_BYTES,
             max_probe_bytes: 0,
             window_bytes: 1 << 20,
             idle_timeout: 60.0,
+            uses_bbr: false,
         };
-        let (server, _) = endpoint.server_config(&any, Flight::new(), false, false)?;
+        let (server, _) = endpoint.server_config(&Transport::new(&any)?, false, false)?;
         endpoint.quic.set_server_config(Some(server));
         Ok(endpoint)
     }
 
     /// Show another certificate on new connections.
     ///
-    /// The chain is DER, the key PKCS #8.
-    fn set_credentials(&self, chain: Vec<Vec<u8>>, key: Vec<u8>) -> PyResult<()> {
-        self.tls.set_credentials(chain, key).map_err(value_error)
+    /// The chain is DER, the key PKCS #8. `sign` is called instead if it is an RSA key that the engine cannot use.
+    fn set_credentials(&self, chain: Vec<Vec<u8>>, key: Vec<u8>, sign: Py<PyAny>) -> PyResult<()> {
+        self.tls.set_credentials(chain, key, sign).map_err(value_error)
     }
 
     /// Forget this side's half of all tickets that it gave away.
@@ -227,24 +191,17 @@ impl Endpoint {
         let mut config =
             quinn_proto::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(value_error)?));
         let ids = self.ids.clone();
-        let flight = Flight::new();
+        let transport = Transport::new(&settings)?;
         config
-            .transport_config(settings.transport(flight.clone())?)
+            .transport_config(transport.config())
             .initial_dst_cid_provider(Arc::new(move || ids.random()));
         let now = self.clock.set(now);
         self.clock.dates.set_wall(wall_now);
-        let connected = caught(|| self.quic.connect(now, config, remote, &remote.ip().to_string()));
+        let connect = || caught(|| self.quic.connect(now, config, remote, &remote.ip().to_string()));
+        let (connected, ids) = self.ids.issued_by(connect);
         let (handle, quic) = connected.map_err(|text| engine_error(&text))?.map_err(value_error)?;
-        let link = Link::new(
-            handle,
-            quic,
-            address.unbind(),
-            handshake,
-            flight,
-            settings.idle_timeout,
-            now,
-        );
-        Ok(self.add(link.dialled(settings.max_datagram_bytes)))
+        let link = Link::new(handle, quic, address.unbind(), handshake, transport, now);
+        Ok(self.add(link.dialled(settings.max_datagram_bytes), ids))
     }
 
     /// Read and write a non-blocking UDP socket from now on, until `leave_socket` is called.
@@ -258,26 +215,14 @@ impl Endpoint {
         self.socket.iter_mut().for_each(Socket::leave);
     }
 
-    /// Datagrams received and their bytes, datagrams sent and their bytes, and those that the kernel did not take.
     #[cfg(target_os = "linux")]
-    fn traffic(&self) -> (u64, u64, u64, u64, u64) {
-        let traffic = self.socket.as_ref().map(|socket| socket.traffic).unwrap_or_default();
-        let received = (traffic.received, traffic.received_bytes);
-        (
-            received.0,
-            received.1,
-            traffic.sent,
-            traffic.sent_bytes,
-            traffic.refused,
-        )
+    fn traffic(&self) -> Traffic {
+        self.socket.as_ref().map(|socket| socket.traffic).unwrap_or_default()
     }
 
-    /// Read datagrams from the socket, and process those of open connections.
-    ///
-    /// Returns the numbers of the connections, how many datagrams they took, how many exceeded their share of bytes, the
-    /// datagrams that `receive` has to process, and whether more may wait. Raises OSError as sockets do.
+    /// Read datagrams from the socket, and process those of open connections. Raises OSError as sockets do.
     #[cfg(target_os = "linux")]
-    fn read_socket<'py>(&mut self, py: Python<'py>, now: f64) -> PyResult<Input<'py>> {
+    fn read_socket<'py>(&mut self, py: Python<'py>, now: f64) -> PyResult<SocketInput<'py>> {
         let now = self.clock.set(now);
         let mut socket = self.socket.take().ok_or_else(|| value_error("there is no socket"))?;
         let input = self.read_all(py, now, &mut socket);
@@ -342,18 +287,18 @@ impl Endpoint {
         let quic = incoming.take()?;
         let remote = quic.remote_address();
         self.recall_size(remote.ip(), &mut settings);
-        let flight = Flight::new();
-        let (config, handshake) = self.server_config(&settings, flight.clone(), gives_tickets, takes_early)?;
+        let transport = Transport::new(&settings)?;
+        let (config, handshake) = self.server_config(&transport, gives_tickets, takes_early)?;
         let now = self.clock.now();
         self.output.clear();
         let Self {
             quic: endpoint, output, ..
         } = self;
-        let accepted = caught(|| endpoint.accept(quic, now, output, Some(config)).map_err(Box::new));
+        let accept = || caught(|| endpoint.accept(quic, now, output, Some(config)).map_err(Box::new));
+        let (accepted, ids) = self.ids.issued_by(accept);
         let (handle, quic) = match accepted.map_err(|text| engine_error(&text))? {
             Ok(accepted) => accepted,
             Err(error) => {
-                self.ids.take_issued();
                 let answer = error
                     .response
                     .map(|answer| PyBytes::new(py, &self.output[..answer.size]));
@@ -361,14 +306,14 @@ impl Endpoint {
             }
         };
         let source = incoming.source.clone_ref(py);
-        let mut link = Link::new(handle, quic, source, handshake, flight, settings.idle_timeout, now);
+        let mut link = Link::new(handle, quic, source, handshake, transport, now);
         link.allow(allowance, incoming.bytes);
         link.heard(now, Some((remote, incoming.source.bind(py))));
         #[cfg(target_os = "linux")]
         if let Ok(info) = incoming.source.bind(py).getattr("packet_info") {
             link.local = Local::from_info(info.extract()?);
         }
-        let id = self.add(link);
+        let id = self.add(link, ids);
         self.route(id, incoming.first_id.clone());
         Ok(Some(id.into_pyobject(py)?.into_any()))
     }
@@ -377,11 +322,11 @@ impl Endpoint {
     fn retry<'py>(&mut self, py: Python<'py>, incoming: &Incoming) -> PyResult<Option<Bound<'py, PyBytes>>> {
         let quic = incoming.take()?;
         self.output.clear();
-        let answer = caught(|| {
+        let retry = || {
             let answer = self.quic.retry(quic, &mut self.output);
             answer.map_err(|error| self.quic.ignore(error.into_incoming())).ok()
-        });
-        self.ids.take_issued(); // the one in the packet belongs to no connection
+        };
+        let (answer, _) = self.ids.issued_by(|| caught(retry)); // the id in the packet belongs to no connection
         let answer = answer.map_err(|text| engine_error(&text))?;
         Ok(answer.map(|answer| PyBytes::new(py, &self.output[..answer.size])))
     }
@@ -399,65 +344,10 @@ impl Endpoint {
     }
 }
 
-/// What was read from a socket; see `Endpoint::read_socket`.
-#[cfg(target_os = "linux")]
-type Input<'py> = (Vec<LinkId>, usize, usize, Vec<Other<'py>>, bool);
-
-/// A datagram, its source as sockets name it, and the control messages that came with it.
-#[cfg(target_os = "linux")]
-type Other<'py> = (
-    Bound<'py, PyBytes>,
-    Bound<'py, PyTuple>,
-    Vec<(i32, i32, Bound<'py, PyBytes>)>,
-);
-
-#[cfg(target_os = "linux")]
-fn other<'py>(py: Python<'py>, message: &Message, datagram: &[u8]) -> PyResult<Other<'py>> {
-    let (host, port) = (message.source.ip().to_string(), message.source.port());
-    let source = match message.source {
-        SocketAddr::V4(_) => (host, port).into_pyobject(py)?,
-        SocketAddr::V6(source) => (host, port, source.flowinfo(), source.scope_id()).into_pyobject(py)?,
-    };
-    let info = message.info.iter();
-    let control = info.map(|(level, kind, info)| (*level, *kind, PyBytes::new(py, info)));
-    Ok((PyBytes::new(py, datagram), source, control.collect()))
-}
-
-/// Memory for full datagrams that follow each other; a smaller one gets its own.
-#[cfg(target_os = "linux")]
-#[derive(Default)]
-struct Block(BytesMut);
-
-#[cfg(target_os = "linux")]
-impl Block {
-    fn copy(&mut self, datagram: &[u8]) -> BytesMut {
-        if datagram.len() < FULL_BYTES {
-            return datagram.into();
-        }
-        if self.0.capacity() < datagram.len() {
-            self.0 = BytesMut::with_capacity(BLOCK_DATAGRAMS * datagram.len());
-        }
-        self.0.extend_from_slice(datagram);
-        self.0.split()
-    }
-}
-
 /// Return the connection id that a long header is addressed to.
 fn first_id(data: &[u8]) -> Vec<u8> {
     let size = usize::from(data.get(5).copied().unwrap_or(0));
     data.get(6..6 + size).unwrap_or_default().to_vec()
-}
-
-/// Return the connection id that a datagram is addressed to; empty if it has none.
-#[cfg(target_os = "linux")]
-fn destination_id(data: &[u8]) -> &[u8] {
-    let is_long = data.first().is_some_and(|first| first & 0x80 != 0);
-    let (start, size) = if is_long {
-        (6, data.get(5).map_or(0, |&size| usize::from(size)))
-    } else {
-        (1, ID_BYTES)
-    };
-    data.get(start..start + size).unwrap_or_default()
 }
 
 impl Endpoint {
@@ -467,7 +357,7 @@ impl Endpoint {
         let Self { quic, output, .. } = self;
         let event = caught(|| quic.handle(now, remote, None, None, data, output));
         if matches!(event, Ok(Some(DatagramEvent::Response(_)))) {
-            self.ids.take_issued(); // an answer may contain one that belongs to no connection
+            self.ids.forget_issued(); // an answer may contain an id that belongs to no connection
         }
         event
     }
@@ -492,84 +382,9 @@ impl Endpoint {
         self.exchange_events(id);
     }
 
-    /// Read the socket until it is empty or has had its share, and process the datagrams.
-    #[cfg(target_os = "linux")]
-    fn read_all<'py>(&mut self, py: Python<'py>, now: Instant, socket: &mut Socket) -> PyResult<Input<'py>> {
-        let mut input = (Vec::new(), 0, 0, Vec::new(), false);
-        let mut left = MESSAGES;
-        while left > 0 {
-            let messages = match socket.read(left) {
-                Err(_) if left < MESSAGES => return Ok(input), // errors of earlier datagrams stay in the kernel's queue
-                other => other?,
-            };
-            self.process(py, now, socket, &messages, &mut input)?;
-            if !socket.may_have_more {
-                return Ok(input);
-            }
-            left = left.saturating_sub(messages.len());
-        }
-        input.4 = true;
-        Ok(input)
-    }
-
-    /// Process datagrams that connections get from their peers' addresses, and return the others.
-    #[cfg(target_os = "linux")]
-    fn process<'py>(
-        &mut self,
-        py: Python<'py>,
-        now: Instant,
-        socket: &Socket,
-        messages: &[Message],
-        input: &mut Input<'py>,
-    ) -> PyResult<()> {
-        let (links, taken, refused, others, _) = input;
-        let mut known = None; // a peer's datagrams usually follow each other
-        let mut block = Block::default();
-        for (message, datagram) in messages.iter().flat_map(|message| socket.datagrams(message)) {
-            let way = Some((message.source, destination_id(datagram)));
-            let is_known = way == known || self.is_known(message, datagram);
-            known = if is_known { way } else { None };
-            let event = is_known.then(|| self.handle(now, message.source, block.copy(datagram)));
-            let Some(Ok(Some(DatagramEvent::ConnectionEvent(handle, event)))) = event else {
-                others.push(other(py, message, datagram)?);
-                continue;
-            };
-            *taken += 1;
-            match self.deliver(handle, event, datagram) {
-                Some((id, true)) if links.last() == Some(&id) => {}
-                Some((id, true)) => {
-                    if let Some(&last) = links.last() {
-                        self.note_input(last, now, None);
-                    }
-                    links.push(id);
-                }
-                Some((_, false)) => *refused += 1,
-                None => {}
-            }
-        }
-        if let Some(&last) = links.last() {
-            self.note_input(last, now, None);
-        }
-        Ok(())
-    }
-
-    /// Whether a datagram is for an open connection and comes from its peer's address.
-    #[cfg(target_os = "linux")]
-    fn is_known(&mut self, message: &Message, datagram: &[u8]) -> bool {
-        let link = self.by_id.get(destination_id(datagram));
-        let Some(link) = link.and_then(|id| self.links.get_mut(id)) else {
-            return false;
-        };
-        if let (None, Some((_, _, info))) = (link.local, &message.info) {
-            link.local = Local::from_info(info);
-        }
-        link.quic.remote_address() == message.source
-    }
-
     fn server_config(
         &self,
-        settings: &Settings,
-        flight: Arc<Flight>,
+        transport: &Transport,
         gives_tickets: bool,
         takes_early: bool,
     ) -> PyResult<(Arc<ServerConfig>, Handshake)> {
@@ -577,17 +392,17 @@ impl Endpoint {
         let tls = QuicServerConfig::try_from(tls).map_err(value_error)?;
         let mut config = ServerConfig::new(Arc::new(tls), self.token_key.clone());
         config
-            .transport_config(settings.transport(flight.clone())?)
+            .transport_config(transport.config())
             .time_source(self.clock.dates.clone());
         Ok((Arc::new(config), handshake))
     }
 
-    fn add(&mut self, link: Link) -> LinkId {
+    fn add(&mut self, link: Link, ids: Vec<ConnectionId>) -> LinkId {
         let id = self.next_link;
         self.next_link += 1;
         self.by_handle.insert(link.handle, id);
         self.links.insert(id, link);
-        self.assign_ids(id);
+        self.assign_ids(id, ids);
         self.exchange_events(id);
         id
     }
@@ -598,22 +413,24 @@ impl Endpoint {
             return;
         };
         let endpoint = &mut self.quic;
+        let mut ids = Vec::new();
         link.guarded(|link| {
             while let Some(event) = link.quic.poll_endpoint_events() {
                 if event.is_drained() {
                     continue; // `release` says so
                 }
-                if let Some(answer) = endpoint.handle_event(link.handle, event) {
+                let (answer, issued) = self.ids.issued_by(|| endpoint.handle_event(link.handle, event));
+                ids.extend(issued);
+                if let Some(answer) = answer {
                     link.quic.handle_event(answer);
                 }
             }
         });
-        self.assign_ids(id);
+        self.assign_ids(id, ids);
     }
 
-    fn assign_ids(&mut self, link: LinkId) {
-        for id in self.ids.take_issued() {
-            debug_assert_eq!(id.len(), ID_BYTES);
+    fn assign_ids(&mut self, link: LinkId, ids: Vec<ConnectionId>) {
+        for id in ids {
             self.route(link, id.to_vec());
         }
     }
@@ -621,9 +438,16 @@ impl Endpoint {
     fn route(&mut self, link: LinkId, id: Vec<u8>) {
         if let Some(found) = self.links.get_mut(&link) {
             if let Some(old) = found.add_id(id.clone()) {
-                self.by_id.remove(&old);
+                self.unroute(link, &old);
             }
             self.by_id.insert(id, link);
+        }
+    }
+
+    /// A client chooses its first id, so another connection may have the same by now.
+    fn unroute(&mut self, link: LinkId, id: &[u8]) {
+        if self.by_id.get(id) == Some(&link) {
+            self.by_id.remove(id);
         }
     }
 
@@ -636,26 +460,25 @@ impl Endpoint {
     }
 
     /// Remember the size of datagrams that reach a host. After a failed handshake, forget it: they may be lost.
-    fn remember_size(&mut self, quic: &quinn_proto::Connection) {
-        let host = quic.remote_address().ip();
-        let received = quic.stats().frame_rx;
-        if received.stream == 0 && received.handshake_done == 0 {
+    fn remember_size(&mut self, link: &Link) {
+        let host = link.quic.remote_address().ip();
+        if !link.handshake.is_complete() {
             self.sizes.remove(&host);
             return;
         }
         if self.sizes.len() >= MAX_SIZES && !self.sizes.contains_key(&host) {
             self.sizes.clear();
         }
-        self.sizes.insert(host, quic.current_mtu());
+        self.sizes.insert(host, link.quic.current_mtu());
     }
 
     /// Forget a connection.
     pub fn release(&mut self, id: LinkId) {
         if let Some(link) = self.links.remove(&id) {
-            self.remember_size(&link.quic);
+            self.remember_size(&link);
             self.by_handle.remove(&link.handle);
             for one in &link.ids {
-                self.by_id.remove(one);
+                self.unroute(id, one);
             }
             let _ = caught(|| self.quic.handle_event(link.handle, EndpointEvent::drained()));
         }

@@ -1,14 +1,18 @@
 //! Connection ids: derived from a seed, and logged so that the endpoint knows whose they are.
+//!
+//! An id ends with a tag, by which a later process at the same address recognizes it and answers with a stateless reset.
+//! `rpcnet/_net/quic/resets.py` describes the format, which is the same with both engines.
 
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quinn_proto::{ConnectionId, ConnectionIdGenerator};
+use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid};
 use ring::hmac;
 
 /// Bytes in an id of this side; the same with every engine.
 pub const ID_BYTES: usize = 8;
+const RANDOM_BYTES: usize = 6;
 
 /// A source of ids, shared with quinn.
 #[derive(Clone)]
@@ -16,23 +20,31 @@ pub struct Ids(Arc<Mutex<Inner>>);
 
 struct Inner {
     key: hmac::Key,
+    reset_key: hmac::Key,
     count: u64,
     issued: Vec<ConnectionId>,
 }
 
 impl Ids {
-    pub fn new(seed: &[u8]) -> Self {
+    pub fn new(seed: &[u8], reset_key: hmac::Key) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, seed);
         Self(Arc::new(Mutex::new(Inner {
             key,
+            reset_key,
             count: 0,
             issued: Vec::new(),
         })))
     }
 
-    /// Return the ids issued since the last call.
-    pub fn take_issued(&self) -> Vec<ConnectionId> {
-        mem::take(&mut self.lock().issued)
+    /// Run code of quinn's endpoint, and return the ids that it has issued with its result.
+    pub fn issued_by<T>(&self, run: impl FnOnce() -> T) -> (T, Vec<ConnectionId>) {
+        self.forget_issued();
+        let result = run();
+        (result, mem::take(&mut self.lock().issued))
+    }
+
+    pub fn forget_issued(&self) {
+        self.lock().issued.clear();
     }
 
     /// Return an id for the first packet of a client, which belongs to no connection of this side.
@@ -48,8 +60,13 @@ impl Ids {
 impl Inner {
     fn next(&mut self) -> ConnectionId {
         self.count += 1;
-        let tag = hmac::sign(&self.key, &self.count.to_le_bytes());
-        ConnectionId::new(&tag.as_ref()[..ID_BYTES])
+        let random = hmac::sign(&self.key, &self.count.to_le_bytes());
+        self.with_tag(&random.as_ref()[..RANDOM_BYTES])
+    }
+
+    fn with_tag(&self, random: &[u8]) -> ConnectionId {
+        let tag = hmac::sign(&self.reset_key, random);
+        ConnectionId::new(&[random, &tag.as_ref()[..ID_BYTES - RANDOM_BYTES]].concat())
     }
 }
 
@@ -59,6 +76,11 @@ impl ConnectionIdGenerator for Ids {
         let id = inner.next();
         inner.issued.push(id);
         id
+    }
+
+    fn validate(&self, id: &ConnectionId) -> Result<(), InvalidCid> {
+        let is_ours = id.len() == ID_BYTES && *id == self.lock().with_tag(&id[..RANDOM_BYTES]);
+        is_ours.then_some(()).ok_or(InvalidCid)
     }
 
     fn cid_len(&self) -> usize {

@@ -7,12 +7,16 @@
 mod clock;
 mod congestion;
 mod connection;
+mod delivery;
 mod endpoint;
 mod ids;
+mod reordering;
+mod signatures;
 #[cfg(target_os = "linux")]
 mod socket;
 mod streams;
 mod tls;
+mod transport;
 
 use pyo3::prelude::*;
 
@@ -23,5 +27,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<endpoint::Incoming>()?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<tls::Ticket>()?;
+    #[cfg(target_os = "linux")]
+    module.add_class::<socket::Traffic>()?;
     Ok(())
 }

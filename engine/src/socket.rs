@@ -2,15 +2,24 @@
 //!
 //! The kernel joins received datagrams that follow each other, and splits those to send (udp(7), UDP_GRO, UDP_SEGMENT).
 //! A datagram that it does not take is lost and counted; QUIC repeats what matters.
+//!
+//! * Whether the kernel splits datagrams is tried once, at the start. If it refuses a batch later, only that batch is sent
+//!   one by one: the cause may be one route, one peer or one moment.
+//! * Datagrams are not fragmented (RFC 9000, 14). The kernel refuses those that exceed the MTU that it knows for the path.
 
 use std::io::{Error, ErrorKind, Result};
 use std::mem::{size_of, zeroed};
-use std::net::SocketAddr;
-use std::os::fd::RawFd;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::{AsRawFd, RawFd};
 use std::ptr::null_mut;
+use std::sync::OnceLock;
+use std::time::Duration;
 
 use libc::{c_int, cmsghdr, in6_pktinfo, in_pktinfo, iovec, mmsghdr, msghdr, socklen_t};
+use pyo3::prelude::*;
 use socket2::{SockAddr, SockAddrStorage};
+
+use crate::transport::SAFE_BYTES;
 
 /// Messages to read at a time; each holds datagrams of one source and size that follow each other.
 pub const MESSAGES: usize = 8;
@@ -20,8 +29,8 @@ const BULK_BYTES: usize = 16 << 10;
 const BULK_READS: u32 = 16;
 /// Space for control messages, aligned as they need it: an address and a size, each with its header.
 const CONTROL_WORDS: usize = 12;
-/// After this many errors, the kernel or the device cannot split datagrams; other errors are rare.
-const MAX_SPLIT_ERRORS: u32 = 16;
+/// What the kernel says if it, a device or a route cannot split datagrams.
+const UNSUPPORTED: [i32; 4] = [libc::EIO, libc::EINVAL, libc::ENOPROTOOPT, libc::EOPNOTSUPP];
 /// A local address that no longer exists.
 const GONE: [i32; 3] = [libc::EINVAL, libc::EADDRNOTAVAIL, libc::ENETUNREACH];
 const CLOSED: RawFd = -1;
@@ -29,6 +38,7 @@ const CLOSED: RawFd = -1;
 type Control = [u64; CONTROL_WORDS];
 
 /// What was received and sent, as the port counts it.
+#[pyclass(frozen, get_all)]
 #[derive(Clone, Copy, Default)]
 pub struct Traffic {
     pub received: u64,
@@ -36,6 +46,17 @@ pub struct Traffic {
     pub sent: u64,
     pub sent_bytes: u64,
     pub refused: u64,
+    /// Whether the kernel splits batches: it can, and has not refused the last one as unsupported.
+    pub is_batching: bool,
+}
+
+/// What became of datagrams that were passed to the kernel.
+#[derive(Default)]
+pub struct Sent {
+    pub datagrams: usize,
+    bytes: usize,
+    /// Whether some were refused because they exceed the MTU of the path.
+    pub is_too_large: bool,
 }
 
 /// One of this machine's addresses, which answers to a peer must come from.
@@ -73,7 +94,6 @@ pub struct Socket {
     descriptor: RawFd,
     space: Vec<u8>,
     can_split: bool,
-    split_errors: u32,
     /// How many of the next reads take one message.
     bulk_reads: u32,
     /// Whether the last `read` returned as many messages as it may.
@@ -87,14 +107,22 @@ impl Socket {
         let join: c_int = 1;
         // Before Linux 5.0 this fails, and every datagram is a message.
         let _ = set_option(descriptor, libc::SOL_UDP, libc::UDP_GRO, join);
+        set_fragmentation(descriptor, libc::IP_PMTUDISC_DO);
+        static CAN_SPLIT: OnceLock<bool> = OnceLock::new();
+        let can_split = *CAN_SPLIT.get_or_init(|| {
+            let is_known = option(descriptor, libc::SOL_UDP, libc::UDP_SEGMENT).is_ok();
+            is_known && try_splitting().unwrap_or(true)
+        });
         Self {
             descriptor,
             space: Vec::new(),
-            can_split: true,
-            split_errors: 0,
+            can_split,
             bulk_reads: 0,
             may_have_more: false,
-            traffic: Traffic::default(),
+            traffic: Traffic {
+                is_batching: can_split,
+                ..Traffic::default()
+            },
         }
     }
 
@@ -127,7 +155,7 @@ impl Socket {
             header.msg_iov = &raw mut parts[index];
             header.msg_iovlen = 1;
             header.msg_control = (&raw mut controls[index]).cast();
-            header.msg_controllen = size_of::<Control>();
+            header.msg_controllen = size_of::<Control>() as _;
         }
         // SAFETY: the headers describe memory that outlives the call.
         let count = unsafe { libc::recvmmsg(self.descriptor, headers.as_mut_ptr(), most as u32, 0, null_mut()) };
@@ -169,97 +197,135 @@ impl Socket {
         each.map(move |datagram| (message, datagram))
     }
 
-    /// Send datagrams that follow each other; return how many the kernel has taken.
-    pub fn send(&mut self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<Local>) -> usize {
+    /// Send datagrams that follow each other.
+    pub fn send(&mut self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<Local>) -> Sent {
         let count = data.len().div_ceil(segment_bytes);
-        let joined = (count > 1 && self.can_split).then(|| self.try_send(data, Some(segment_bytes), to, from));
-        let (taken, bytes) = match joined {
-            Some(Ok(())) => (count, data.len()),
-            Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => (0, 0),
-            other => {
-                if other.is_some() {
-                    // an old kernel, a device without checksums, or the error of an earlier datagram
-                    self.split_errors += 1;
-                    self.can_split = self.split_errors < MAX_SPLIT_ERRORS;
+        let split = || send_message(self.descriptor, data, Some(segment_bytes), to, from);
+        let sent = match (count > 1 && self.can_split).then(split) {
+            None => self.send_each(data, segment_bytes, to, from),
+            Some(Ok(())) => {
+                self.traffic.is_batching = true;
+                Sent {
+                    datagrams: count,
+                    bytes: data.len(),
+                    is_too_large: false,
                 }
-                let each = data.chunks(segment_bytes);
-                let sent = each.filter(|datagram| self.send_one(datagram, to, from));
-                sent.fold((0, 0), |(count, bytes), datagram| (count + 1, bytes + datagram.len()))
+            }
+            Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => Sent::default(),
+            Some(Err(error)) => {
+                let sent = self.send_each(data, segment_bytes, to, from);
+                self.traffic.is_batching &= !(is_one_of(&error, &UNSUPPORTED) && sent.datagrams == count);
+                sent
             }
         };
-        self.traffic.sent += taken as u64;
-        self.traffic.sent_bytes += bytes as u64;
-        self.traffic.refused += (count - taken) as u64;
-        taken
+        self.traffic.sent += sent.datagrams as u64;
+        self.traffic.sent_bytes += sent.bytes as u64;
+        self.traffic.refused += (count - sent.datagrams) as u64;
+        sent
     }
 
-    /// Send a datagram that is lost if it is too large for the path.
-    pub fn send_probe(&mut self, data: &[u8], to: SocketAddr, from: Option<Local>) -> usize {
-        let (level, name, never) = match to {
-            SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE),
-            SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE),
-        };
-        let before = option(self.descriptor, level, name);
-        let is_set = before.is_ok() && set_option(self.descriptor, level, name, never).is_ok();
-        let taken = self.send(data, data.len(), to, from);
-        if let (true, Ok(before)) = (is_set, before) {
-            let _ = set_option(self.descriptor, level, name, before);
+    fn send_each(&self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<Local>) -> Sent {
+        let mut sent = Sent::default();
+        for datagram in data.chunks(segment_bytes) {
+            match self.send_one(datagram, to, from) {
+                Ok(()) => {
+                    sent.datagrams += 1;
+                    sent.bytes += datagram.len();
+                }
+                Err(error) => sent.is_too_large |= is_one_of(&error, &[libc::EMSGSIZE]),
+            }
         }
-        taken
+        sent
     }
 
     /// Send one datagram. An error may belong to an earlier one, so it is tried again, once.
-    fn send_one(&self, data: &[u8], to: SocketAddr, from: Option<Local>) -> bool {
-        let Err(error) = self.try_send(data, None, to, from) else {
-            return true;
-        };
-        let is_gone = error.raw_os_error().is_some_and(|code| GONE.contains(&code));
-        let from = if is_gone { None } else { from };
-        error.kind() != ErrorKind::WouldBlock && self.try_send(data, None, to, from).is_ok()
+    fn send_one(&self, data: &[u8], to: SocketAddr, from: Option<Local>) -> Result<()> {
+        let send = |from| send_message(self.descriptor, data, None, to, from);
+        match send(from) {
+            Err(error) if is_one_of(&error, &[libc::EMSGSIZE]) && data.len() <= SAFE_BYTES.into() => {
+                // QUIC has no smaller datagrams, and must ignore ICMP messages that ask for them (RFC 9000, 14.2.1).
+                set_fragmentation(self.descriptor, libc::IP_PMTUDISC_WANT);
+                let result = send(from);
+                set_fragmentation(self.descriptor, libc::IP_PMTUDISC_DO);
+                result
+            }
+            Err(error) if error.kind() != ErrorKind::WouldBlock => send(from.filter(|_| !is_one_of(&error, &GONE))),
+            result => result,
+        }
     }
+}
 
-    fn try_send(&self, data: &[u8], segment_bytes: Option<usize>, to: SocketAddr, from: Option<Local>) -> Result<()> {
-        let name = SockAddr::from(to);
-        let mut part = iovec {
-            iov_base: data.as_ptr().cast_mut().cast(), // the kernel only reads it
-            iov_len: data.len(),
-        };
-        let mut control: Control = [0; CONTROL_WORDS];
-        // SAFETY: all zeros are valid for this structure.
-        let mut header: msghdr = unsafe { zeroed() };
-        header.msg_name = name.as_ptr().cast_mut().cast();
-        header.msg_namelen = name.len();
-        header.msg_iov = &raw mut part;
-        header.msg_iovlen = 1;
-        header.msg_control = (&raw mut control).cast();
-        let mut used = 0;
-        match from {
-            Some(Local::V4(ip)) => {
-                // SAFETY: all zeros are valid for this structure.
-                let mut info: in_pktinfo = unsafe { zeroed() };
-                info.ipi_spec_dst.s_addr = u32::from_ne_bytes(ip);
-                used += add_control(&mut control, used, libc::IPPROTO_IP, libc::IP_PKTINFO, info);
-            }
-            Some(Local::V6(ip, interface)) => {
-                let info = in6_pktinfo {
-                    ipi6_addr: libc::in6_addr { s6_addr: ip },
-                    ipi6_ifindex: interface,
-                };
-                used += add_control(&mut control, used, libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, info);
-            }
-            None => {}
+fn is_one_of(error: &Error, codes: &[i32]) -> bool {
+    error.raw_os_error().is_some_and(|code| codes.contains(&code))
+}
+
+/// Send a batch to a socket of this process, and return whether it arrives split; an error without a loopback device.
+///
+/// Linux before 4.18, and some sandboxes, ignore the request and send one large datagram.
+fn try_splitting() -> Result<bool> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let address = socket.local_addr()?;
+    socket.connect(address)?;
+    socket.set_read_timeout(Some(Duration::from_millis(50)))?;
+    let mut data = [0; 2 * SAFE_BYTES as usize];
+    send_message(socket.as_raw_fd(), &data, Some(SAFE_BYTES.into()), address, None)?;
+    Ok(socket.recv(&mut data)? == usize::from(SAFE_BYTES))
+}
+
+/// Set what happens to datagrams above the MTU; the modes have the same numbers in both versions of IP.
+fn set_fragmentation(descriptor: RawFd, mode: c_int) {
+    if set_option(descriptor, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, mode).is_err() {
+        let _ = set_option(descriptor, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode);
+    }
+}
+
+fn send_message(
+    descriptor: RawFd,
+    data: &[u8],
+    segment_bytes: Option<usize>,
+    to: SocketAddr,
+    from: Option<Local>,
+) -> Result<()> {
+    let name = SockAddr::from(to);
+    let mut part = iovec {
+        iov_base: data.as_ptr().cast_mut().cast(), // the kernel only reads it
+        iov_len: data.len(),
+    };
+    let mut control: Control = [0; CONTROL_WORDS];
+    // SAFETY: all zeros are valid for this structure.
+    let mut header: msghdr = unsafe { zeroed() };
+    header.msg_name = name.as_ptr().cast_mut().cast();
+    header.msg_namelen = name.len();
+    header.msg_iov = &raw mut part;
+    header.msg_iovlen = 1;
+    header.msg_control = (&raw mut control).cast();
+    let mut used = 0;
+    match from {
+        Some(Local::V4(ip)) => {
+            // SAFETY: all zeros are valid for this structure.
+            let mut info: in_pktinfo = unsafe { zeroed() };
+            info.ipi_spec_dst.s_addr = u32::from_ne_bytes(ip);
+            used += add_control(&mut control, used, libc::IPPROTO_IP, libc::IP_PKTINFO, info);
         }
-        if let Some(size) = segment_bytes {
-            used += add_control(&mut control, used, libc::SOL_UDP, libc::UDP_SEGMENT, size as u16);
+        Some(Local::V6(ip, interface)) => {
+            let info = in6_pktinfo {
+                ipi6_addr: libc::in6_addr { s6_addr: ip },
+                ipi6_ifindex: interface,
+            };
+            used += add_control(&mut control, used, libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, info);
         }
-        header.msg_controllen = used;
-        // SAFETY: the header describes memory that outlives the call.
-        let sent = unsafe { libc::sendmsg(self.descriptor, &raw const header, 0) };
-        if sent < 0 {
-            Err(Error::last_os_error())
-        } else {
-            Ok(())
-        }
+        None => {}
+    }
+    if let Some(size) = segment_bytes {
+        used += add_control(&mut control, used, libc::SOL_UDP, libc::UDP_SEGMENT, size as u16);
+    }
+    header.msg_controllen = used as _; // the lengths have other types with musl
+                                       // SAFETY: the header describes memory that outlives the call.
+    let sent = unsafe { libc::sendmsg(descriptor, &raw const header, 0) };
+    if sent < 0 {
+        Err(Error::last_os_error())
+    } else {
+        Ok(())
     }
 }
 
@@ -277,7 +343,8 @@ unsafe fn read_control(header: &msghdr, message: &mut Message) {
             }
             (level @ libc::IPPROTO_IP, kind @ libc::IP_PKTINFO)
             | (level @ libc::IPPROTO_IPV6, kind @ libc::IPV6_PKTINFO) => {
-                let size = one.cmsg_len - libc::CMSG_LEN(0) as usize;
+                #[allow(clippy::unnecessary_cast)] // not with musl
+                let size = one.cmsg_len as usize - libc::CMSG_LEN(0) as usize;
                 message.info = Some((level, kind, std::slice::from_raw_parts(data, size).to_vec()));
             }
             _ => {}
@@ -295,7 +362,7 @@ fn add_control<T>(control: &mut Control, used: usize, level: c_int, kind: c_int,
     // SAFETY: the message fits, as checked, and `used` is a sum of sizes that keep it aligned.
     unsafe {
         let header = control.as_mut_ptr().cast::<u8>().add(used).cast::<cmsghdr>();
-        (*header).cmsg_len = length;
+        (*header).cmsg_len = length as _;
         (*header).cmsg_level = level;
         (*header).cmsg_type = kind;
         libc::CMSG_DATA(header).cast::<T>().write_unaligned(content);

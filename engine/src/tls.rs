@@ -23,6 +23,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, NamedGroup, SignatureScheme, SupportedProtocolVersion};
 
 use crate::clock::Dates;
+use crate::signatures::{PythonKey, PythonVerifier};
 
 const ALPN: &[u8] = b"rpcnet/1";
 const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
@@ -36,11 +37,12 @@ pub struct Tls {
     provider: Arc<CryptoProvider>,
     dates: Arc<Dates>,
     identity: Arc<Identity>,
+    fallback: Arc<PythonVerifier>,
     pub sessions: Arc<Sessions>,
 }
 
 impl Tls {
-    pub fn new(dates: Arc<Dates>, max_sessions: usize, lifetime: f64) -> Self {
+    pub fn new(dates: Arc<Dates>, max_sessions: usize, lifetime: f64, is_signed: Py<PyAny>) -> Self {
         #[allow(deprecated)] // for want of post-quantum key exchange, which rpcnet does not use yet
         let mut provider = ring::default_provider();
         provider.kx_groups = vec![ring::kx_group::X25519];
@@ -52,15 +54,16 @@ impl Tls {
         Self {
             provider: Arc::new(provider),
             identity: Arc::default(),
+            fallback: Arc::new(PythonVerifier(is_signed)),
             sessions: Arc::new(Sessions::new(dates.clone(), max_sessions, lifetime)),
             dates,
         }
     }
 
     /// Show another certificate from now on. Tickets from before stay valid.
-    pub fn set_credentials(&self, chain: Vec<Vec<u8>>, key: Vec<u8>) -> Result<(), String> {
+    pub fn set_credentials(&self, chain: Vec<Vec<u8>>, key: Vec<u8>, sign: Py<PyAny>) -> Result<(), String> {
         let key = PrivateKeyDer::try_from(key).map_err(|e| e.to_string())?;
-        let key = ring::sign::any_supported_type(&key).map_err(|e| e.to_string())?;
+        let key = ring::sign::any_supported_type(&key).unwrap_or_else(|_| Arc::new(PythonKey(Arc::new(sign))));
         let chain = chain.into_iter().map(CertificateDer::from).collect();
         *lock(&self.identity.0) = Some(Arc::new(CertifiedKey::new(chain, key)));
         Ok(())
@@ -110,6 +113,7 @@ impl Tls {
     fn verifier(&self) -> Arc<PeerVerifier> {
         Arc::new(PeerVerifier {
             provider: self.provider.clone(),
+            fallback: self.fallback.clone(),
             has_checked: AtomicBool::new(false),
         })
     }
@@ -149,6 +153,10 @@ impl Handshake {
                 verifier: Some(verifier.clone()),
             };
         }
+    }
+
+    pub fn is_complete(&self) -> bool {
+        matches!(self.state, State::Complete { .. })
     }
 
     /// Whether the handshake is complete, and the peer has shown no certificate in it.
@@ -204,6 +212,7 @@ impl ResolvesClientCert for Identity {
 #[derive(Debug)]
 struct PeerVerifier {
     provider: Arc<CryptoProvider>,
+    fallback: Arc<PythonVerifier>,
     has_checked: AtomicBool,
 }
 
@@ -216,7 +225,10 @@ impl PeerVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         self.has_checked.store(true, Ordering::Relaxed);
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, signature, algorithms)
+        verify_tls13_signature(message, cert, signature, algorithms).or_else(|error| {
+            let is_valid = self.fallback.accepts(cert, message, signature);
+            is_valid.then(HandshakeSignatureValid::assertion).ok_or(error)
+        })
     }
 
     fn schemes(&self) -> Vec<SignatureScheme> {

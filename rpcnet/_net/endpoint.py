@@ -231,6 +231,7 @@ class Endpoint:
             accept_early=self._accept,
             wall_clock=environment.wall_clock,
             token_bytes=environment.token_bytes,
+            hostname=environment.hostname(),
             engine=engine_name(getattr(environment, "usual_engine", None)),  # only simulated ones have it
         )
 

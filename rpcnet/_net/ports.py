@@ -55,6 +55,11 @@ class PortStatistics:
     """Datagrams for which the network reported that nothing listens there; counted on Linux and in simulations."""
     network_errors: int = 0
     """Datagrams for which it reported another error, such as an unreachable host; counted on Linux."""
+    segmentation_offload: bool = False
+    """Whether many datagrams are sent with one system call, which takes a third of the processor time.
+
+    True with the native engine on Linux 4.18 or newer, unless the device or route of the last batch did not support it.
+    """
 
 
 @attrs.frozen
@@ -127,6 +132,17 @@ class ProbingPort(DatagramPort, Protocol):
         ...
 
 
+class SocketTraffic(Protocol):
+    """The datagrams that a :class:`SocketUser` has read and written; see :class:`PortStatistics`."""
+
+    received: int
+    received_bytes: int
+    sent: int
+    sent_bytes: int
+    refused: int
+    is_batching: bool
+
+
 class SocketUser(Protocol):
     """Reads and writes the socket of a port itself, many datagrams at a time."""
 
@@ -138,9 +154,7 @@ class SocketUser(Protocol):
         """Never touch the socket again, because it is about to be closed."""
         ...
 
-    def traffic(self) -> tuple[int, int, int, int, int]:
-        """Return the datagrams received and their bytes, those sent and their bytes, and those that were refused."""
-        ...
+    def traffic(self) -> SocketTraffic: ...
 
 
 @runtime_checkable

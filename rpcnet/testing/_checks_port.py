@@ -138,7 +138,7 @@ def _is_counted(value: Any) -> bool:
 
 
 def _numbers(statistics: PortStatistics) -> tuple[int, ...]:
-    return attrs.astuple(statistics)
+    return attrs.astuple(statistics, filter=lambda field, _: field.name != "segmentation_offload")
 
 
 @attrs.define(eq=False)

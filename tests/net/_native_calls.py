@@ -16,11 +16,18 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from rpcnet._net.quic import _native as native
 from rpcnet._net.security.identity import Security
+from rpcnet._net.security.signatures import is_signed
 
 T = TypeVar("T")
 
 CLIENT, SERVER = ("10.0.0.1", 7946), ("10.0.0.2", 7946)
-LIMITS = {"max_datagram_bytes": 1200, "max_probe_bytes": 1400, "window_bytes": 1 << 20, "idle_timeout": 60.0}
+LIMITS = {
+    "max_datagram_bytes": 1200,
+    "max_probe_bytes": 1400,
+    "window_bytes": 1 << 20,
+    "idle_timeout": 60.0,
+    "uses_bbr": False,
+}
 REJECTED = (TypeError, ValueError, OverflowError, KeyError)
 DECIDED = "this connection was already decided about"
 
@@ -32,6 +39,7 @@ NUMBERS = (0, 1, 4, 127, 1 << 16, (1 << 32) - 1, (1 << 62) - 1, 1 << 62, (1 << 6
 SECONDS = (1e-9, 1e10, 1e300, -1.0, -1e300, math.nan, math.inf, -math.inf)
 ANYTHING = (*NUMBERS, *SECONDS, True, None, b"", b"x" * 3000, "x", "\ud800", [], [b"0"], (), ("host", 1), {})
 SETTINGS = (
+    {**LIMITS, "uses_bbr": True},
     *({**LIMITS, "idle_timeout": seconds} for seconds in SECONDS),
     *(
         {**LIMITS, name: number}
@@ -45,6 +53,7 @@ USUAL: dict[str, tuple[object, ...]] = {
     "settings": (LIMITS, *SETTINGS),
     "chain": (CHAIN, [], [b"0"]),
     "key": (KEY, KEY[:-1], b""),
+    "sign": (bytes, int, None),
     "ticket": (None,),
     "is_early": (False, True),
     "gives_tickets": (False, True),
@@ -91,12 +100,15 @@ class Calls:
         self._program = iter(program)
         self._rng = Random(program)
         self.now = 0.0
-        self.ends = {at: native.Endpoint(bytes([at[1] & 1]) * 32, 0.0, 1e9, 100, 3600.0) for at in (CLIENT, SERVER)}
+        self.ends = {
+            at: native.Endpoint(bytes([at[1] & 1]) * 32, b"reset", 0.0, 1e9, 100, 3600.0, is_signed)
+            for at in (CLIENT, SERVER)
+        }
         self.connections: dict[tuple[str, int], list[native.Connection]] = {CLIENT: [], SERVER: []}
         self.kept: dict[tuple[str, int], list[object]] = {CLIENT: [], SERVER: []}
         """Datagrams, tickets, first packets and ids, to be passed again at any time."""
         for end in self.ends.values():
-            end.set_credentials(CHAIN, KEY)
+            end.set_credentials(CHAIN, KEY, bytes)
 
     def play(self) -> None:
         """Make the calls of the program."""
@@ -178,7 +190,7 @@ class Calls:
     def check(self) -> None:
         """Open another connection, and send data on it."""
         for at, end in self.ends.items():
-            end.set_credentials(CHAIN, KEY)
+            end.set_credentials(CHAIN, KEY, bytes)
             for connection in self.connections[at]:
                 connection.release()
             self.connections[at].clear()

@@ -41,6 +41,9 @@ class TrustingSecurity:
     real: Security
     issues_per_process: bool = True
 
+    def reset_key(self, place: str) -> bytes:
+        return self.real.reset_key(place)
+
     def refresh(self, now: float, wall_now: float) -> int:
         return 0
 

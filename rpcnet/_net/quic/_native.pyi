@@ -1,4 +1,5 @@
 # The functions of the native QUIC engine; rpcnet/_net/quic/native_endpoint.py is their only user.
+from collections.abc import Callable
 from typing import Any, Self, TypeAlias, final
 
 __version__: str
@@ -23,14 +24,32 @@ SocketInput: TypeAlias = tuple[
 class Ticket: ...
 
 @final
+class Traffic:
+    received: int
+    received_bytes: int
+    sent: int
+    sent_bytes: int
+    refused: int
+    is_batching: bool
+
+@final
 class Incoming:
     @property
     def is_proved(self) -> bool: ...
 
 @final
 class Endpoint:
-    def __new__(cls, seed: bytes, now: float, wall_now: float, max_sessions: int, ticket_lifetime: float) -> Self: ...
-    def set_credentials(self, chain: list[bytes], key: bytes) -> None: ...
+    def __new__(
+        cls,
+        seed: bytes,
+        reset_key: bytes,
+        now: float,
+        wall_now: float,
+        max_sessions: int,
+        ticket_lifetime: float,
+        is_signed: Callable[[bytes, int, bytes, bytes], bool],
+    ) -> Self: ...
+    def set_credentials(self, chain: list[bytes], key: bytes, sign: Callable[[bytes], bytes]) -> None: ...
     def clear_sessions(self) -> None: ...
     @property
     def session_count(self) -> int: ...
@@ -46,7 +65,7 @@ class Endpoint:
     # Only on Linux:
     def use_socket(self, descriptor: int) -> None: ...
     def leave_socket(self) -> None: ...
-    def traffic(self) -> tuple[int, int, int, int, int]: ...
+    def traffic(self) -> Traffic: ...
     def read_socket(self, now: float) -> SocketInput: ...
     def receive(self, data: bytes, source: _Address, now: float) -> int | Incoming | bytes | None: ...
     def accept(

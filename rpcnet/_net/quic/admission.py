@@ -12,8 +12,8 @@ The rules of this file:
 * IPv6 addresses count by their first 64 bits, which identify a site.
 * Rejected clients are told why. Without room for another connection, the handshake is completed first, so that the
   reason is authenticated. Without room for another handshake, the first packet is answered with the reason, which costs
-  no memory. Packets above the rate limit are dropped, because the client repeats them and mostly gets in; after several
-  attempts it gets the reason too.
+  no memory. Packets above the rate limit are dropped, because the client repeats them and mostly gets in; after a little
+  more than a second it gets the reason too.
 * Every message names the limit and its value.
 """
 
@@ -24,11 +24,13 @@ import ipaddress
 from collections import OrderedDict
 
 from rpcnet import _attrs as attrs
+from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address
 from rpcnet.config import RpcConfig
 
 _SHARE = 4
-_MAX_ORIGINS = 4096
+_MAX_ORIGINS = _MAX_DELAYED = 4096
+_MAX_DELAY = 1.2  # clients repeat a first packet after 0.2, 0.6 and 1.4 seconds
 _LONG_HEADER, _TYPE_MASK, _EARLY_TYPE = 0x80, 0x30, 0x10
 
 
@@ -42,7 +44,7 @@ class Verdict(enum.Enum):
     REFUSE = enum.auto()
     """Answer with :attr:`Admission.reason` and forget the packet."""
     DELAY = enum.auto()
-    """Drop the packet, so that the client repeats it; if it has done so often, answer as for REFUSE."""
+    """Drop the packet, so that the client repeats it; if it has waited long, answer as for REFUSE."""
 
 
 @attrs.define(eq=False)
@@ -103,6 +105,7 @@ class Admission:
         self._unproved = 0
         self._unproved_rate = _Allowance(rate, rate, 0.0)
         self._answers = _Allowance(rate, rate, 0.0)
+        self._delayed_since: BoundedDict[bytes, float] = BoundedDict(_MAX_DELAYED)
         self._verified = 0
         self.reason = ""
         """The limit that caused the last rejection."""
@@ -142,6 +145,12 @@ class Admission:
     def _refuse(self, reason: str) -> Verdict:
         self.reason = reason
         return Verdict.REFUSE
+
+    def has_waited(self, connection_id: bytes, now: float) -> bool:
+        """Record that a first packet was delayed; return whether its client has tried long enough to be told why."""
+        if connection_id not in self._delayed_since:
+            self._delayed_since[connection_id] = now
+        return now - self._delayed_since[connection_id] > _MAX_DELAY
 
     def may_answer(self, now: float) -> bool:
         """Return whether a rejection may be answered; False if there were too many answers lately."""

@@ -28,6 +28,7 @@ from .engine import (
 from .engine import SessionTicket as EngineTicket
 from .first import RetryTokens, packet_number, version_negotiation
 from .link import LinkHandler, QuicLink
+from .resets import TOKEN_BYTES
 from .tickets import Ticket
 
 _FIRST_CID_BYTES = range(8, 21)  # RFC 9000, 7.2 and 17.2
@@ -48,7 +49,9 @@ class AioquicEndpoint(QuicEndpoint):
     ) -> Engine:
         if ticket is not None:
             configuration = with_ticket(configuration, cast(EngineTicket, ticket.session), early=early)
-        engine = Engine(configuration, self._route_to(link), keep_ticket=self._identity.keeper(link))
+        engine = Engine(
+            configuration, self._route_to(link), keep_ticket=self._identity.keeper(link), resets=self._resets
+        )
         engine.connect(address, now)
         return engine
 
@@ -57,9 +60,7 @@ class AioquicEndpoint(QuicEndpoint):
         if first == 0x40:  # short header
             link = self._routes.get(data[1 : 1 + CID_BYTES])
             if link is None:
-                self._count.unknown_connection += 1
-                if again := self._goodbyes.again(data[1 : 1 + CID_BYTES], now):
-                    self._port.send(again)
+                self._receive_unknown(data, source, now)
                 return
         elif first == 0xC0 and len(data) > 6:  # long header
             link = self._routes.get(data[6 : 6 + data[5]])
@@ -70,6 +71,18 @@ class AioquicEndpoint(QuicEndpoint):
             self._count.garbage += 1
             return
         self._feed(link, data, source, now)
+
+    def _receive_unknown(self, data: bytes, source: Address, now: float) -> None:
+        """Handle a datagram with a short header and an unknown id, which may be a stateless reset."""
+        token = data[1:][-TOKEN_BYTES:]
+        link = self._routes.get(token)
+        if link is not None and link.closed is None and link.address == source:
+            engine = cast(Engine, link.engine)
+            if engine.reset_token == token:
+                engine.end_by_reset()
+                self._touch(link)
+                return
+        self._answer_unknown(data[1 : 1 + CID_BYTES], self._resets.answer(data), source, now)
 
     def awaits(self, data: bytes) -> bool:
         is_long = data[0] & 0x80 and len(data) > 6
@@ -141,6 +154,7 @@ class AioquicEndpoint(QuicEndpoint):
                 find_ticket=lambda name: cast("EngineTicket | None", self._identity.find(link, name)),
                 keep_ticket=self._identity.keeper(link),
                 takes_early=self._config.early_data,
+                resets=self._resets,
             ),
             source,
             now,
@@ -184,6 +198,8 @@ class AioquicEndpoint(QuicEndpoint):
             elif isinstance(event, HandshakeCompleted):
                 if link.closing is None:  # it may have been cancelled just before
                     self._authenticate(link)
+                if engine.reset_token:  # only a client has one by now
+                    self._route_to(link)(engine.reset_token)
             elif isinstance(event, ConnectionIdRetired):
                 self._unroute(link, event.connection_id)
             elif link.handler is not None and link.carries_data:

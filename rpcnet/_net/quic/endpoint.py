@@ -52,6 +52,7 @@ from .connection import Connection, Ended
 from .first import refusal
 from .identity import DialKey, EndpointIdentity
 from .link import NEVER, EarlyLinkHandler, LinkHandler, LinkStatistics, QuicLink, StreamsExhausted
+from .resets import StatelessResets
 from .statistics import EndpointCounters, EndpointStatistics
 from .tickets import Ticket
 
@@ -104,6 +105,7 @@ class QuicEndpoint(ABC):
         accept_early: the same for a peer that sends before the handshake is complete, and is identified by a ticket;
             None without support for early data.
         clock: returns the time on the scale of the ``now`` arguments, for output that takes several bursts.
+        hostname: the name of this machine; see ``resets.py``.
     """
 
     engine: str
@@ -118,6 +120,7 @@ class QuicEndpoint(ABC):
         *,
         accept_early: Callable[[QuicLink], EarlyLinkHandler] | None = None,
         clock: Callable[[], float] = trio.current_time,
+        hostname: str = "",
     ) -> None:
         self.on_dirty: Callable[[], None] | None = None
         """Called when the first link has something to send, so that the pump flushes."""
@@ -140,6 +143,7 @@ class QuicEndpoint(ABC):
         self._dirty: list[QuicLink] = []
         self._timers = Timers[QuicLink]()
         self._goodbyes = ClosedConnections(config.idle_timeout)
+        self._resets = StatelessResets(identity.security.reset_key(f"{hostname} {port.local_address}"))
         self._is_closed = False
         self._log_at: dict[str, float] = {}
         self._count = EndpointCounters()
@@ -289,11 +293,22 @@ class QuicEndpoint(ABC):
             link.touched = True
             self._touched.append(link)
 
+    def _answer_unknown(self, connection_id: bytes, reset: bytes | None, source: Address, now: float) -> None:
+        """Tell the sender of a datagram with a short header that its connection is over, if it was one of this port."""
+        self._count.unknown_connection += 1
+        if again := self._goodbyes.again(connection_id, now):
+            self._port.send(again)
+        elif reset is not None and self._resets.may_send(now):
+            self._count.resets += 1
+            self._port.send([(reset, source)])
+
     def _turn_away(self, data: bytes, source: Address, now: float, *, is_patient: bool) -> None:
-        """Tell a rejected client which limit it has reached; if retrying may help, only after several attempts."""
+        """Tell a rejected client which limit it has reached; if retrying may help, only after a while."""
         reason = self._admission.reason
         self._warn(_NO_ROOM, format_address(source), reason)
-        answer = refusal(data, reason, is_patient=is_patient) if self._admission.may_answer(now) else None
+        if is_patient and not self._admission.has_waited(data[6 : 6 + data[5]], now):
+            return
+        answer = refusal(data, reason) if self._admission.may_answer(now) else None
         if answer is not None:
             self._port.send([(answer, source)])
 

@@ -44,6 +44,7 @@ from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import (
     NetworkAddress,
     QuicConnectionError,
+    QuicConnectionId,
     QuicConnectionState,
     QuicReceiveContext,
 )
@@ -66,6 +67,7 @@ from rpcnet._net.security.certificates import Credentials
 
 from .connection import Ended
 from .fast import FastConnection
+from .resets import ID_BYTES, StatelessResets
 
 __all__ = [
     "ALPN",
@@ -87,7 +89,7 @@ __all__ = [
 ]
 
 ALPN = "rpcnet/1"
-CID_BYTES = 8
+CID_BYTES = ID_BYTES
 CONNECTION_REFUSED: int = QuicErrorCode.CONNECTION_REFUSED
 """QUIC's code for a connection that the server rejects."""
 IDLE_MESSAGE = "Idle timeout"
@@ -98,6 +100,7 @@ Configuration = QuicConfiguration
 """The engine's settings, from :func:`configure`."""
 
 _MAX_HANDSHAKE_BYTES = 32 << 10
+_RESET_MESSAGE = "the peer has lost this connection, probably in a restart"
 _CIPHERS = [
     tls.CipherSuite.AES_128_GCM_SHA256,  # half the cost of AES-256 where the CPU has AES
     tls.CipherSuite.AES_256_GCM_SHA384,
@@ -122,6 +125,7 @@ class Engine(FastConnection):
         find_ticket: on a server, returns the other half of a ticket that the client presents, if it exists.
         keep_ticket: called with received tickets, or with the sent one; None to use no tickets.
         takes_early: on a server, whether the sent tickets allow early data.
+        resets: makes the connection ids and their tokens; None for random ones.
     """
 
     def __init__(
@@ -134,6 +138,7 @@ class Engine(FastConnection):
         find_ticket: Callable[[bytes], SessionTicket | None] | None = None,
         keep_ticket: Callable[[SessionTicket], None] | None = None,
         takes_early: bool = False,
+        resets: StatelessResets | None = None,
     ) -> None:
         super().__init__(
             configuration=configuration,
@@ -150,6 +155,9 @@ class Engine(FastConnection):
         self.lost_early: bool = False
         """Set when the peer has rejected early data."""
         self._route = route
+        self._resets = resets
+        self._renew_ids(self._host_cids)
+        self.host_cid = self._local_initial_source_connection_id = self._host_cids[0].cid
         route(self.host_cid)
 
     # --- for the rest of rpcnet
@@ -179,6 +187,17 @@ class Engine(FastConnection):
     def connection_ids(self) -> list[bytes]:
         """Every connection id that datagrams to this connection may carry now, except the client's first."""
         return [issued.cid for issued in self._host_cids]
+
+    @property
+    def reset_token(self) -> bytes:
+        """The end of a datagram with which the peer can say that it has lost this connection; empty if it cannot."""
+        return self._peer_cid.stateless_reset_token or b""
+
+    def end_by_reset(self) -> None:
+        """End the connection, because the peer has sent :attr:`reset_token`."""
+        if self.ended is None:
+            code = QuicErrorCode.INTERNAL_ERROR
+            self.ended = Ended(code, is_application=False, message=_RESET_MESSAGE, by_peer=True, is_silent=True)
 
     @property
     def paced_until(self) -> float | None:
@@ -293,9 +312,19 @@ class Engine(FastConnection):
         self.allows_streams = True
 
     def _replenish_connection_ids(self) -> None:
+        before = len(self._host_cids)
         super()._replenish_connection_ids()
+        self._renew_ids(self._host_cids[before:])
         for connection_id in self.connection_ids:
             self._route(connection_id)
+
+    def _renew_ids(self, unsent: list[QuicConnectionId]) -> None:
+        """Replace random ids and tokens by those that a later process recognizes."""
+        if self._resets is not None:
+            for issued in unsent:
+                issued.cid = self._resets.new_id()
+                if issued.stateless_reset_token is not None:  # the first id of a client has none
+                    issued.stateless_reset_token = self._resets.token_of(issued.cid)
 
     def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
         start = buf.tell()

@@ -13,6 +13,8 @@ Both pass the same tests. The native engine differs in this:
 
 * A peer may open 80 bidirectional and 16 unidirectional streams at first, and more as it uses them, up to the same
   limit, but at least 147.
+* It waits longer for late packets on paths that reorder them, and can use BBR; aioquic always uses its own loss-based
+  congestion control.
 * Early data is limited to six datagrams; the rest follows with the end of the handshake.
 * A first packet that breaks the rules of QUIC is dropped without creating a connection.
 * Data on a new stream may be delivered before older data on other streams, even without packet loss.
@@ -136,6 +138,7 @@ def open_endpoint(
     accept_early: Callable[[QuicLink], EarlyLinkHandler] | None = None,
     clock: Callable[[], float] = trio.current_time,
     token_bytes: Callable[[int], bytes] = os.urandom,
+    hostname: str = "",
     engine: str | None = None,
 ) -> QuicEndpoint:
     """Return an endpoint for all QUIC connections of a port.
@@ -151,6 +154,7 @@ def open_endpoint(
             None without support for early data.
         clock: returns the time on the scale of the ``now`` arguments, for output that takes several bursts.
         token_bytes: returns random bytes.
+        hostname: the name of this machine; see ``resets.py``.
         engine: ``aioquic`` or ``native``; None for :func:`engine_name`.
 
     Raises:
@@ -158,10 +162,14 @@ def open_endpoint(
     """
     if (engine or engine_name()) == "aioquic":
         identity = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure)
-        return AioquicEndpoint(port, identity, config, accept, accept_early=accept_early, clock=clock)
+        return AioquicEndpoint(
+            port, identity, config, accept, accept_early=accept_early, clock=clock, hostname=hostname
+        )
 
     from .native_endpoint import NativeEndpoint, configure_native  # noqa: PLC0415 - needs the optional module
 
     proved = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure_native)
     seed = token_bytes(_SEED_BYTES)
-    return NativeEndpoint(port, proved, config, accept, accept_early=accept_early, clock=clock, seed=seed)
+    return NativeEndpoint(
+        port, proved, config, accept, accept_early=accept_early, clock=clock, hostname=hostname, seed=seed
+    )

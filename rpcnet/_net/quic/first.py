@@ -29,7 +29,6 @@ from .fast_packets import TAG_BYTES, write_varint
 _HASH = cipher_suite_hash(INITIAL_CIPHER_SUITE)
 _INITIAL = 0xC0
 _NUMBER_BYTES = 2
-_MANY_TRIES = 4
 _CONNECTION_CLOSE = b"\x1c"
 
 
@@ -53,16 +52,14 @@ def _first_keys(connection_id: bytes, label: bytes) -> CryptoContext:
     return keys
 
 
-def refusal(data: bytes, reason: str, *, is_patient: bool) -> bytes | None:
+def refusal(data: bytes, reason: str) -> bytes | None:
     """Return the answer to a first packet that is rejected (RFC 9000, 5.2.2); None to send none.
 
     Args:
         data: the datagram that starts with the packet.
         reason: a short message.
-        is_patient: whether to answer only a client that has repeated the packet for about a second.
     """
-    number = packet_number(data)
-    if number is None or (is_patient and number < _MANY_TRIES):
+    if packet_number(data) is None:
         return None
     header = pull_quic_header(Buffer(data=data), CID_BYTES)
     words = reason.encode()

@@ -17,13 +17,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from rpcnet import _attrs as attrs
 from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.ports import ProbingPort, SocketPort
 from rpcnet._net.security.certificates import Credentials
+from rpcnet._net.security.signatures import is_signed, sign
 
 from . import _native as native
 from .admission import Verdict
@@ -119,7 +120,13 @@ class NativeEndpoint(QuicEndpoint):
         super().__init__(*args, **options)
         config = self._config
         self._native = native.Endpoint(
-            seed, self._clock(), self._identity.wall_clock(), config.max_resumable_peers, config.ticket_lifetime
+            seed,
+            self._resets.key,
+            self._clock(),
+            self._identity.wall_clock(),
+            config.max_resumable_peers,
+            config.ticket_lifetime,
+            is_signed,
         )
         self._credentials: Credentials | None = None
         self._generation = 0
@@ -140,12 +147,13 @@ class NativeEndpoint(QuicEndpoint):
         if credentials is not self._credentials:
             self._credentials = credentials
             chain = [one.public_bytes(Encoding.DER) for one in (credentials.certificate, *credentials.chain)]
-            key = credentials.private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
-            self._native.set_credentials(chain, key)
+            key = credentials.private_key
+            self._native.set_credentials(chain, credentials.key_bytes(), lambda message: sign(key, message)[1])
         if self._generation != self._identity.generation:
             self._generation = self._identity.generation
             self._native.clear_sessions()
-        return {**settings.limits, "max_probe_bytes": self._max_probe_bytes(address[0])}
+        uses_bbr = self._config.congestion_control == "bbr"
+        return {**settings.limits, "uses_bbr": uses_bbr, "max_probe_bytes": self._max_probe_bytes(address[0])}
 
     def _max_probe_bytes(self, host: str) -> int:
         """Return what the port says about a host, or has said within the last second."""
@@ -250,9 +258,8 @@ class NativeEndpoint(QuicEndpoint):
             self._count.datagrams += 1
             self._repeat_goodbye(closed)
         elif not is_long and data and data[0] & 0xC0 == 0x40:
-            self._count.unknown_connection += 1
-            if again := self._goodbyes.again(connection_id, now):
-                self._port.send(again)
+            # Only the engine knows that no connection has the id; a damaged datagram of an open one gets here too.
+            self._answer_unknown(connection_id, answer, source, now)
         elif answer is not None and is_long and int.from_bytes(data[1:5], "big") != VERSION:
             self._count.unknown_version += 1
             self._port.send([(answer, source)])

@@ -43,6 +43,8 @@ class EndpointStatistics:
     """Datagrams dropped, and connections closed, because of a limit on connections, handshakes or their size."""
     engine_errors: int
     """Links that ended with an unexpected error, in the engine or in rpcnet."""
+    resets: int = 0
+    """Datagrams answered with a stateless reset, because their connection ended with an earlier process."""
 
 
 @attrs.define(eq=False)
@@ -62,6 +64,7 @@ class EndpointCounters:
     retried: int = 0
     refused: int = 0
     engine_errors: int = 0
+    resets: int = 0
 
     def snapshot(
         self, engine: str, *, read_directly: int, links: int, accepted: int, handshaking: int

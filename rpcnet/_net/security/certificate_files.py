@@ -39,6 +39,7 @@ from .certificates import (
     key_flaw,
 )
 from .secrets_file import MAX_FILE_BYTES, read_key_lines, read_private, without_bom
+from .signatures import can_sign
 
 _CHECK_INTERVAL = 1.0
 _MAX_CHAIN_BYTES = 12 << 10
@@ -167,6 +168,8 @@ class CertificateFiles:
         private_key = read_key(key)
         if private_key.public_key() != certificate.public_key():
             raise SecurityError(f"key file {key}: does not match the first certificate in {cert}")
+        if not can_sign(private_key, certificate):
+            raise SecurityError(f"key file {key}: its signatures cannot be verified with the certificate in {cert}")
         if self._identity is not None and (found := identity_in(certificate, self._what)) != self._identity:
             was = self._identity.uri
             raise SecurityError(f"certificate file {cert}: now belongs to {found.uri}, not to {was}; restart the node")

@@ -24,6 +24,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from OpenSSL import crypto
 
@@ -66,6 +67,10 @@ class Credentials:
     """Seconds since 1970 after which new connections should use a new certificate."""
     chain: tuple[x509.Certificate, ...] = ()
     """The authorities between the leaf and one that the peers know, starting with the leaf's issuer."""
+
+    def key_bytes(self) -> bytes:
+        """Return the private key as PKCS #8, not encrypted."""
+        return self.private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
 
 
 @attrs.frozen

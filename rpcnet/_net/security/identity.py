@@ -176,6 +176,18 @@ class Security(ABC):
             SecurityError: there are none.
         """
 
+    def reset_key(self, place: str) -> bytes:
+        """Return the key with which a process ends the connections of an earlier one at the same place.
+
+        Args:
+            place: names the host and the address; two running processes never have the same.
+        """
+        return derive_key(self._lasting_secret(), self._cluster, f"stateless reset at {place}", 32)
+
+    def _lasting_secret(self) -> bytes:
+        """Return a secret that the process has again after a restart, if there is one."""
+        return os.urandom(32)
+
     def check_bind(self, address: str) -> None:  # noqa: B027 - most secrets are valid for every address
         """Reject an address that this security is not meant for.
 
@@ -273,6 +285,9 @@ class _Files(Security):
         if name != self.name:
             raise SecurityError(f"node name {name!r}: the certificate belongs to node {self.name!r}")
 
+    def _lasting_secret(self) -> bytes:
+        return self._files.credentials.key_bytes()
+
     def refresh(self, now: float, wall_now: float) -> int:
         """Reload changed files."""
         return self._files.refresh(now, wall_now)
@@ -316,6 +331,9 @@ class _SharedSecret(Security):
     def issues_per_process(self) -> bool:
         """Always true: no key is ever stored."""
         return True
+
+    def _lasting_secret(self) -> bytes:
+        return self._ca.private_bytes_raw()
 
     def check_bind(self, address: str) -> None:
         """Reject addresses that other machines can reach, if the secret is only this user's."""

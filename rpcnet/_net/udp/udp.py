@@ -4,7 +4,8 @@ The rules of this file:
 
 * The reader empties the socket and then waits once for readability: three times as fast as awaiting every datagram.
 * The native engine reads and writes the socket itself on Linux (``engine/src/socket.rs``). Python still waits for it,
-  sends membership datagrams, reads its errors and closes it.
+  sends membership datagrams, reads its errors and closes it. The engine switches fragmentation off; a membership
+  datagram that exceeds the MTU of its path is fragmented nevertheless.
 * A datagram that the kernel does not accept is lost and counted; QUIC and membership repeat what matters.
 * On Linux, the socket's error queue (ip(7), IP_RECVERR) reports undelivered datagrams. The socket stays readable until
   the queue is empty, so the reader empties it whenever it was woken without a datagram, or after an error. Other
@@ -25,13 +26,14 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
 import trio
 
+from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import (
     Address,
     format_address,
@@ -61,7 +63,7 @@ _EXTENDED_ERROR = struct.Struct("=IB11x2x")  # sock_extended_err: errno and orig
 _ORIGINS_OF_NETWORK = (2, 3)  # ICMP and ICMPv6
 _OFFENDERS_IPV4, _OFFENDERS_IPV6 = slice(20, 24), slice(24, 40)  # in sockaddr_in and sockaddr_in6 after it
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # Linux, ip(7) and ipv6(7); not in the socket module
-_NEVER_FRAGMENT = 3  # IP_PMTUDISC_PROBE
+_FRAGMENT_IF_NEEDED, _NEVER_FRAGMENT = 1, 3  # IP_PMTUDISC_WANT and IP_PMTUDISC_PROBE
 _ANCILLARY_BYTES = 256
 _MAX_ERRORS_AT_ONCE = 256
 _MAX_REFUSED = 256
@@ -162,9 +164,11 @@ class UdpPort:
                 size += sendto(data, address)
             except BlockingIOError:  # the buffer is full; as on any network, the datagram is lost
                 continue
-            except OSError:  # of this datagram, or of an earlier one; reporting clears it
+            except OSError as error:  # of this datagram, or of an earlier one; reporting clears it
+                is_too_large = error.errno == errno.EMSGSIZE and self._user is not None
                 try:
-                    size += sendto(data, to_socket(address))
+                    with self._fragmenting(_FRAGMENT_IF_NEEDED) if is_too_large else contextlib.nullcontext():
+                        size += sendto(data, to_socket(address))
                 except OSError:  # EMSGSIZE, ENETUNREACH, or EPERM from a firewall
                     continue
             taken += 1
@@ -175,11 +179,16 @@ class UdpPort:
 
     def send_probe(self, data: bytes, address: Address) -> int:
         """Send a datagram that is lost if it needs fragmentation; return how many the kernel accepted."""
+        with self._fragmenting(_NEVER_FRAGMENT):
+            return self.send([(data, address)])
+
+    @contextlib.contextmanager
+    def _fragmenting(self, mode: int) -> Iterator[None]:
         level, option = self._fragmentation
         before = self._socket.getsockopt(level, option)
-        self._socket.setsockopt(level, option, _NEVER_FRAGMENT)
+        self._socket.setsockopt(level, option, mode)
         try:
-            return self.send([(data, address)])
+            yield
         finally:
             self._socket.setsockopt(level, option, before)
 
@@ -214,17 +223,27 @@ class UdpPort:
             self._socket.close()
 
     def statistics(self) -> PortStatistics:
-        lent = (0, 0, 0, 0, 0) if self._user is None else self._user.traffic()
-        received, received_bytes, sent, sent_bytes, refused = lent
-        return PortStatistics(
-            datagrams_received=self._received + received,
-            bytes_received=self._received_bytes + received_bytes,
-            datagrams_sent=self._sent + sent,
-            bytes_sent=self._sent_bytes + sent_bytes,
-            datagrams_refused=self._refused + refused,
+        own = PortStatistics(
+            datagrams_received=self._received,
+            bytes_received=self._received_bytes,
+            datagrams_sent=self._sent,
+            bytes_sent=self._sent_bytes,
+            datagrams_refused=self._refused,
             datagrams_overflowed=self._count_overflowed(),
             refusals=self._refusals,
             network_errors=self._network_errors,
+        )
+        if self._user is None:
+            return own
+        lent = self._user.traffic()
+        return attrs.evolve(
+            own,
+            datagrams_received=self._received + lent.received,
+            bytes_received=self._received_bytes + lent.received_bytes,
+            datagrams_sent=self._sent + lent.sent,
+            bytes_sent=self._sent_bytes + lent.sent_bytes,
+            datagrams_refused=self._refused + lent.refused,
+            segmentation_offload=lent.is_batching,
         )
 
     def _count_overflowed(self) -> int:
