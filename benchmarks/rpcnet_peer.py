@@ -140,9 +140,8 @@ class RpcnetPeer:
             max_running_handlers=max(settings.in_flight, 10_000),
             max_connections_per_address=MANY,
             max_handshakes_per_second=MANY,
+            congestion_control="bbr" if settings.congestion_control == "bbr" else "cubic",
         )
-        if settings.congestion_control != "cubic":
-            self._limits = attrs.evolve(self._limits, congestion_control=settings.congestion_control)
 
     def _node(self, name: str, *, resumption: bool = True, services: Sequence[object] = ()) -> rpcnet.Node:
         address = self._settings.address

@@ -296,12 +296,17 @@ class RpcConfig:
     refused and tries again. A handshake takes about 1.5 ms of a core.
     """
     send_watermark_bytes: int = attrs.field(default=4 << 20, validator=_between(65536, 1 << 30))
-    """A sender waits while more than this is unacknowledged on one connection."""
+    """A sender waits while more than this is unacknowledged on one connection. Grows on long paths."""
     stream_window_bytes: int = attrs.field(default=1 << 20, validator=_between(1024, 1 << 30))
-    """Unread bytes that one stream of requests or results may buffer here. Beyond this, the sender waits.
+    """Unread bytes that one stream may buffer here. Beyond this, the sender waits. Grows on long paths.
 
     Each value counts as its encoded length plus 64 bytes. The window may be exceeded by one value, so a stream buffers
-    at most this plus ``max_message_bytes``.
+    at most its window plus ``max_message_bytes``.
+    """
+    window_growth_bytes: int = attrs.field(default=32 << 20, validator=_between(0, 1 << 30))
+    """Bytes by which the stream windows of one connection may grow together, and by which its watermark may grow.
+
+    They grow while they limit the rate, each to at most 16 times its setting. 0 keeps them fixed.
     """
     max_request_bytes: int = attrs.field(default=256 << 20, validator=_between(65536, 1 << 40))
     """Bytes of requests above ``lane_limit_bytes`` that one peer may have in flight here. Further ones wait there.
