@@ -27,7 +27,7 @@ from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.call_meter import CallMeter
 from rpcnet._core.timers import WakeUps
 from rpcnet._net.quic.endpoint import EndpointStatistics, QuicEndpoint, QuicLink
-from rpcnet._net.quic.engines import engine_name, open_endpoint
+from rpcnet._net.quic.engines import engine_name, open_endpoint, report_traffic
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.dialling import DialledSession, Dialler, Pause
 from rpcnet._net.rpc.reverse_session import TwoWay
@@ -177,6 +177,7 @@ class Endpoint:
         self._config, self._hello, self._role = config, hello, role
         self._accepted: dict[ServerSession, None] = {}
         self._unused = trio.lowlevel.ParkingLot()
+        self._usual_engine: str | None = getattr(environment, "usual_engine", None)  # only simulated ones have it
         self._quic = self._open_quic(security, name, environment)
         is_node = role is Role.NODE
         self._sealer = _sealer(security, environment, is_node=is_node)
@@ -232,7 +233,7 @@ class Endpoint:
             wall_clock=environment.wall_clock,
             token_bytes=environment.token_bytes,
             hostname=environment.hostname(),
-            engine=engine_name(getattr(environment, "usual_engine", None)),  # only simulated ones have it
+            engine=engine_name(self._usual_engine),
         )
 
     @property
@@ -425,6 +426,7 @@ class Endpoint:
     def close(self) -> None:
         """Close the port; call this when no task reads it any more."""
         self._dialler.is_closed = True
+        self._report_traffic()
         self._port.close()
 
     # --- for membership
@@ -474,6 +476,11 @@ class Endpoint:
             if self._keys is not None:
                 self._keys.look()
             self._report_refused()
+            self._report_traffic()
+
+    def _report_traffic(self) -> None:
+        if self._usual_engine is None:  # a simulation uses aioquic on purpose
+            report_traffic(self._quic.engine, self._port)
 
     def _check_sessions(self, interval: float) -> None:
         # Not part of the task: its loop variable would keep a closed connection in memory.
