@@ -348,8 +348,9 @@ def test_an_invalid_argument_is_reported_with_method_and_parameter(
 
 def test_deeply_nested_arguments_are_rejected() -> None:
     method = method_of("s.m", needed("a", ANY))
+    depth = 700 if sys.version_info < (3, 12) else 1400  # since then, a comprehension takes no frame of its own
     with pytest.raises(Misfit, match=r"s\.m: .*too deeply"):
-        arguments(method, VALUES, [], f'{{"a": {"[" * 700}{"]" * 700}}}')
+        arguments(method, VALUES, [], f'{{"a": {"[" * depth}{"]" * depth}}}')
 
 
 def test_a_stream_is_not_given_as_an_argument() -> None:

@@ -238,7 +238,7 @@ SUBMIT = describe_method(definition_of(Printing).methods["submit"])
         ({**SUBMIT, "result": {"type": "class", "name": "Book"}}, "no class is called 'Book'"),
         ({**SUBMIT, "result": {"type": "enum", "name": "Page"}}, "no enum is called 'Page'"),
         ({**SUBMIT, "result": {"type": "literal", "values": [[]]}}, "not the value of a literal: []"),
-        ({**SUBMIT, "result": {"type": "literal", "values": [{"bytes": "7"}]}}, "non-hexadecimal number"),
+        ({**SUBMIT, "result": {"type": "literal", "values": [{"bytes": "7x"}]}}, "non-hexadecimal number"),
         ({**SUBMIT, "definitions": {"Page": {"kind": "group"}}}, ".definitions['Page'].kind: expected Literal"),
         ({**SUBMIT, "parameters": [{"name": "job"}]}, ".parameters[0].type: missing"),
     ],
