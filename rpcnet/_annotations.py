@@ -19,11 +19,12 @@ import dataclasses
 import datetime as dt
 import decimal
 import enum
+import functools
 import types
 import typing
 import uuid
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rpcnet import _attrs as attrs
@@ -37,6 +38,7 @@ from ._services.text_types import text_type
 from .errors import ConfigError
 
 __all__ = [
+    "COLLECTIONS",
     "LEAF_TYPES",
     "PLAIN_TYPES",
     "Description",
@@ -44,6 +46,7 @@ __all__ = [
     "Unsupported",
     "check_annotation",
     "class_fields",
+    "collection_maker",
     "describe",
     "fields_of",
     "is_plain_stream",
@@ -121,7 +124,23 @@ _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     dict: (Form.DICT, dict, 2),
     collections.abc.Mapping: (Form.DICT, collections.abc.Mapping, 2),
     collections.abc.MutableMapping: (Form.DICT, dict, 2),
+    collections.deque: (Form.LIST, collections.deque, 1),
+    collections.OrderedDict: (Form.DICT, collections.OrderedDict, 2),
+    collections.defaultdict: (Form.DICT, collections.defaultdict, 2),
+    collections.Counter: (Form.DICT, collections.Counter, 1),
 }
+COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter)
+"""The classes that are sent as a list or dict, and created from that."""
+_FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
+"""The types of values for which the factory of a ``defaultdict`` is evident."""
+
+_INSTEAD = {
+    "builtins.object": "write Any for plain data, or a union of the classes",
+    "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
+    "pydantic.types.Secret": "write SecretStr or SecretBytes",
+    "pydantic.networks.NameEmail": "write EmailStr, and send the name beside it",
+}
+"""What to write for classes that FastAPI accepts."""
 
 _KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
@@ -199,8 +218,7 @@ def describe(annotation: Any) -> Description:
     if origin is tuple or annotation is tuple:
         return _describe_tuple(annotation)
     if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
-        form, runtime, count = _CONTAINERS[origin or annotation]
-        return Description(form, runtime, typing.get_args(annotation) or (Any,) * count)
+        return _describe_container(origin or annotation, typing.get_args(annotation))
     array = read_array_type(annotation)
     if array is not None:
         return Description(Form.ARRAY, array[0], array[1:])
@@ -209,9 +227,8 @@ def describe(annotation: Any) -> Description:
     if isinstance(origin, type) and _is_class(origin):
         return _describe_generic(origin, typing.get_args(annotation))
     if origin is not None:
-        raise Unsupported(
-            "generic types other than list, set, frozenset, tuple, dict, Sequence, Mapping cannot be sent"
-        )
+        containers = "list, set, frozenset, tuple, dict, Sequence, Mapping and those of collections"
+        raise Unsupported(f"generic types other than {containers} cannot be sent{_instead(origin)}")
     if isinstance(annotation, type):
         return _describe_class(annotation)
     if isinstance(annotation, typing.TypeVar):
@@ -237,8 +254,27 @@ def _describe_class(cls: type) -> Description:
         return Description(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
-        "msgspec structs, pydantic models, paths, IP addresses, URLs and arrays"
+        "msgspec structs, pydantic models, paths, IP addresses, URLs and arrays" + _instead(cls)
     )
+
+
+def _instead(cls: Any) -> str:
+    advice = _INSTEAD.get(f"{cls.__module__}.{getattr(cls, '__name__', '')}")
+    return "" if advice is None else f"; {advice}"
+
+
+def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Description:
+    form, runtime, count = _CONTAINERS[cls]
+    arguments = arguments or (Any,) * count
+    if cls is collections.defaultdict and _base(arguments[-1]) not in _FACTORIES:
+        raise Unsupported("its factory is not sent, and only follows from values such as int or list; write dict")
+    return Description(form, runtime, (*arguments, int) if cls is collections.Counter else arguments)
+
+
+def collection_maker(described: Description) -> Callable[[Any], Any]:
+    """Return the function that creates one of the ``COLLECTIONS`` from a list or dict."""
+    factory = (_base(described.arguments[-1]),) if described.type is collections.defaultdict else ()
+    return functools.partial(described.type, *factory)
 
 
 def _is_class(cls: type) -> bool:
@@ -329,6 +365,7 @@ def _describe_union(annotation: Any) -> Description:
                 other = claimed[runtime]
                 raise Unsupported(
                     f"{show(other)} and {show(member)} cannot be distinguished: both are {runtime.__name__}"
+                    + ("; put the union inside, as in list[int | str]" if runtime is list else "")
                 )
             claimed[runtime] = member
     tags = union_tags(flat)

@@ -176,7 +176,7 @@ def _result(function: Callable[..., Any], hints: Mapping[str, Any], where: str) 
     """Return the annotation of the result, or of one of its items, and whether it is a stream."""
     place = _place(where, "return")
     if "return" not in hints:
-        raise ConfigError(f"{place} has no annotation; write -> None if there is none")
+        raise ConfigError(f"{place} has no annotation; write -> None if there is none, or -> Any for plain data")
     annotation = hints["return"]
     streams = is_stream(annotation)
     if inspect.isasyncgenfunction(function) and not streams:

@@ -1,4 +1,4 @@
-"""Classes that are sent as one string: paths, time zones, IP addresses, URLs and pydantic's secrets."""
+"""Classes that are sent as one string: paths, fractions, time zones, IP addresses, URLs and pydantic's secrets."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ def text_type(cls: type) -> TextType | None:
     library, name = cls.__module__.partition(".")[0], cls.__name__
     if library == "pathlib" and hasattr(cls, "as_posix"):
         return TextType((cls,), cls, operator.methodcaller("as_posix"))
+    if library == "fractions" and name == "Fraction":
+        return TextType((cls,), lambda text: cls(*map(int, text.split("/", 1))))  # it would expand "1e999999999"
     if library == "zoneinfo" and name == "ZoneInfo":
         return TextType((cls,), _read_zone, _zone_key)
     if library == "pydantic" and name in _ANY_ADDRESS:

@@ -308,6 +308,8 @@ class Dispatcher:
             raise Unavailable("only idempotent methods can be called before the handshake is complete")
         if handler.guard is not None:
             handler.guard(call)
+            if handler.without_unset is not None and not call.session.knows_unset:
+                handler = handler.without_unset
         for limit in handler.limits:
             if limit.running >= limit.most:
                 self.queue.shed += 1

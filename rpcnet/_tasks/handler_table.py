@@ -101,7 +101,11 @@ class HandlerTable:
             methods.append(
                 MethodEntry(name, len(self._handlers), method.idempotent, method.shape, contract.hashes[name])
             )
-            self._serve(self._handler(service, method, codecs[name]))
+            handler = self._handler(service, method, codecs[name])
+            if (other := codecs[name].without_unset()) is not None:
+                guard = handler.guard or (lambda _: None)  # only guarded calls look at their caller
+                handler = attrs.evolve(handler, guard=guard, without_unset=self._handler(service, method, other))
+            self._serve(handler)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 

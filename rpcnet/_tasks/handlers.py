@@ -106,6 +106,8 @@ class Handler:
         default=attrs.Factory(lambda handler: handler.codec.encode_result, takes_self=True)
     )
     """Turns what it returns into bytes."""
+    without_unset: Handler | None = None
+    """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
 
     @property
     def is_builtin(self) -> bool:

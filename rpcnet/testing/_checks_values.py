@@ -18,11 +18,21 @@ import functools
 import math
 import operator
 import uuid
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from rpcnet._annotations import Description, Form, describe, fields_of, runtime_types, union_members
+from rpcnet._annotations import (
+    COLLECTIONS,
+    Description,
+    Form,
+    collection_maker,
+    describe,
+    fields_of,
+    runtime_types,
+    union_members,
+)
 from rpcnet._arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
 from rpcnet._core.contracts.copies import copied
 from rpcnet._models import read_model
@@ -186,6 +196,10 @@ class Maker:
     def _container(self, form: Form, described: Description, depth: int) -> Any:
         st = self._st
         made = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
+        if described.type in COLLECTIONS:
+            return self._container(form, Description(form, made, described.arguments), depth).map(
+                collection_maker(described)
+            )
         if depth <= 0:
             return st.builds(made)
         inner = [self.of(argument, depth) for argument in described.arguments]
@@ -221,6 +235,8 @@ class Maker:
         st, text = self._st, cast(TextType, text_type(kind))
         if text.classes[0].__module__ == "ipaddress":
             return st.one_of([st.from_type(cls) for cls in text.classes])
+        if kind.__name__ == "Fraction":
+            return st.fractions()
         if kind.__name__ == "ZoneInfo":
             return st.timezone_keys(allow_prefix=False).map(kind)
         if not hasattr(kind, "_constraints"):
@@ -295,7 +311,7 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
     match described.form:
         case Form.CLASS:
             return _class_difference(described, sent, read, place)
-        case Form.LIST | Form.RUN if _are(sent, read, list, tuple):
+        case Form.LIST | Form.RUN if _are(sent, read, list, tuple, deque):
             return _each_difference([arguments[0]] * len(sent), sent, read, place)
         case Form.TUPLE if _are(sent, read, tuple):
             return _each_difference(arguments, sent, read, place)

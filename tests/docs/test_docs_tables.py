@@ -9,6 +9,7 @@ import dataclasses
 import datetime as dt
 import decimal
 import enum
+import fractions
 import ipaddress
 import pathlib
 import re
@@ -145,12 +146,10 @@ class Customer(pydantic.BaseModel):
 
 NAMES: dict[str, object] = {
     **vars(collections.abc),
+    **vars(collections),
     **{name: getattr(typing, name) for name in ("Any", "Annotated", "Literal", "Optional")},
-    **{
-        each.__name__: each
-        for each in (Color, Page, Person, Box, Point, Options, Customer, pathlib.Path, collections.deque)
-    },
-    **{each.__name__: each for each in (array, dt, decimal, ipaddress, np, pydantic, uuid, zoneinfo)},
+    **{each.__name__: each for each in (Color, Page, Person, Box, Point, Options, Customer, pathlib.Path)},
+    **{each.__name__: each for each in (array, dt, decimal, fractions, ipaddress, np, pydantic, re, uuid, zoneinfo)},
     "np": np,
     "NDArray": NDArray,
     "UserId": typing.NewType("UserId", int),

@@ -272,6 +272,8 @@ class Hello:
     """Whether the sender understands ``TWO_WAY`` on connections that others dial, and may call back on them."""
     holds_calls: bool = True
     """Whether the sender keeps calls that arrive before the HELLO of their caller until that has arrived."""
+    knows_unset: bool = True
+    """Whether the sender knows the key that lists the unset fields of a model."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
 

@@ -21,13 +21,16 @@ from .rebuilding import Rebuilder
 from .scalars import Conversion, Mismatch, without_state
 
 
-def class_conversion(cls: type, fields: Mapping[str, Field], of: Callable[[Any], Conversion]) -> Conversion:
+def class_conversion(
+    cls: type, fields: Mapping[str, Field], of: Callable[[Any], Conversion], *, lists_unset: bool
+) -> Conversion:
     """Create the conversion of a class.
 
     Args:
         cls: the class.
         fields: the fields that are sent.
         of: returns the conversion of an annotation.
+        lists_unset: whether ``UNSET_KEY`` is sent.
     """
     conversions = [of(field.annotation) for field in fields.values()]
     model = model_of(cls, fields)
@@ -46,7 +49,8 @@ def class_conversion(cls: type, fields: Mapping[str, Field], of: Callable[[Any],
         **{f"pack{index}": one.pack for index, one in enumerate(conversions)},
         **{f"unpack{index}": one.unpack for index, one in enumerate(conversions)},
     }
-    source = _pack_source(fields, model, is_dict=is_typed_dict(cls)) + _unpack_source(fields, model)
+    source = _pack_source(fields, model, is_dict=is_typed_dict(cls), lists_unset=lists_unset)
+    source += _unpack_source(fields, model)
     exec(source, known)  # noqa: S102 - as attrs does it
     pack, unpack = known["pack"], known["unpack"]
     if is_root_model(cls):
@@ -72,7 +76,7 @@ def _guarded(statement: str) -> str:
         raise refusal(cls, error) from None"""
 
 
-def _pack_source(fields: Mapping[str, Field], model: Model, *, is_dict: bool) -> str:
+def _pack_source(fields: Mapping[str, Field], model: Model, *, is_dict: bool, lists_unset: bool) -> str:
     """Generate the source of the packing function; a loop over the fields would take 50 % longer."""
     start, required, end = _DICT_CHECK if is_dict else _CLASS_CHECK, "", ""
     has_content = is_dict or model.is_validated
@@ -99,6 +103,9 @@ def _pack_source(fields: Mapping[str, Field], model: Model, *, is_dict: bool) ->
         packed[{UNSET_KEY!r}] = found[{UNSET_KEY!r}]"""
     if model.is_validated:
         end += _guarded("try_out(value, found, packed)")
+    if model.knows_unset and not lists_unset:
+        end += f"""
+    packed.pop({UNSET_KEY!r}, None)"""
     return f"""
 def pack(value):{start}
     packed, at = {{}}, ""

@@ -12,13 +12,16 @@ The rules of this file:
 
 from __future__ import annotations
 
+import collections
 import functools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from rpcnet._annotations import (
+    COLLECTIONS,
     Description,
     Form,
+    collection_maker,
     describe,
     fields_of,
     runtime_types,
@@ -60,9 +63,11 @@ class Conversions:
     Args:
         max_depth: how deep the values of an ``Any`` may nest.
         max_bytes: the size limit of a message; packing stops when it is exceeded.
+        lists_unset: whether models are sent with the list of their unset fields.
     """
 
-    def __init__(self, max_depth: int, max_bytes: int = 1 << 62) -> None:
+    def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
+        self.lists_unset = lists_unset
         self._max_depth = max_depth
         self.room = Room(max_bytes)
         """Measures the packed data."""
@@ -74,12 +79,15 @@ class Conversions:
         key = (described.form, described.type, described.arguments)
         if key not in self._made:
             self._made[key] = self._forward(key)  # used by classes and aliases that contain themselves
-            self._made[key] = self._make(described)
+            made = self._make(described)
+            self._made[key] = _collection(described, made) if described.type in COLLECTIONS else made
         return functools.reduce(constrained, constraints_of(annotation), self._made[key])
 
     def _hashable(self, annotation: Any) -> Conversion:
         """Return the conversion of a dict's keys or a set's elements."""
-        return ANY_SCALAR if describe(annotation).form is Form.ANY else self.of(annotation)
+        if describe(annotation).form is not Form.ANY:
+            return self.of(annotation)
+        return functools.reduce(constrained, constraints_of(annotation), ANY_SCALAR)
 
     def _forward(self, key: Any) -> Conversion:
         def pack(value: Any) -> Any:
@@ -103,7 +111,7 @@ class Conversions:
             case Form.LITERAL:
                 return literal_conversion(described)
             case Form.CLASS:
-                return class_conversion(described.type, fields_of(described), self.of)
+                return class_conversion(described.type, fields_of(described), self.of, lists_unset=self.lists_unset)
             case Form.LIST:
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.room)
@@ -328,6 +336,22 @@ def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversi
         return found
 
     return Conversion(frozenset(), pack, unpack)
+
+
+def _collection(described: Description, plain: Conversion) -> Conversion:
+    """Return the conversion of a class from ``collections``, given that of the list or dict that it is sent as."""
+    kind, make = described.type, collection_maker(described)
+    setting = "maxlen" if kind is collections.deque else "default_factory"
+    expected = getattr(make(()), setting, None)
+
+    def pack(value: Any) -> Any:
+        if not isinstance(value, kind):
+            raise Mismatch.of(kind.__name__, value)
+        if getattr(value, setting, None) != expected:
+            raise Mismatch(f"its {setting} would be lost; only {getattr(expected, '__name__', None)} can be sent")
+        return plain.pack(list(without_state(kind, value)) if kind is collections.deque else value)
+
+    return Conversion(frozenset(), pack, lambda value, _: make(plain.unpack(value, None)))
 
 
 def _key(function: Callable[..., Any], *arguments: Any) -> Any:

@@ -17,11 +17,12 @@ import enum
 import functools
 import operator
 import types
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from rpcnet import _attrs as attrs
-from rpcnet._annotations import LEAF_TYPES, PLAIN_TYPES, class_fields
+from rpcnet._annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, class_fields
 from rpcnet._arrays import is_array, pack_array
 from rpcnet._fields import Unsupported, empty_object
 from rpcnet._models import is_model
@@ -31,6 +32,7 @@ MISSING = object()
 """Stands for a field or a key that is not there."""
 
 _CONTAINERS = frozenset({list, dict, set})
+_SEQUENCES = (list, tuple, deque)
 _CHUNK = 1 << 20
 """How many bytes of two arrays are compared at a time."""
 
@@ -110,14 +112,17 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     made: Any
     if (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
         made = layout.copy(value, originals)
-    elif isinstance(value, (list, tuple)):
+    elif isinstance(value, _SEQUENCES):
         made = list(value) if _are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
             return tuple.__new__(type(value), made)
+        if isinstance(value, deque):
+            made = deque(made, value.maxlen)
     elif isinstance(value, (dict, Mapping)):
-        made = dict(value)
+        made = value.copy() if type(value) in COLLECTIONS else dict(value)  # type: ignore[attr-defined]
         if not _are_immutable(made.values()):
-            made = {key: copied(inner, originals) for key, inner in made.items()}
+            for key, inner in value.items():
+                made[key] = copied(inner, originals)
     elif isinstance(value, memoryview):
         return memoryview(bytearray(value))
     else:
@@ -147,8 +152,9 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
         for name in layout.names:
             if hasattr(saved, name):
                 layout.store(value, name, restored(getattr(saved, name), originals))
-    elif isinstance(saved, list):
-        value[:] = [restored(inner, originals) for inner in saved]
+    elif isinstance(saved, _SEQUENCES):
+        value.clear()
+        value.extend([restored(inner, originals) for inner in saved])
     else:
         value.clear()
         value.update({key: restored(inner, originals) for key, inner in saved.items()})
@@ -163,7 +169,7 @@ def difference(one: Any, other: Any) -> str | None:
         layout = _layout(type(one))  # type: ignore[arg-type]
         if layout is not None and type(one) is type(other):
             return _field_difference(layout, one, other)
-        if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
+        if isinstance(one, _SEQUENCES) and isinstance(other, _SEQUENCES):
             return _sequence_difference(one, other)
         if isinstance(one, Mapping) and isinstance(other, Mapping):
             return _mapping_difference(one, other)
@@ -190,7 +196,7 @@ def _sequence_difference(one: Any, other: Any) -> str | None:
 
 
 def _mapping_difference(one: Mapping[Any, Any], other: Mapping[Any, Any]) -> str | None:
-    if one.keys() != other.keys():
+    if one.keys() != other.keys() or (type(one) is OrderedDict and list(one) != list(other)):
         return ""
     for key, inner in one.items():
         found = difference(inner, other[key])

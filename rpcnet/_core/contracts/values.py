@@ -31,6 +31,7 @@ from rpcnet._annotations import Form, class_fields, describe, parts
 from rpcnet._core.bulky import BULKY_ELEMENTS, MAX_VALUES, Bulky, TooManyValues, is_out_of_memory
 from rpcnet._core.cbor import CBOR_ERRORS, HEADS, MAX_INTEGER_BYTES, TooLarge, reader, reason
 from rpcnet._core.typed_arrays import Parts
+from rpcnet._models import read_model
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
 
@@ -181,6 +182,7 @@ class MethodCodec:
         "_exact",
         "_first",
         "_is_plain",
+        "_lists_unset",
         "_max_bytes",
         "_max_depth",
         "_read",
@@ -229,6 +231,7 @@ class MethodCodec:
         )
         self._errors = ErrorCodec(definition, conversions, self._read, max_bytes)
         self._max_bytes, self._max_depth = max_bytes, max_depth
+        self._lists_unset = conversions.lists_unset
         self._bulky: MethodCodec | None = None
         self.returns_containers: bool = _has([definition.result], Form.ANY, Form.LIST, Form.SET, Form.RUN, Form.DICT)
         """Whether results may be bulky."""
@@ -240,11 +243,19 @@ class MethodCodec:
         if not may_block:
             raise Bulky
         if self._bulky is None:
-            conversions = Conversions(self._max_depth, self._max_bytes)
-            conversions.room.is_for_bulky = True
-            limits = {"max_depth": self._max_depth, "max_bytes": self._max_bytes}
-            self._bulky = MethodCodec(self.definition, conversions, **limits)
+            self._bulky = self._variant(lists_unset=self._lists_unset, is_for_bulky=True)
         return self._bulky
+
+    def without_unset(self) -> MethodCodec | None:
+        """Return a codec that does not list the unset fields of models; None if results and errors have no models."""
+        sent = (part for annotation in (self.definition.result, *self.definition.raises) for part in parts(annotation))
+        models = (read_model(part.type) for part in sent if part.form is Form.CLASS)
+        return self._variant(lists_unset=False) if any(model and model.knows_unset for model in models) else None
+
+    def _variant(self, *, lists_unset: bool, is_for_bulky: bool = False) -> MethodCodec:
+        conversions = Conversions(self._max_depth, self._max_bytes, lists_unset=lists_unset)
+        conversions.room.is_for_bulky = is_for_bulky
+        return MethodCodec(self.definition, conversions, max_depth=self._max_depth, max_bytes=self._max_bytes)
 
     def encode_arguments(
         self, args: tuple[object, ...], kwargs: Mapping[str, object], *, may_block: bool = True

@@ -163,6 +163,11 @@ class Session(ABC):
         return self.peer_hello is not None and self.peer_hello.tracebacks
 
     @property
+    def knows_unset(self) -> bool:
+        """Whether the peer knows the key that lists the unset fields of a model."""
+        return self.peer_hello is not None and self.peer_hello.knows_unset
+
+    @property
     def is_closed(self) -> bool:
         return self._closed is not None
 

@@ -529,3 +529,13 @@ def test_a_changed_private_attribute_is_rejected(name: str, value: Any) -> None:
     setattr(job, name, value)
     with pytest.raises(InvalidArgument, match=rf"p0\[0\].{name}: Job does not send private attributes"):
         sent([job], list[Job])
+
+
+# --- callers that do not know the list of unset fields
+
+
+def test_a_codec_for_released_callers_does_not_list_unset_fields() -> None:
+    labels: Any = codec(result=list[Labels]).without_unset()
+    assert cbor2.loads(labels.encode_result([Labels()])) == [{"tags": []}]
+    assert cbor2.loads(labels._for_bulky().encode_result([Labels()])) == [{"tags": []}]
+    assert codec(Labels, result=Entry).without_unset() is None

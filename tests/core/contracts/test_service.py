@@ -502,7 +502,7 @@ REFUSED: list[tuple[Any, str]] = [
         T,
         "here: ~T is not supported: a type variable is not a type; use a type, also for inherited fields",
     ),
-    (collections.deque[int], "is not supported: generic types other than list"),
+    (collections.ChainMap[int, int], "is not supported: generic types other than list"),
     (Literal[1j], "a Literal holds None, bool, int, str, bytes or members of enums, not 1j"),
     (Literal[Color.RED, "red"], "two of its values are sent alike, because a member of an enum is sent as its value"),
     (list[dict[str, object]], "here: object is not supported"),

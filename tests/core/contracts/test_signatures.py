@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import enum
+import fractions
 import functools
 import http
 import io
@@ -68,6 +69,10 @@ ORDINARY = [
     (pydantic.IPvAnyNetwork, ipaddress.ip_network("10.0.0.0/8")),
     (pydantic.JsonValue, {"a": [1, 1.5, True, None, {"b": "c"}]}),
     (zoneinfo.ZoneInfo, zoneinfo.ZoneInfo("Europe/Paris")),
+    (collections.deque[int], collections.deque([1])),
+    (collections.defaultdict[str, int], collections.defaultdict(int, a=1)),
+    (collections.Counter[str], collections.Counter("a")),
+    (fractions.Fraction, fractions.Fraction(1, 3)),
     (Film, {"title": "a"}),
 ]
 
