@@ -31,7 +31,7 @@ from measure import busy_seconds, machine, versions
 from report import RESULTS
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
-PAGES = ("membership.md", "comparison.md")
+PAGE = "membership.md"
 MOST_OTHERS = 0.05
 """The share of the processors that other programs may have used."""
 TIMEOUT = 30.0
@@ -157,7 +157,7 @@ def tables(data: dict[str, Any]) -> str:
 
 
 def publish(data: dict[str, Any]) -> None:
-    """Write the tables into both pages, between the comments that mark their place.
+    """Write the tables into the page, between the comments that mark their place.
 
     Raises:
         SystemExit: the machine was busy with other programs.
@@ -165,10 +165,9 @@ def publish(data: dict[str, Any]) -> None:
     others = max(result["others_share"] for result in data["results"] if result["condition"] == CONDITIONS[0].title)
     if others > MOST_OTHERS:
         raise SystemExit(f"other programs used {others:.0%} of the processors: measure again on a quiet machine")
-    for name in PAGES:
-        page = (DOCS / name).read_text(encoding="utf-8")
-        (DOCS / name).write_text(_MEASURED.sub(lambda _: tables(data), page, count=1), encoding="utf-8")
-        print(f"wrote the results into {name}", file=sys.stderr)
+    page = (DOCS / PAGE).read_text(encoding="utf-8")
+    (DOCS / PAGE).write_text(_MEASURED.sub(lambda _: tables(data), page, count=1), encoding="utf-8")
+    print(f"wrote the results into {PAGE}", file=sys.stderr)
 
 
 def arguments() -> argparse.Namespace:

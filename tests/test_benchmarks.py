@@ -123,17 +123,16 @@ def membership_session(**more):
     return {"machine": machine, "versions": {"python": "3.11.7"}, "killed": 5, "results": results}
 
 
-def test_the_comparison_of_membership_is_written_into_both_pages(tmp_path, monkeypatch):
-    for name in membership.PAGES:
-        (tmp_path / name).write_text((membership.DOCS / name).read_text())
+def test_the_comparison_of_membership_is_written_into_its_page(tmp_path, monkeypatch):
+    file = tmp_path / membership.PAGE
+    file.write_text((membership.DOCS / membership.PAGE).read_text())
     monkeypatch.setattr(membership, "DOCS", tmp_path)
     membership.publish(membership_session())
-    for name in membership.PAGES:
-        page = (tmp_path / name).read_text()
-        assert "| sent per node and second, with headers | 240 B | 240 B |" in page
-        assert "| 30 % packet loss | 4.2 s | 4.2 s | 1 nodes | 1 nodes |" in page
+    page = file.read_text()
+    assert "| sent per node and second, with headers | 240 B | 240 B |" in page
+    assert "| 30 % packet loss | 4.2 s | 4.2 s | 1 nodes | 1 nodes |" in page
     membership.publish(membership_session(all_know=None))
-    page = (tmp_path / membership.PAGES[0]).read_text()
+    page = file.read_text()
     assert "| 30 % packet loss | not within 30 s | not within 30 s |" in page
     assert "4.2 s" not in page.partition("<!-- measured with memberlist -->")[2]
 

@@ -5,8 +5,10 @@ The rules of this file, which is what an author of a document has to know:
 
 * A section is what stands below a ``##`` heading; what stands above the first one is a section, too.
 * The ``python`` blocks of a section are one program, in the order of the page. It runs inside Trio, on the
-  simulated network and in virtual time, so a block may ``await`` at top level as in ``python -m trio``. The name
-  ``cluster`` is the ``SimulatedCluster`` of this network, for examples that have to break something.
+  simulated network and in virtual time, so a block may ``await`` at top level. Its page then links to the
+  instructions in ``index.md``. A block knows no names that a reader would lack.
+* A ``python`` block that ends with ``run(scenario)`` is a whole program with a simulation of its own, for examples that
+  have to break something. It is the only block of its section.
 * A ``python`` block that calls ``trio.run`` or ``asyncio.run`` is a whole program. It runs as a process of its own, on
   loopback.
 * A ``python`` block that begins with ``# name.py`` is a file of that name.
@@ -81,6 +83,11 @@ class Section:
         """Return document and heading, as the name of a test."""
         return f"{self.document.relative_to(ROOT)}: {self.title}"
 
+    @property
+    def is_simulation(self) -> bool:
+        """Whether its example starts a simulation, and therefore must not run inside one."""
+        return self.examples[-1].text.endswith("\nrun(scenario)\n")
+
 
 def read_sections(document: Path) -> list[Section]:
     """Return the sections of a document that have something to run."""
@@ -134,14 +141,12 @@ class Player:
     Args:
         section: the section.
         directory: where processes run; empty.
-        names: what the first block knows already.
     """
 
-    def __init__(self, section: Section, directory: Path, names: dict[str, object] | None = None) -> None:
+    def __init__(self, section: Section, directory: Path) -> None:
         self._section = section
         self._directory = directory
         self._module = types.ModuleType("example_" + re.sub(r"\W+", "_", str(section)).lower())
-        self._module.__dict__.update(names or {})
         self.secret = secrets.token_urlsafe(32)
         """What stands in ``RPCNET_SECRET``."""
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -168,6 +173,13 @@ class Player:
                 process.send_signal(signal.SIGTERM)
             for process in self._serving:
                 self._finish(process, -signal.SIGKILL)
+
+    def play_simulation(self) -> None:
+        """Run the only example, which starts a simulation, and compare what it prints. No event loop is needed."""
+        assert len(self._section.examples) == 1
+        with contextlib.suppress(StopIteration):
+            self.play().send(None)
+            raise AssertionError("the example awaits at top level")
 
     async def _run(self, example: Example) -> str:
         name = _FILE.match(example.text.partition("\n")[0])

@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from random import Random
 
 import pytest
 from _examples import ROOT, Player, Section, read_sections
@@ -49,12 +48,13 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
         pytest.skip("bash is not installed")
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RPCNET_TRACE_DIR", raising=False)
-    # One of 256 new gossip keys has the id of another key, and is rejected.
-    monkeypatch.setattr(secrets, "token_bytes", lambda size=32, random=Random(1): random.randbytes(size))  # noqa: B008
+    player = Player(section, tmp_path)
+    monkeypatch.setenv("RPCNET_SECRET", player.secret)
+    if section.is_simulation:
+        player.play_simulation()
+        return
 
-    async def play(cluster: SimulatedCluster) -> None:
-        player = Player(section, tmp_path, {"cluster": cluster})
-        monkeypatch.setenv("RPCNET_SECRET", player.secret)
+    async def play(_: SimulatedCluster) -> None:
         await player.play()
 
     # Trio stands still while a process runs, which has its own limit.

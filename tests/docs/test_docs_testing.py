@@ -50,8 +50,9 @@ def test_the_checks_that_are_listed_are_those_that_there_are() -> None:
 
 
 def test_the_commands_that_are_listed_exist() -> None:
-    for command, _ in tables_of(ROOT / "CONTRIBUTING.md", "All test commands"):
-        assert f"\n{code(command)[0].removeprefix('make ')}:" in MAKEFILE, command
+    targets = {target for rule in re.findall(r"^([\w -]+):", MAKEFILE, re.MULTILINE) for target in rule.split()}
+    for commands, _ in tables_of(ROOT / "CONTRIBUTING.md", "All test commands"):
+        assert {command.split()[1] for command in code(commands)} <= targets, commands
 
 
 def test_the_bounds_of_a_run_are_those_that_the_page_names() -> None:
@@ -59,4 +60,4 @@ def test_the_bounds_of_a_run_are_those_that_the_page_names() -> None:
     for _, ends in tables_of(PAGE, "When a test hangs"):
         name, shown = code(ends)[0], re.findall(r"[\d,]+\d", ends)[0]
         assert f"{parameters[name].default:,.0f}" == shown, name
-    assert f"latest {parameters['max_trace_entries'].default:,} events" in TEXT
+    assert f"{parameters['max_trace_entries'].default:,}" in re.findall(r"[\d,]*\d", TEXT)
