@@ -49,7 +49,6 @@ MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_GIVEN_UP = 1024
 _MAX_STALLS = 3
-_GROWTH_BYTES = 32 << 20
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
 _LASTING = (_CONTROL, StreamKind.LANE)
 
@@ -117,9 +116,9 @@ class Session(ABC):
         self._last_progress = 0
         self._stalls = 0
         self._control = -1
-        self.senders: SendQueue = SendQueue(config.send_watermark_bytes, _GROWTH_BYTES)
+        self.senders: SendQueue = SendQueue(config.send_watermark_bytes, config.window_growth_bytes)
         """The senders that wait on the connection."""
-        self.growth: GrowthBudget = GrowthBudget(_GROWTH_BYTES)
+        self.growth: GrowthBudget = GrowthBudget(config.window_growth_bytes)
         """Limits the growth of the connection's windows."""
         self.peer_hello: Hello | None = None
         """The other side's HELLO; None until it has arrived."""
