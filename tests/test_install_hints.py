@@ -12,6 +12,7 @@ ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("rpcnet", "docs", "examples", "deploy", "benchmarks", "campaign", "fuzz", ".github")
 FILES = [
     ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "engine" / "README.md",
     ROOT / "Makefile",
