@@ -1,4 +1,4 @@
-"""rpcnet, through its public API: a typed method, deadlines and authentication as they come."""
+"""rpcnet, through its public API: a typed method with the default authentication, called without a deadline."""
 
 from __future__ import annotations
 
