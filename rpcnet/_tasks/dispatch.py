@@ -42,7 +42,6 @@ from rpcnet.errors import (
     Unavailable,
     Unimplemented,
 )
-from rpcnet.service import Kind, Shape
 
 from .abandoning import end_tasks
 from .handler_table import HandlerTable
@@ -319,9 +318,8 @@ class Dispatcher:
         if call.deadline != _NEVER and not handler.is_builtin:
             self.shedder.has_seen_deadline = True
             self.watch.arm(self.watch.clock())
-            method = handler.definition
-            if method.shape is Shape.UNARY and method.kind is not Kind.THREAD:
-                self.shedder.check_limit(call, method.full_name, now)
+            if handler.has_concurrency_limit:
+                self.shedder.check_limit(call, handler.definition, now)
         return handler
 
     def name_of(self, call: IncomingCall) -> str:

@@ -47,7 +47,7 @@ from rpcnet.errors import (
     error_for_status,
 )
 from rpcnet.files import FileBlocks, blocks_of, opened_file
-from rpcnet.service import BUILTIN_PREFIX, MethodDefinition, Shape
+from rpcnet.service import BUILTIN_PREFIX, Kind, MethodDefinition, Shape
 
 from .thread_pool import ThreadPool
 
@@ -86,6 +86,14 @@ class RunLimit:
         return f"{self.what} is full: {self.running} calls run, and RpcConfig.{self.setting} allows {self.most}"
 
 
+def _is_builtin(handler: Handler) -> bool:
+    return handler.definition.service_name.startswith(BUILTIN_PREFIX)
+
+
+def _is_async_unary(handler: Handler) -> bool:
+    return handler.definition.shape is Shape.UNARY and handler.definition.kind is not Kind.THREAD
+
+
 @attrs.frozen
 class Handler:
     """One method of one service object."""
@@ -108,11 +116,10 @@ class Handler:
     """Turns what it returns into bytes."""
     without_unset: Handler | None = None
     """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
-
-    @property
-    def is_builtin(self) -> bool:
-        """Whether every node has it, even while draining."""
-        return self.definition.service_name.startswith(BUILTIN_PREFIX)
+    is_builtin: bool = attrs.field(init=False, default=attrs.Factory(_is_builtin, takes_self=True))
+    """Whether every node has it, even while draining."""
+    has_concurrency_limit: bool = attrs.field(init=False, default=attrs.Factory(_is_async_unary, takes_self=True))
+    """Whether a call is refused if the method's running calls would make it late; see ``ConcurrencyLimit``."""
 
 
 class Host(Protocol):

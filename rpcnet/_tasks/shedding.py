@@ -23,6 +23,7 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._definitions import MethodDefinition
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.errors import ResourceExhausted
@@ -104,7 +105,7 @@ class Shedder:
         self.is_behind = False
         """Whether calls have had to wait for the event loop since the queue was last empty."""
 
-    def check_limit(self, call: IncomingCall, method: str, now: float) -> None:
+    def check_limit(self, call: IncomingCall, method: MethodDefinition, now: float) -> None:
         """Check that a unary call of an ``async def`` would not wait too long inside its handler.
 
         Raises:
@@ -116,7 +117,7 @@ class Shedder:
                 self.limits[call.number] = ConcurrencyLimit()
         elif limit.running and (expected := limit.refusal(call.deadline - now, now)) is not None:
             self._queue.shed += 1
-            raise ResourceExhausted(too_slow(method, limit.running, expected, call.deadline - now))
+            raise ResourceExhausted(too_slow(method.full_name, limit.running, expected, call.deadline - now))
 
     def on_behind(self, now: float) -> None:
         """Check the queue; called while calls wait for the event loop."""
