@@ -5,6 +5,8 @@ Pages are found by themselves; what their authors have to know stands in `_examp
 
 from __future__ import annotations
 
+import ast
+import inspect
 import os
 import re
 import secrets
@@ -16,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from _examples import ROOT, Player, Section, read_sections
+from _examples import ROOT, Example, Player, Section, read_sections
 from _forked import plain_commands
 
 from rpcnet._simulator.net.memory import STARTS_AT
@@ -59,6 +61,19 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
 
     # Trio stands still while a process runs, which has its own limit.
     run(play, starts_at=time.time() + AN_HOUR if is_of_now else STARTS_AT, stuck_after=None)
+
+
+def awaits_at_top_level(example: Example) -> bool:
+    if example.language != "python":
+        return False
+    code = compile(example.text, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    return bool(code.co_flags & inspect.CO_COROUTINE)
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "index.md"], ids=lambda page: page.name)
+def test_a_page_whose_examples_await_at_top_level_says_how_to_run_them(page: Path) -> None:
+    if any(awaits_at_top_level(example) for section in read_sections(page) for example in section.examples):
+        assert "index.md#run-the-examples)" in page.read_text(encoding="utf-8")
 
 
 def test_the_example_without_a_cluster_counts_words(tmp_path: Path) -> None:

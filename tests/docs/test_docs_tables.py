@@ -244,39 +244,27 @@ async def named(self: Any, first: int, second: str = "none") -> int: ...  # type
 async def swapped(self: Any, second: str, first: int) -> int: ...  # type: ignore[empty-body]
 
 
-CHANGES: dict[str, tuple[Any, Any]] = {
-    "a new parameter at the end, with a default": (contract(plain), contract(longer)),
-    "a new parameter without a default, or not at the end": (contract(plain), contract(demanding)),
-    "a field with a default, added or removed": (
-        contract(takes_old),
-        contract(takes_longer),
-    ),
-    "a new field without a default, in a parameter": (contract(takes_old), contract(takes_demanding)),
-    "a new field without a default, in a result": (contract(gives_old), contract(gives_demanding)),
-    "a wider parameter: `int` becomes `float`, or `int | str`": (contract(plain), contract(takes_float)),
-    "a narrower result: `int | None` becomes `int`": (contract(gives_optional), contract(plain)),
-    "a renamed class; another docstring": (
-        taking(Old),
-        taking(attrs.make_class("New", {"number": attrs.field(type=int)})),
-    ),
-    "a new enum member, in a parameter": (taking(enum.Enum("E", "A B")), taking(enum.Enum("E", "A B C"))),
-    "another value of an enum member, as after an insertion among `auto()`": (
-        taking(enum.Enum("E", "A B")),
-        taking(enum.Enum("E", "A C B")),
-    ),
-    "another type that reads the encoding of a parameter: an enum becomes `str`": (taking(Color), taking(str)),
-    "a renamed parameter or enum member; another default": (
-        contract(named),
-        contract(renamed),
-    ),
-    "reordered parameters; another shape": (contract(plain), contract(swapped)),
-    "a new declared error": (contract(plain), contract(plain, raises=(Gone,))),
-}
+CHANGES: list[tuple[Any, Any]] = [
+    (contract(plain), contract(longer)),
+    (contract(plain), contract(demanding)),
+    (contract(takes_old), contract(takes_longer)),
+    (contract(takes_old), contract(takes_demanding)),
+    (contract(gives_old), contract(gives_demanding)),
+    (contract(plain), contract(takes_float)),
+    (contract(gives_optional), contract(plain)),
+    (taking(Old), taking(attrs.make_class("New", {"number": attrs.field(type=int)}))),
+    (contract(named), contract(renamed)),
+    (taking(enum.Enum("E", "A B")), taking(enum.Enum("E", "A B C"))),
+    (taking(enum.Enum("E", "A B")), taking(enum.Enum("E", "A C B"))),
+    (taking(Color), taking(str)),
+    (contract(plain), contract(swapped)),
+    (contract(plain), contract(plain, raises=(Gone,))),
+]
+"""The old and the new contract for each row of the table, in its order, so that the rows can be reworded."""
 
 
 def test_every_change_of_a_contract_fits_as_the_table_says() -> None:
-    rows = {row[0]: row[1:] for row in tables_of(DOCS / "values.md", "Schemas and versions")}
-    assert set(rows) == {*CHANGES, "a new method"}
-    for change, (old, new) in CHANGES.items():
+    _, *rows = tables_of(DOCS / "values.md", "Schemas and versions")  # a new method has no old contract to compare
+    for (change, *cells), (old, new) in zip(rows, CHANGES, strict=True):
         found = ["fits" if not differences(*pair) else "does not fit" for pair in ((old, new), (new, old))]
-        assert [cell.partition(";")[0] for cell in rows[change]] == found, change
+        assert [cell.partition(";")[0] for cell in cells] == found, change
