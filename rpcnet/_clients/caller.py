@@ -131,7 +131,7 @@ class Caller(ABC, Generic[P]):
     async def call(self, target: Target, /, *args: object, **kwargs: object) -> object:
         """Call a unary method. A checkpoint."""
         try:
-            body = target.codec.encode_arguments(args, kwargs, may_block=False)
+            body = target.codec.encode_arguments(args, kwargs, False)  # noqa: FBT003 - may_block; this is faster
         except Bulky:
             body = await encode_in_thread(target.codec.encode_arguments, args, kwargs)
         sent = self.send_now(target, body)

@@ -70,7 +70,7 @@ async def transfer(stub: Files, direction: str, size: int, count: int) -> None:
 # --- windows
 
 
-@pytest.mark.parametrize("direction", ["up", "down"])
+@pytest.mark.parametrize("direction", ["up", pytest.param("down", marks=pytest.mark.slow)])
 def test_a_stream_outgrows_its_window_and_the_watermark(direction: str) -> None:
     async def scenario(stub: Files, _files: Files, _caller: SimulatedNode) -> None:
         total, start = 2_000_000, trio.current_time()
@@ -82,7 +82,11 @@ def test_a_stream_outgrows_its_window_and_the_watermark(direction: str) -> None:
 
 @pytest.mark.parametrize(
     ("growth", "streams", "most"),
-    [(1 << 20, 1, MAX_GROWTH_FACTOR * WINDOW), (3 * WINDOW, 3, 6 * WINDOW), (0, 1, WINDOW)],
+    [
+        pytest.param(1 << 20, 1, MAX_GROWTH_FACTOR * WINDOW, marks=pytest.mark.slow),
+        (3 * WINDOW, 3, 6 * WINDOW),
+        (0, 1, WINDOW),
+    ],
 )
 def test_readers_that_stop_buffer_at_most_the_documented_bound(growth: int, streams: int, most: int) -> None:
     async def scenario(stub: Files, _files: Files, _caller: SimulatedNode) -> None:

@@ -258,7 +258,10 @@ class MethodCodec:
         return MethodCodec(self.definition, conversions, max_depth=self._max_depth, max_bytes=self._max_bytes)
 
     def encode_arguments(
-        self, args: tuple[object, ...], kwargs: Mapping[str, object], *, may_block: bool = True
+        self,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        may_block: bool = True,  # noqa: FBT001, FBT002 - a keyword-only parameter makes every call slower
     ) -> bytes:
         """Bind the arguments as Python would, and encode the body of the request.
 

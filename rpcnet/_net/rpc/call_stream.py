@@ -140,7 +140,7 @@ class CallStream:
 
     # --- sending
 
-    def send_nowait(self, body: bytes, *, has_turn: bool = False) -> bool:
+    def send_nowait(self, body: bytes, has_turn: bool = False) -> bool:  # noqa: FBT001, FBT002 - for speed
         """Send a value if that is possible without waiting; return whether it was sent.
 
         Args:
