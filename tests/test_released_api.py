@@ -33,14 +33,14 @@ DELIBERATE = frozenset[str](
 """Accepted incompatible changes, each with the reason."""
 
 
-def unpack_release(folder: Path) -> None:
+def unpack_release(folder: Path, commit: str = RELEASE) -> None:
     """Write the package of the last release to a folder, or skip the test if this copy has no history of it."""
     try:
-        found = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "rpcnet"], capture_output=True, check=False)
+        found = subprocess.run(["git", "-C", ROOT, "archive", commit, "rpcnet"], capture_output=True, check=False)
     except FileNotFoundError:
         pytest.skip("cannot compare with the last release: git is not installed")
     if found.returncode:
-        pytest.skip(f"cannot compare with the last release: this copy does not contain commit {RELEASE}")
+        pytest.skip(f"cannot compare with the last release: this copy does not contain commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
         archive.extractall(folder, filter="data")
 

@@ -13,7 +13,7 @@ from test_released_api import ROOT, unpack_release
 
 PROGRAM = """
 import dataclasses, datetime, enum, logging, sys
-from typing import Any
+from typing import Any, AsyncIterator
 
 import pydantic, rpcnet, trio
 
@@ -32,8 +32,24 @@ class Mail:
     options: Options | None
     rest: Any = None
 
+class Folder(pydantic.BaseModel, extra="forbid"):
+    name: str = pydantic.Field(default_factory=lambda: "inbox")
+
+@rpcnet.service(name="Box")
+class LooseBox:
+    @rpcnet.rpc
+    async def rename(self, folder: Folder) -> dict[str, str]: ...
+
 @rpcnet.service
 class Box:
+    @rpcnet.rpc
+    async def rename(self, folder: Folder) -> Folder:
+        return Folder()
+
+    @rpcnet.rpc
+    async def folders(self) -> AsyncIterator[Folder]:
+        yield Folder()
+
     @rpcnet.rpc
     async def echo(self, mail: Mail, count: pydantic.PositiveInt = 1, action: Action = Action.ARCHIVE) -> Mail:
         return mail
@@ -47,6 +63,11 @@ async def call(address):
     mail = Mail(datetime.datetime.now(datetime.UTC), {Action.ARCHIVE: Rights.READ}, Options(), {1: [2]})
     async with rpcnet.connect(address) as connection:
         assert await connection.stub(Box).echo(mail, 2) == mail
+        assert await connection.stub(Box).rename(Folder()) == Folder()
+        async with connection.stub(Box).folders() as folders:
+            assert [each async for each in folders] == [Folder()]
+        logging.disable(logging.WARNING)  # about the other contract
+        assert await connection.stub(LooseBox).rename(Folder()) == {"name": "inbox"}
     print(rpcnet.__file__)
 
 logging.basicConfig(level=logging.WARNING)
@@ -57,7 +78,7 @@ trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["client", "server"])
 def test_an_unchanged_contract_with_enums_and_defaults_is_compatible(released: str, tmp_path: Path) -> None:
-    unpack_release(tmp_path)
+    unpack_release(tmp_path, "3931964")  # the first release that takes models
     client, server = (tmp_path, ROOT) if released == "client" else (ROOT, tmp_path)
     command = [sys.executable, "-c", PROGRAM]
     env = {**os.environ, "RPCNET_SECRET": "a secret for one test only, long enough", "RPCNET_ENGINE": "aioquic"}

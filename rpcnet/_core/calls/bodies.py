@@ -299,6 +299,7 @@ def encode_hello(hello: Hello) -> bytes:
             "tb": hello.tracebacks,
             "two_way": hello.two_way,
             "holds": hello.holds_calls,
+            "unset": hello.knows_unset,
             "services": services,
         }
     )
@@ -347,6 +348,7 @@ def _decode_hello(body: bytes) -> Hello:
                 tracebacks=tracebacks,
                 two_way=more.get("two_way") is True,
                 holds_calls=more.get("holds") is True,
+                knows_unset=more.get("unset") is True,
                 services=_shared(tuple(_decode_service(entry) for entry in services)),
             )
     raise ProtocolError("HELLO frame: a field is missing, of the wrong type or out of range")

@@ -212,6 +212,11 @@ def test_a_result_of_the_wrong_type_names_the_method() -> None:
         SUBMIT.encode_result(Page(1, ["\ud800"]))
 
 
+def test_an_unreadable_surplus_argument_names_no_parameter() -> None:
+    with pytest.raises(InvalidArgument, match=r"^Printing.submit: the arguments cannot be read: premature end"):
+        SUBMIT.decode_arguments(b"\x84\x01\x02\x03")
+
+
 def test_a_result_that_violates_the_contract_raises_internal() -> None:
     with pytest.raises(Internal, match=r"^Printing.submit: result.number: missing$"):
         SUBMIT.decode_result(cbor2.dumps({}))
