@@ -240,7 +240,11 @@ def _pydantic_check(kind: Any, checks: Sequence[Any]) -> Callable[[Any], Any]:
     def check(value: Any) -> Any:
         try:
             return validate(value)
-        except (TypeError, AttributeError):  # a validator that only expects raw input, such as text to split
+        except (TypeError, AttributeError) as error:
+            # A validator that only expects raw input, such as text to split, fails on the value itself. If it fails on
+            # text or on a part of the value, skipping it would let a peer bypass it.
+            if isinstance(value, str) or getattr(error, "obj", value) is not value:
+                raise
             return validate_parsed(value)
 
     return check

@@ -152,6 +152,24 @@ def test_other_metadata_leaves_a_value_alone(annotation: Any, value: Any) -> Non
     assert arrives(declared(annotation), value) == value
 
 
+def no_markup(text: str) -> str:
+    if "<" in text:
+        raise TypeError("it has markup")
+    return text
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Annotated[str, BeforeValidator(no_markup)], "<b>"),
+        (Annotated[list[Any], BeforeValidator(lambda texts: [text.strip("<>") for text in texts])], [1, "<b>"]),
+    ],
+)
+def test_a_peer_cannot_skip_a_validator_by_making_it_fail(annotation: Any, value: Any) -> None:
+    with pytest.raises(InvalidArgument, match=r"S\.method: p: "):
+        arrives(declared(annotation), value)
+
+
 def test_constraints_are_not_part_of_the_schema() -> None:
     assert describe_method(declared(list[PositiveInt] | None).definition) == describe_method(
         declared(list[int] | None).definition
