@@ -59,7 +59,9 @@ def restore(before: dict[str, dict[Any, Any]]) -> list[str]:
     if trio.lowlevel.in_trio_run():
         GLOBAL_RUN_CONTEXT.__dict__.clear()
         found.append("a Trio run")
-    if asyncio._get_running_loop() is not None:
+    if (loop := asyncio._get_running_loop()) is not None:
+        if (task := asyncio.current_task(loop)) is not None:
+            asyncio._leave_task(loop, task)  # since Python 3.14, it would remain the current task of the thread
         asyncio._set_running_loop(None)
         found.append("a running asyncio event loop")
     if signal.set_wakeup_fd(-1) != -1:

@@ -30,7 +30,7 @@ import contextlib, gc, importlib, logging, os, random, signal, sys, threading, t
 
 foreign, own = (text.split() for text in sys.stdin.read().split(";"))
 for name in foreign:
-    with contextlib.suppress(ImportError):  # a name in a module, or an extra that is not here
+    with contextlib.suppress(ImportError, AttributeError):  # a name in a module, a missing extra, trio-asyncio on 3.14
         importlib.import_module(name)
 
 
@@ -73,7 +73,7 @@ for name in own:
     importlib.import_module(name)
 done, found = [], done
 after = state()
-print(*found, *(f"changed: {key}" for key, value in before.items() if after.get(key) != value), sep="\\n", end="")
+print(*found, *(f"changed: {key}" for key, value in before.items() if value not in [after.get(key)]), sep="\\n", end="")
 """
 
 

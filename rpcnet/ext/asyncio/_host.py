@@ -125,6 +125,8 @@ class HostIterator(Generic[T]):
         finally:
             close = getattr(iterator, "aclose", None)
             if close is not None:
+                if self._is_closed and self._task is not None:
+                    self._task.uncancel()  # since Python 3.13, a task group would cancel the generator's cleanup again
                 await close()
 
     def _end(self, task: asyncio.Task[None]) -> None:
