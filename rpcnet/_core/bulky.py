@@ -105,7 +105,7 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
         return False
     one, many, some = _patterns()
     count = at = 0
-    while count <= limit and at < len(data):
+    while count <= limit < count + len(data) - at:  # each further value takes a byte at least
         if found := many.match(data, at):
             count, at = count + _STEP, found.end()
         elif found := some.match(data, at):
