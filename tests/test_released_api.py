@@ -15,32 +15,20 @@ import pytest
 pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
-RELEASE = "7f95a7a"
+RELEASE = "3931964"
 
-DELIBERATE = frozenset[str](
-    {
-        # ClusterClient inherits these from an internal class. They are not documented, and need internal arguments.
-        "- `Caller.choose(body)`: *Parameter was added as required*",
-        "- `Caller.deadline(self)`: *Parameter was added as required*",
-        "- `Caller.explain(target)`: *Positional parameter was moved*",
-        "- `Caller.explain(peer)`: *Positional parameter was moved*",
-        "- `ClusterClient.go_on`: *Public object was removed*",
-        # Programs do not create one: they call open_nursery of a client.
-        "- `ClusterNursery.__init__(settings)`: *Parameter was added as required*",
-        "- `ClusterNursery.__init__(terms)`: *Parameter was removed*",
-    }
-)
+DELIBERATE = frozenset[str]()
 """Accepted incompatible changes, each with the reason."""
 
 
-def unpack_release(folder: Path, commit: str = RELEASE) -> None:
+def unpack_release(folder: Path) -> None:
     """Write the package of the last release to a folder, or skip the test if this copy has no history of it."""
     try:
-        found = subprocess.run(["git", "-C", ROOT, "archive", commit, "rpcnet"], capture_output=True, check=False)
+        found = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "rpcnet"], capture_output=True, check=False)
     except FileNotFoundError:
         pytest.skip("cannot compare with the last release: git is not installed")
     if found.returncode:
-        pytest.skip(f"cannot compare with the last release: this copy does not contain commit {commit}")
+        pytest.skip(f"cannot compare with the last release: this copy does not contain commit {RELEASE}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
         archive.extractall(folder, filter="data")
 

@@ -78,7 +78,7 @@ trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["client", "server"])
 def test_an_unchanged_contract_with_enums_and_defaults_is_compatible(released: str, tmp_path: Path) -> None:
-    unpack_release(tmp_path, "3931964")  # the first release that takes models
+    unpack_release(tmp_path)
     client, server = (tmp_path, ROOT) if released == "client" else (ROOT, tmp_path)
     command = [sys.executable, "-c", PROGRAM]
     env = {**os.environ, "RPCNET_SECRET": "a secret for one test only, long enough", "RPCNET_ENGINE": "aioquic"}
