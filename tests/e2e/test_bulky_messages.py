@@ -62,6 +62,11 @@ class Table:
 TABLE = Table(NUMBERS, Stamp(1))
 
 
+async def empty(table: Table) -> None:
+    table.numbers.clear()
+    table.marks = []
+
+
 @rpcnet.service
 class Tables:
     def __init__(self) -> None:
@@ -91,6 +96,12 @@ class Tables:
     @rpcnet.rpc
     async def anything(self, value: Any) -> Any:
         return value
+
+    @rpcnet.rpc
+    async def drain(self) -> Table:
+        table = Table(NUMBERS.copy(), TABLE.stamp, [1])
+        trio.lowlevel.spawn_system_task(empty, table)
+        return table
 
     @rpcnet.rpc
     async def small(self, number: int) -> Table:
@@ -178,3 +189,11 @@ async def test_invalid_bulky_arguments_are_refused_as_a_call_that_never_ran() ->
         with pytest.raises(rpcnet.InvalidArgument, match=r"table\.stamp: missing") as caught:
             await connection.call("Tables.swap", {"numbers": NUMBERS})
     assert caught.value.never_ran
+
+
+async def test_a_bulky_value_is_sent_as_it_was_before_another_task_changed_it() -> None:
+    async with connected(Tables()) as connection, trio.open_nursery() as nursery:
+        stub, table = connection.stub(Tables), Table(NUMBERS.copy(), TABLE.stamp)
+        nursery.start_soon(empty, table)
+        assert await stub.anything({"numbers": table.numbers}) == {"numbers": NUMBERS}
+        assert await stub.drain() == Table(NUMBERS, TABLE.stamp, [1])

@@ -33,6 +33,11 @@ MISSING = object()
 
 _CONTAINERS = frozenset({list, dict, set})
 _SEQUENCES = (list, tuple, deque)
+_COPIED_CONTAINERS = _CONTAINERS.union(COLLECTIONS)
+_FEW_ELEMENTS = 1000
+_OUTER_DEPTH = 12
+_OUTER_BUDGET, _COPY_COST = 10_000_000, 500
+"""In elements of a list that are copied; each container or object takes about as long as 500."""
 _CHUNK = 1 << 20
 """How many bytes of two arrays are compared at a time."""
 
@@ -62,7 +67,7 @@ class _Layout:
         else:
             object.__setattr__(target, name, value)
 
-    def copy(self, value: Any, originals: dict[int, Any]) -> Any:
+    def copy(self, value: Any, copy_field: Callable[[Any], Any]) -> Any:
         made = self.new(value)
         for slot in self.slots.values():
             try:
@@ -78,7 +83,7 @@ class _Layout:
         if not IMMUTABLE.issuperset(map(type, values)):
             for name, inner in zip(self.names, values, strict=False):
                 if type(inner) not in IMMUTABLE and inner is not MISSING:
-                    self.store(made, name, copied(inner, originals))
+                    self.store(made, name, copy_field(inner))
         return made
 
 
@@ -111,7 +116,7 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
         return value
     made: Any
     if (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
-        made = layout.copy(value, originals)
+        made = layout.copy(value, lambda inner: copied(inner, originals))
     elif isinstance(value, _SEQUENCES):
         made = list(value) if _are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
@@ -129,6 +134,38 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
         return copy.copy(value) if isinstance(value, (set, bytearray)) or is_array(value) else value
     originals[id(made)] = value
     return made
+
+
+class OuterCopy:
+    """Copies the outer parts of values, which is quick however many objects they contain.
+
+    A container with more than 1,000 elements is copied without them. Copying ends at a budget and at a depth. Arrays
+    and buffers are not copied, nor are objects with a finalizer, which would run twice.
+    """
+
+    def __init__(self) -> None:
+        self._left = _OUTER_BUDGET
+
+    def of(self, value: Any, depth: int = _OUTER_DEPTH) -> Any:
+        """Return the copy of a value."""
+        kind = type(value)
+        if kind in IMMUTABLE or self._left <= 0 or not depth or hasattr(kind, "__del__"):
+            return value
+        self._left -= _COPY_COST
+        if (layout := _layout(kind)) is not None:  # type: ignore[arg-type]
+            return layout.copy(value, lambda inner: self.of(inner, depth - 1))
+        is_tuple = kind is tuple or (isinstance(value, tuple) and is_model(kind))
+        if is_tuple and len(value) <= _FEW_ELEMENTS:
+            return tuple.__new__(kind, [self.of(inner, depth - 1) for inner in value])
+        if kind not in _COPIED_CONTAINERS:
+            return value
+        self._left -= len(value)
+        made = value.copy()
+        is_mapping = isinstance(made, dict)
+        if kind is not set and len(made) <= _FEW_ELEMENTS and not _are_immutable(made.values() if is_mapping else made):
+            for key, inner in value.items() if is_mapping else enumerate(value):
+                made[key] = self.of(inner, depth - 1)
+        return made
 
 
 def _are_immutable(values: Iterable[Any]) -> bool:

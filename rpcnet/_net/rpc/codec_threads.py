@@ -4,6 +4,7 @@ The rules of this file:
 
 * One run of Trio has three threads for this: for encoding, for decoding long messages, and for decoding shorter ones.
   More would only compete for the interpreter lock, and each holds the intermediate data of its message.
+* Other tasks may change a value while it waits for its thread, so its outer parts are copied first.
 * Cancelling returns at once. The thread stops at its next checkpoint; see ``_core/bulky.py``.
 """
 
@@ -16,6 +17,7 @@ from typing import Any, TypeVar
 import trio
 
 from rpcnet._core.bulky import Bulky, is_abandoned, is_bulky
+from rpcnet._core.contracts.copies import OuterCopy
 
 T = TypeVar("T")
 
@@ -33,7 +35,7 @@ async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
 
 async def encode_in_thread(encode: Callable[..., T], *values: Any) -> T:
     """Encode bulky values. A checkpoint."""
-    return await _run("encode", functools.partial(encode, *values))
+    return await _run("encode", functools.partial(encode, *OuterCopy().of(values)))
 
 
 async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import tracemalloc
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import cbor2
 import numpy as np
@@ -15,6 +16,7 @@ import rpcnet
 from rpcnet._core.bulky import Bulky
 from rpcnet._core.cbor import Room, TooLarge
 from rpcnet._core.contracts import conversion, values
+from rpcnet._core.contracts.copies import OuterCopy
 from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet.service import definition_of
 
@@ -186,3 +188,44 @@ def test_running_out_of_memory_is_not_reported_as_invalid_data(monkeypatch: pyte
             decode(body)
         with pytest.raises(rpcnet.ResourceExhausted, match="not enough memory"):
             encode(many)
+
+
+# --- the copy that waits for a thread
+
+
+@dataclass
+class Sheet:
+    version: int
+    rows: Any
+
+
+class Pair(NamedTuple):
+    sheet: Sheet
+    names: Any
+
+
+def test_an_outer_copy_shares_only_the_elements_of_long_containers() -> None:
+    rows, index = [Row(number) for number in range(1001)], defaultdict(list, keys=[{1}])
+    value = ([Pair(sheet := Sheet(1, rows), index)], array := np.zeros(1))
+    [copy], same_array = OuterCopy().of(value)
+    assert (copy, type(copy.names)) == (value[0][0], defaultdict)
+    assert copy.sheet.rows[0] is rows[0]
+    assert same_array is array
+    sheet.version = 2
+    rows.clear()
+    index["keys"][0].clear()
+    assert (copy.sheet.version, len(copy.sheet.rows), copy.names) == (1, 1001, {"keys": [{1}]})
+
+
+def test_an_outer_copy_ends_however_the_value_is_nested() -> None:
+    circle: list[Any] = []
+    circle += [circle] * 1000
+    assert OuterCopy().of(circle)[-1] is circle
+
+
+def test_an_object_with_a_finalizer_is_not_copied() -> None:
+    class Temporary(Sheet):
+        def __del__(self) -> None: ...
+
+    value = Temporary(1, [])
+    assert OuterCopy().of(value) is value
