@@ -19,7 +19,7 @@ from trio.lowlevel import ParkingLot
 
 from rpcnet import _attrs as attrs
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
-from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.config import RpcConfig
 
@@ -51,11 +51,11 @@ class ThreadPool:
         """Counts the real threads."""
         self._config = config
         self._policy = QueuePolicy(config.max_threads)
-        self._limits = defaultdict[int, ConcurrencyLimit](lambda: ConcurrencyLimit(outlasts_deadline=True))
+        self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
         self._running: dict[ThreadUse, float] = {}
         self._streams = self._with_deadline = 0
-        self._released_at = -math.inf
+        self._released_at = self._full_at = -math.inf
         self._last_ended: dict[str, float] = {}
 
     @property
@@ -97,6 +97,8 @@ class ThreadPool:
         begun = self._running.pop(use, None)
         if begun is None:
             return
+        if len(self._running) + 1 == self._config.max_threads:
+            self._full_at = now
         self._released_at = self._last_ended[use.method] = now
         self._policy.record(use.number, now - begun, now)
         if use.is_stream:
@@ -104,7 +106,8 @@ class ThreadPool:
         else:
             limit = self._limits[use.number]
             limit.running -= 1
-            limit.record(use.ahead, now - begun, now, work=now - begun, is_late=now > use.deadline)
+            seconds, is_late = now - begun, now > use.deadline
+            limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
         self._review(now)
         while self._waiting and len(self._running) < self._config.max_threads:
             first = next(iter(self._waiting))
@@ -141,8 +144,12 @@ class ThreadPool:
             timeout_at = self._check_timeout(use, since, now)
             # Nothing else may happen before its deadline, so the call asks for reviews itself.
             review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
-            if not is_reviewed and use.deadline != math.inf and self._config.refuse_late_calls:
-                review_at = self._policy.review_at
+            if use.deadline != math.inf and self._config.refuse_late_calls:
+                grace_ends = since + GRACE * (use.deadline - since)
+                if not is_reviewed:
+                    review_at = self._policy.review_at
+                elif now < grace_ends:
+                    review_at = grace_ends
             if use in self._waiting:
                 with trio.move_on_at(min(timeout_at, review_at)):
                     await lot.park()

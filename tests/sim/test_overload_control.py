@@ -6,6 +6,7 @@ calls then arrive together, as from the buffer of a socket.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -18,6 +19,7 @@ import trio
 from trio.testing import MockClock
 
 import rpcnet
+from _trio_asyncio import needs_trio_asyncio
 from rpcnet._simulator.net.memory_threads import run_inline
 from rpcnet._threads import set_thread_runner
 from rpcnet.testing import SimulatedCluster, run
@@ -266,6 +268,41 @@ def test_long_polling_is_not_an_overload() -> None:
     run(scenario)
 
 
+def test_long_polls_in_threads_that_outlast_their_deadline_are_not_refused_while_threads_are_free() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async with serving(cluster, max_threads=40) as (_, _, stub):
+            outcomes = Outcomes()
+            await outcomes.offer(stub.in_thread, TIMEOUT + 0.1, 8, 80)
+            assert outcomes.late == 80
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("method", ["compute", "in_thread"])
+def test_a_burst_after_a_slow_start_is_not_refused(method: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async with serving(cluster) as (_, _, stub):
+            outcomes = Outcomes()
+            for _ in range(10):
+                await outcomes.offer(getattr(stub, method), 1.5, math.inf, 1)
+            await outcomes.offer(getattr(stub, method), 0.02, math.inf, 60)
+            assert len(outcomes.answered) == 70
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("seconds", [0.1, 0.3])
+def test_a_method_that_has_become_faster_is_not_taken_for_one_with_a_queue(seconds: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async with serving(cluster, max_threads=40) as (_, _, stub):
+            outcomes = Outcomes()
+            await outcomes.offer(stub.in_thread, 1.0, 10, 40)
+            await outcomes.offer(stub.in_thread, seconds, math.inf, 80)
+            assert len(outcomes.answered) == 120
+
+    run(scenario)
+
+
 @pytest.mark.parametrize("method", SECONDS)
 def test_the_refusal_of_late_calls_can_be_switched_off(method: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -305,6 +342,39 @@ def test_another_node_answers_the_calls_that_a_slow_one_refuses(method: str) -> 
         assert len(outcomes.answered) > 0.9 * 720
         assert small.begun + large.begun <= 720
         assert large.begun > 2 * small.begun
+
+    run(scenario)
+
+
+@needs_trio_asyncio
+@pytest.mark.slow
+def test_asyncio_handlers_are_limited_at_a_pool_but_not_while_they_poll() -> None:
+    @rpcnet.service
+    class Database:
+        def __init__(self) -> None:
+            self.pool = asyncio.Semaphore(4)
+
+        @rpcnet.rpc(asyncio=True)
+        async def query(self, seconds: float) -> None:
+            async with self.pool:
+                await asyncio.sleep(seconds)
+
+        @rpcnet.rpc(asyncio=True)
+        async def poll(self, seconds: float) -> None:
+            await asyncio.sleep(seconds)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async with (
+            rpcnet.Server([Database()], security=cluster.security) as server,
+            rpcnet.connect(server.address, security=cluster.security, retry=rpcnet.RetryPolicy(max_attempts=1)) as link,
+        ):
+            stub, queries, polls, begun = link.stub(Database), Outcomes(), Outcomes(), trio.current_time()
+            await queries.offer(stub.query, 0.2, 3 * CAPACITY, 600)
+            assert len(queries.answered) >= 0.85 * CAPACITY * (trio.current_time() - begun)
+            assert queries.late < 0.05 * 600
+            for seconds in (0.05, 1.9, 2.1):
+                await polls.offer(stub.poll, seconds, 20, 60)
+            assert (len(polls.answered), polls.late) == (120, 60)
 
     run(scenario)
 

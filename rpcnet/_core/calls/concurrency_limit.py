@@ -9,11 +9,13 @@ The rules of this file:
 * With evidence, a call is expected to take as long per call ahead of it as the recent ones did (Little's law), plus
   twice the mean deviation, as for TCP's retransmission timer (RFC 6298). It is refused if it has less time.
 * A call that missed its deadline may have been cut short, and counts twice its time. Many of them in a row are
-  evidence too, if they could not be cancelled.
+  evidence too, if they could not be cancelled and the node ran out of threads. Otherwise they may be long polls.
 * Starting to refuse needs strong evidence, and going on only weak evidence. If fewer calls turn out to be no faster,
   the evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
 * The first refusal must also follow from the latest call alone, and only comes when more calls run than have just been
   served in time. So bursts pass. So does any call if those with as much company needed less than half its time.
+* A method that slowly becomes slower also gets more company. So unless the company has doubled, the first refusal waits
+  until a call has nearly missed its deadline.
 * A method is only limited if its calls can explain the queue, by the time that they take apart from their longest wait.
   That exempts long polling, and cheap methods that wait behind expensive ones.
 """
@@ -33,6 +35,8 @@ _STANDARD_ERRORS = 3.0
 _LESS_COMPANY = 0.75
 _MARGIN = 0.05
 _GROWTH = 1.3
+_SURGE = 2.0
+_NEARLY_LATE = 0.9
 _SLOWER = 4.0
 _OWN_SHARE = 1 / 4
 _WORK_DECAY = 1 / 256
@@ -57,25 +61,22 @@ class _Average:
 
 
 class ConcurrencyLimit:
-    """The limit of one method.
+    """The limit of one method."""
 
-    Args:
-        outlasts_deadline: whether a late handler goes on, as in a thread, and so holds up the others.
-    """
-
-    def __init__(self, *, outlasts_deadline: bool = False) -> None:
-        self._outlasts_deadline = outlasts_deadline
+    def __init__(self) -> None:
         self.running = 0
         """Calls that have started and not ended; counted by the owner."""
         self._by_octave: dict[int, _Average] = {}
         self._seconds, self._company, self._per_call = _Average(), _Average(), _Average()
         self._ended_at = self._limited_until = -math.inf
         self._work = 0.0
-        self._late_in_a_row = self._most_served = 0
+        self._late_in_a_row = self._most_served = self._running_at_end = 0
         self._last_per_call = 0.0
         self._noise, self._last = _Average(), 0.0
 
-    def record(self, ahead: int, seconds: float, now: float, *, work: float, is_late: bool = False) -> None:
+    def record(
+        self, ahead: int, seconds: float, now: float, *, work: float, is_late: bool = False, was_full: bool = False
+    ) -> None:
         """Record a call that has ended.
 
         Args:
@@ -84,14 +85,15 @@ class ConcurrencyLimit:
             now: the time.
             work: the seconds without its longest wait; all of them if that is unknown.
             is_late: whether it missed its deadline.
+            was_full: whether it ran in a thread, and all threads were in use at some time.
         """
         if is_late and seconds < self._seconds.mean / 2:
             return  # its timeout was unusually short, which says nothing about the others
-        if now - self._ended_at > _FORGET_AFTER + 2 * seconds:
+        if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
             self._seconds, self._company, self._per_call = _Average(), _Average(), _Average()
             self._late_in_a_row = self._most_served = 0
-        self._ended_at = now
-        self._late_in_a_row = self._late_in_a_row + 1 if is_late else 0
+        self._ended_at, self._running_at_end = now, self.running
+        self._late_in_a_row = self._late_in_a_row + 1 if is_late and was_full else 0
         self._most_served = 0 if is_late else max(self._most_served, ahead + 1)
         # A call that did not have to wait shows no work, because its work was its longest wait.
         self._work += (work - self._work) * (_GAIN if work > self._work else _WORK_DECAY)
@@ -104,6 +106,13 @@ class ConcurrencyLimit:
         self._company.add(ahead + 1)
         self._last_per_call = max(2 * per_call, self._per_call.mean) if is_late else per_call
         self._per_call.add(self._last_per_call)
+
+    def _has_become_faster(self, ahead: int, seconds: float, now: float) -> bool:
+        """Return whether a call with little company makes the recent ones look queued, only because it is newer."""
+        if ahead + 1 > _LESS_COMPANY * self._company.mean or now < self._limited_until:
+            return False
+        similar = self._by_octave.get(ahead.bit_length())
+        return similar is not None and similar.mean > _STRONG_RATIO * seconds
 
     def _add_to_octave(self, octave: int, seconds: float, per_call: float) -> None:
         # If no queue can explain the difference to earlier calls, the method itself has become slower.
@@ -121,24 +130,25 @@ class ConcurrencyLimit:
         similar = self._by_octave.get(self.running.bit_length())
         if expected <= time_left * (1 - _MARGIN) or (similar is not None and similar.mean < time_left / 2):
             return None
-        if now < self._limited_until:
-            is_refused = self.running >= _GROWTH * self._company.mean or self._has_queue(time_left, now)
-        else:
-            is_refused = not self._may_be_in_time(time_left) and self._has_queue(time_left, now)
-        if not is_refused:
+        if now >= self._limited_until and self._may_be_in_time(time_left):
             return None
-        self._limited_until = now + 2 * max(time_left, self._seconds.mean)
-        return expected
+        if self._has_queue(time_left, now):
+            self._limited_until = now + 2 * max(time_left, self._seconds.mean)
+            return expected
+        # This does not prolong the limit: handlers that hang would keep it for ever.
+        return expected if now < self._limited_until and self.running >= _GROWTH * self._company.mean else None
 
     def _may_be_in_time(self, time_left: float) -> bool:
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
-        return has_served_as_many or self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
+        usual = min(self._company.mean, self._running_at_end)
+        is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
+        return has_served_as_many or is_gradual or self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
 
     def _has_queue(self, time_left: float, now: float) -> bool:
         recent = self._seconds
         if now - self._ended_at > _FORGET_AFTER + 2 * recent.mean:
             return False
-        if self._outlasts_deadline and self._late_in_a_row >= _RECENT_CALLS:
+        if self._late_in_a_row >= _RECENT_CALLS:
             return True
         seconds = weight = 0.0
         for octave, average in sorted(self._by_octave.items()):

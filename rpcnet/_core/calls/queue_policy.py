@@ -9,6 +9,8 @@ The rules of this file:
   method, that is not an overload. These calls also keep the costs up to date.
 * Doubt favours the call. A method costs nothing until it has been measured a few times, its slowest call is ignored,
   and the waiting call itself is expected to be a fast one.
+* A method may have become faster, as after a cold start. So a new queue refuses nothing for a fifth of the timeout, and
+  if the latest calls were much faster than those before them, only they count.
 * A queue that has not been empty for a whole timeout and still refuses calls is a standing queue, which adds delay and
   no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). Then each method may only queue a little work.
   The limit is per method, so an expensive method cannot crowd out a cheap one. It ends when capacity goes unused.
@@ -25,7 +27,9 @@ from typing import Protocol, TypeVar
 
 from rpcnet import _attrs as attrs
 
-_SAMPLES, _MIN_SAMPLES = 32, 3
+GRACE = 0.2
+"""The share of a timeout for which a new queue refuses nothing."""
+_SAMPLES, _MIN_SAMPLES, _LATEST_SAMPLES = 32, 3, 4
 _FORGET_AFTER = 60.0
 _MARGIN = 0.05
 """The share of a timeout that is left for the network and for errors of the prediction."""
@@ -63,7 +67,9 @@ _UNKNOWN = _Cost()
 def _cost_of(samples: Collection[float]) -> _Cost:
     if len(samples) < _MIN_SAMPLES:
         return _UNKNOWN
-    usual = sorted(samples)[:-1]
+    usual, latest = sorted(samples)[:-1], list(samples)[-_LATEST_SAMPLES:]
+    if max(latest) < sum(usual) / len(usual) / 2:
+        usual = sorted(latest)
     return _Cost(sum(usual) / len(usual), usual[len(usual) // 8])
 
 
@@ -152,7 +158,8 @@ class QueuePolicy:
         since = now if call.waits_since is None else call.waits_since
         timeout = call.deadline - since
         margin = _MARGIN * timeout
-        if start - since <= margin:
+        is_new = now < self._busy_since + GRACE * timeout and now - self._refused_at > _CALM_AFTER
+        if is_new or start - since <= margin:
             return False
         if start + cost.least > call.deadline - margin:
             if now - self._busy_since >= timeout:

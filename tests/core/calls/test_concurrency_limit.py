@@ -114,8 +114,9 @@ def test_bursts_that_fit_are_admitted_whatever_came_before() -> None:
         lambda rng, _: rng.choice([0.01, 0.01, 5]),
         lambda _, now: 0.01 if now < 5 else 1.5,
         lambda _, now: 0.01 if now < 5 else 100,
+        lambda _, now: min(0.05 + max(now - 10, 0) / 6, 1.75),
     ],
-    ids=["uniform", "exponential", "some hang", "becomes slow", "begins to hang"],
+    ids=["uniform", "exponential", "some hang", "becomes slow", "begins to hang", "slowly becomes slow"],
 )
 def test_calls_that_do_not_wait_for_each_other_are_not_refused(cost: Cost, seed: int) -> None:
     pool = Pool(math.inf, cost, seed)
@@ -146,16 +147,23 @@ def test_old_evidence_refuses_nothing() -> None:
     assert queued().refusal(TIMEOUT, 60.0) is None
 
 
+def test_handlers_that_hang_do_not_keep_the_limit_for_ever() -> None:
+    limit = queued()
+    refusals = [limit.refusal(TIMEOUT, now) for now in range(30)]
+    assert refusals[0] is not None
+    assert refusals[-1] is None
+
+
 def test_a_call_with_a_very_short_timeout_does_not_change_the_limit() -> None:
     limit = queued()
     limit.record(0, 0.3, 0.0, work=0.0, is_late=True)
     assert limit.refusal(TIMEOUT, 0.0) == pytest.approx(3.0)
 
 
-@pytest.mark.parametrize("outlasts_deadline", [False, True])
-def test_threads_that_are_all_late_are_limited_without_having_been_seen_alone(outlasts_deadline: bool) -> None:
-    limit = ConcurrencyLimit(outlasts_deadline=outlasts_deadline)
+@pytest.mark.parametrize("was_full", [False, True])
+def test_threads_that_are_all_late_are_limited_without_having_been_seen_alone(was_full: bool) -> None:
+    limit = ConcurrencyLimit()
     for _ in range(40):
-        limit.record(39, 4.0, 0.0, work=4.0, is_late=True)
+        limit.record(39, 4.0, 0.0, work=4.0, is_late=True, was_full=was_full)
     limit.running = 39
-    assert (limit.refusal(TIMEOUT, 0.0) is not None) is outlasts_deadline
+    assert (limit.refusal(TIMEOUT, 0.0) is not None) is was_full

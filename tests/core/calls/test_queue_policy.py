@@ -27,6 +27,7 @@ def measured(*seconds: float, servers: int = 1) -> QueuePolicy:
     policy = QueuePolicy(servers)
     for each in seconds or [0.125] * 3:
         policy.record(EXPENSIVE, each, 0.0)
+    policy.review([], [], -0.5)  # the queue is not new
     return policy
 
 
@@ -66,6 +67,19 @@ def test_a_call_that_need_not_wait_is_kept_although_its_deadline_is_too_short() 
 @pytest.mark.parametrize("seconds", [(5.0, 5.0), (5.0, 0.001, 0.001)])
 def test_a_few_slow_calls_refuse_nothing(seconds: tuple[float, ...]) -> None:
     assert not measured(*seconds).review(calls(100), [], 0.0)
+
+
+def test_a_new_queue_refuses_nothing_at_first_unless_an_overload_goes_on() -> None:
+    policy, burst = measured(), calls(100)
+    policy.on_empty(0.0)
+    assert not policy.review(burst, [], 0.0)
+    assert policy.review(burst, [], 0.4)
+    policy.on_empty(0.5)
+    assert policy.review(calls(100, 0.6), [], 0.6)
+
+
+def test_only_the_latest_calls_count_if_they_were_much_faster() -> None:
+    assert not measured(*[1.0] * 28, *[0.01] * 4).review(calls(100), [], 0.0)
 
 
 def test_a_call_of_a_method_whose_costs_vary_may_be_a_fast_one() -> None:
