@@ -11,6 +11,8 @@ The rules of this file:
 * One transfer at a time writes a part, and locks it. A transfer whose blocks have stopped gives way to the next one, as
   in the upload protocol tus: its sender is probably dead, and the connection takes much longer to find that out.
 * Only regular files are replaced, and they keep their permissions. Links are followed; pipes and devices are written.
+* Other users may write to the same folder. Their links cannot choose a file that is not theirs, and in a folder like
+  /tmp, their files and pipes get no data.
 * An open file stays open after it was sent, unless a handler has returned it: then nobody else can close it.
 """
 
@@ -257,7 +259,8 @@ async def save_file(
         InvalidArgument: ``start`` or ``sha256`` is invalid.
         OutOfRange: the partial file is shorter than ``start``.
         Aborted: another transfer is saving the file, or has taken over because no block has arrived for 3 seconds.
-        FailedPrecondition: something other than a regular file has the name of the partial file.
+        FailedPrecondition: something other than a regular file has the name of the partial file, or another user has
+            put a link, a pipe or a partial file in the way.
         DataLoss: the SHA-256 is wrong, or the source has changed. The partial file is deleted.
         ResourceExhausted: the disk is full.
         OSError: the file cannot be written for another reason.
@@ -366,15 +369,19 @@ def _busy(name: str) -> Aborted:
 
 def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
     target, status = _followed(path), file_system.status_or_none(path)
-    if status is None or (stat.S_ISREG(status.st_mode) and target.exists()):  # /dev/stdout may be a file without a name
+    if file_system.is_foreign_link(path, target) or _followed(path) != target:
+        raise FailedPrecondition(f"{path.name}: is a link of another user to a file that is not theirs; remove it")
+    if status is None or (stat.S_ISREG(status.st_mode) and (status.st_nlink or target.exists())):
         return _PartialFile(target, path.name, start, sha256)
-    return _Output(path, path.name, start, sha256)
+    return _Output(path, path.name, start, sha256, status)  # /dev/stdout may also be a file without a name
 
 
 class _Output:
     """A pipe or a device that is being written. The methods are for threads."""
 
-    def __init__(self, path: Path, name: str, start: int, sha256: str | None) -> None:
+    def __init__(
+        self, path: Path, name: str, start: int, sha256: str | None, expected: os.stat_result | None = None
+    ) -> None:
         self.path = path
         self.name = name
         """The name for errors, which remote callers see."""
@@ -382,14 +389,24 @@ class _Output:
         """The position in the file."""
         self.is_damaged = False
         """Whether the data must not be used to resume."""
-        self._sha256 = sha256
+        self._sha256, self._expected = sha256, expected
         self._hash = hashlib.sha256()
         self._file: io.FileIO | None = None
 
     def open(self) -> None:
         if self.size:
             raise OutOfRange(f"{self.name}: is not a regular file, and the stream starts at {self.size}")
+        expected = cast("os.stat_result", self._expected)
+        self._check_owner(self.path, expected)
         self._file = file_system.open_for_writing(self.path)
+        if sys.platform != "win32" and not os.path.samestat(expected, os.fstat(self._file.fileno())):
+            raise FailedPrecondition(f"{self.name}: was replaced while it was opened")
+        if stat.S_ISREG(expected.st_mode):
+            self._file.truncate(0)
+
+    def _check_owner(self, path: Path, status: os.stat_result) -> None:
+        if file_system.is_planted(path, status):
+            raise FailedPrecondition(f"{self.name}: {path.name} belongs to another user of this shared folder")
 
     def write(self, blocks: list[bytes]) -> None:
         data = b"".join(blocks)
@@ -427,6 +444,11 @@ class _PartialFile(_Output):
         if found is not None and (not stat.S_ISREG(found.st_mode) or found.st_nlink > 1):
             raise FailedPrecondition(f"{self.name}: {partial.name} is a link or not a regular file; remove it")
         file = file_system.open_without_following(partial, 0o600 if self.path.exists() else 0o666)
+        try:
+            self._check_owner(partial, os.fstat(file.fileno()))
+        except BaseException:
+            file.close()
+            raise
         # Between opening and locking, another transfer may have finished and renamed the file.
         if not file_system.try_lock(file) or not file_system.has_name(file, partial):
             file.close()

@@ -15,6 +15,8 @@ import rpcnet
 from rpcnet.files import BLOCK_BYTES
 
 posix = pytest.mark.skipif(sys.platform == "win32", reason="needs the permissions, links and pipes of POSIX")
+as_root = pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="gives files to another user")
+OTHER_USER = 54321
 BLOCK = b"A" * BLOCK_BYTES
 
 
@@ -168,3 +170,53 @@ async def test_a_buffer_is_saved_as_it_was_yielded(tmp_path: Path) -> None:
 
     await rpcnet.save_file(tmp_path / "a", reused())
     assert (tmp_path / "a").read_bytes() == b"aabbcc"
+
+
+# --- folders that other users can write to
+
+
+@pytest.fixture
+def shared(tmp_path: Path) -> Path:
+    folder = tmp_path / "shared"
+    folder.mkdir()
+    folder.chmod(0o1777)
+    return folder
+
+
+@as_root
+@pytest.mark.parametrize("name", ["upload", "own link"])
+@pytest.mark.parametrize("exists", [False, True])
+async def test_a_link_of_another_user_only_leads_to_their_own_files(tmp_path: Path, name: str, exists: bool) -> None:
+    private = tmp_path / "private"
+    private.mkdir()
+    if exists:
+        (private / "keys").write_bytes(b"old")
+    (tmp_path / "own link").symlink_to("upload")
+    (tmp_path / "upload").symlink_to("private/keys")
+    os.lchown(tmp_path / "upload", OTHER_USER, -1)
+    with pytest.raises(rpcnet.FailedPrecondition, match="link of another user"):
+        await rpcnet.save_file(tmp_path / name, blocks(b"new"))
+    assert [path.read_bytes() for path in private.iterdir()] == [b"old"] * exists
+    os.chown(private / "keys" if exists else private, OTHER_USER, -1)
+    await rpcnet.save_file(tmp_path / name, blocks(b"new"))
+    assert (private / "keys").read_bytes() == b"new"
+
+
+@as_root
+@pytest.mark.parametrize("name", ["report", "report.part"], ids=["pipe", "part"])
+async def test_what_another_user_has_put_into_a_shared_folder_gets_no_data(shared: Path, name: str) -> None:
+    (os.mkfifo if name == "report" else Path.touch)(shared / name)
+    os.chown(shared / name, OTHER_USER, -1)
+    with trio.fail_after(30), pytest.raises((rpcnet.FailedPrecondition, PermissionError)):  # Linux may refuse it first
+        await rpcnet.save_file(shared / "report", blocks(b"secret"))
+    assert (names(shared), (shared / name).stat().st_size) == ([name], 0)
+
+
+@as_root
+async def test_another_user_cannot_choose_the_permissions_of_a_file_in_a_shared_folder(shared: Path) -> None:
+    report = shared / "report"
+    report.touch()
+    report.chmod(0o666)
+    os.chown(report, OTHER_USER, -1)
+    await rpcnet.save_file(report, blocks(b"secret"))
+    assert (report.stat().st_uid, mode_of(report)) == (0, 0o600)

@@ -24,6 +24,8 @@ _POLL_INTERVAL = 0.05
 _LOCKED_BYTE = 1 << 40
 """Windows forbids reading locked bytes, so the lock is on one far beyond the end of most files."""
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)
+_MAX_LINKS = 40
+"""As on Linux."""
 _ACL = "system.posix_acl_access"
 
 
@@ -71,6 +73,32 @@ def has_name(file: io.FileIO, path: Path) -> bool:
     return found is not None and os.path.samestat(found, os.fstat(file.fileno()))
 
 
+def is_foreign_link(path: Path, target: Path) -> bool:
+    """Return whether a path leads to its target through a symbolic link of a user who does not own that target.
+
+    Links of this user and of root are trusted. The folders in the path are not checked.
+    """
+    if sys.platform != "win32":
+        found = status_or_none(target) or status_or_none(target.parent)
+        trusted = {0, os.geteuid(), 0 if found is None else found.st_uid}
+        for _ in range(_MAX_LINKS):
+            status = status_or_none(path, follow_symlinks=False)
+            if status is None or not stat.S_ISLNK(status.st_mode):
+                break
+            if status.st_uid not in trusted:
+                return True
+            path = path.parent / path.readlink()
+    return False
+
+
+def is_planted(path: Path, status: os.stat_result) -> bool:
+    """Return whether another user has put a file into a folder like /tmp; Linux calls this rule protected_regular."""
+    if sys.platform == "win32":
+        return False
+    folder = path.parent.stat()
+    return bool(folder.st_mode & stat.S_ISVTX) and status.st_uid not in (0, os.geteuid(), folder.st_uid)
+
+
 def open_without_following(path: Path, mode: int) -> io.FileIO:
     """Open or create a file for reading and appending; where the system can, it refuses a symbolic link."""
     no_follow = getattr(os, "O_NOFOLLOW", 0)
@@ -83,11 +111,11 @@ def copy_permissions(source: Path, file: io.FileIO, *, also: int = 0) -> None:
     On Windows it does nothing: a new file inherits the permissions of its folder.
 
     Args:
-        source: the other file; nothing happens if it does not exist.
+        source: the other file; nothing happens if it does not exist, or :func:`is_planted`.
         file: the file to change.
         also: permission bits to add.
     """
-    if sys.platform != "win32" and (old := status_or_none(source)) is not None:
+    if sys.platform != "win32" and (old := status_or_none(source)) is not None and not is_planted(source, old):
         descriptor = file.fileno()
         for owner, group in ((-1, old.st_gid), (old.st_uid, -1)):
             with suppress(OSError):
@@ -124,11 +152,12 @@ def open_for_reading(path: Path) -> io.BufferedReader:
 
 
 def open_for_writing(path: Path) -> io.FileIO:
-    """Open an existing pipe or device; wait until a named pipe has a reader."""
+    """Open an existing pipe or device, without truncating it; wait until a named pipe has a reader."""
     more = getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_NOCTTY", 0)
+    without = os.O_CREAT | os.O_TRUNC
     while True:
         try:
-            return io.FileIO(path, "w", opener=lambda name, flags: os.open(name, flags & ~os.O_CREAT | more))
+            return io.FileIO(path, "w", opener=lambda name, flags: os.open(name, flags & ~without | more))
         except OSError as error:
             if error.errno != errno.ENXIO or not path.is_fifo():
                 raise
