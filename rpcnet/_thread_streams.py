@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import array
 import gc
+import inspect
 import sys
 import types
 from collections import deque
@@ -62,19 +63,37 @@ def is_in_memory(values: object) -> bool:
 
 
 def may_move_to_thread(values: object) -> bool:
-    """Return whether an iterable may run in another thread: not if it uses sqlite3, which refuses that by default.
+    """Return whether an iterable may run in another thread: not if it uses sqlite3 or Trio, which refuse that.
 
-    Only the objects close to the iterable are searched: its attributes, variables and arguments, and theirs.
+    Only the objects close to the iterable are searched: its attributes, variables and arguments, and theirs. Trio can
+    be reached from many objects, so it only counts if the code of a generator names it.
     """
     sqlite3 = sys.modules.get("sqlite3")
-    if sqlite3 is None:
-        return True
     found = [values]
     for value in found:
-        if issubclass(type(value), (sqlite3.Cursor, sqlite3.Connection)):
+        if sqlite3 is not None and issubclass(type(value), (sqlite3.Cursor, sqlite3.Connection)):
+            return False
+        if type(value) is types.GeneratorType and _uses_trio(value):
             return False
         found += _used_by(value)[: _MAX_SEARCHED - len(found)]
     return True
+
+
+def _uses_trio(generator: Any) -> bool:
+    """Return whether a variable of a generator, or an attribute of one that its code names, is a part of Trio."""
+    names, found = generator.gi_code.co_names, _used_by(generator)
+    if "from_thread" in names:  # it is written for a thread
+        return False
+    found += [inspect.getattr_static(value, name, None) for value in found if value is not None for name in names]
+    return any(map(_is_of_trio, found))
+
+
+def _is_of_trio(value: Any) -> bool:
+    kind = type(value)
+    if kind is types.MethodType:
+        return _is_of_trio(value.__self__)
+    module = value.__name__ if kind is types.ModuleType else (value if kind is types.FunctionType else kind).__module__
+    return f"{module}.".startswith("trio.")
 
 
 def _used_by(value: Any) -> list[object]:

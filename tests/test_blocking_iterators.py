@@ -12,6 +12,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 import trio
+import trio.testing
 
 import rpcnet
 
@@ -166,3 +167,43 @@ async def test_scatter_reads_rows_of_sqlite_in_their_own_thread(meter: Meter) ->
         for items in (run(query), (row for row in run(query)), map(tuple, run(query)), rows(), Table().rows()):
             async with rpcnet.scatter(meter.add, items) as results:
                 assert [result async for result in results] == [3, 7]
+
+
+async def test_scatter_keeps_a_generator_that_uses_trio_in_the_event_loop(meter: Meter) -> None:
+    send, receive = trio.open_memory_channel[int](0)
+
+    def until(deadline: float) -> Iterator[int]:
+        yield 2 if trio.current_time() < deadline else 0
+
+    class Job:
+        def __init__(self) -> None:
+            self.progress = send
+
+        def items(self) -> Iterator[int]:
+            self.progress.send_nowait(1)
+            yield 2
+
+    with trio.fail_after(PATIENCE), send, receive:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(receive.receive)
+            await trio.testing.wait_all_tasks_blocked()
+            for items in (until(trio.current_time() + PATIENCE), map(abs, Job().items())):
+                async with rpcnet.scatter(meter.square, items) as results:
+                    assert [result async for result in results] == [4]
+
+
+async def test_scatter_runs_a_generator_that_is_written_for_a_thread_there(meter: Meter) -> None:
+    def items() -> Iterator[int]:
+        yield trio.from_thread.run(meter.square, 2)
+
+    async with rpcnet.scatter(meter.square, items()) as results:
+        assert [result async for result in results] == [16]
+
+
+async def test_the_error_of_a_generator_that_needs_the_event_loop_names_the_remedy(meter: Meter) -> None:
+    def now() -> int:
+        return int(trio.current_time())
+
+    with pytest.raises(RuntimeError, match="pass an async generator"):
+        async with rpcnet.scatter(meter.square, (now() for _ in range(2))) as results:
+            await anext(results)

@@ -17,7 +17,16 @@ The rules of this file:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+)
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context, copy_context
 from functools import partial
@@ -43,6 +52,8 @@ from .nursery import check_concurrency
 from .remote_methods import RemoteMethod, remote_method
 from .stubs import MADE_OF, caller_of
 from .targets import Peer, Target
+
+_IN_THREAD = "scatter runs a plain iterator in a thread; if it needs the event loop, pass an async generator"
 
 
 @attrs.define(eq=False)
@@ -188,11 +199,18 @@ class ManyCalls:
             await self._call_each(_with_checkpoints(items.pop()), self._slot_for)
         else:
             async with values_from_thread(
-                lambda _: (self._slot_in_thread(item) for item in items.pop()),
+                lambda _: self._slots_in_thread(items),
                 may_abandon=True,
                 wanted=lambda: self._concurrency - self._n_taken,
             ) as slots:
                 await self._call_each(slots, lambda slot: slot)
+
+    def _slots_in_thread(self, items: list[Any]) -> Iterator[Slot]:
+        try:
+            yield from (self._slot_in_thread(item) for item in items.pop())
+        except RuntimeError as error:  # Trio and others report the wrong thread in this way
+            error.add_note(_IN_THREAD)
+            raise
 
     def _slot_in_thread(self, item: object) -> Slot:
         return self._slot_for(item, may_block=True)
@@ -221,6 +239,7 @@ class ManyCalls:
                     slot = slot_for(value)
                 except Bulky:
                     slot = await encode_in_thread(self._slot_in_thread, value)
+                    slot.item = value  # instead of its copy
                 if self._is_ordered:
                     self._slots.append(slot)
                 self._begin(slot)
