@@ -42,6 +42,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import Unavailable
 from rpcnet.events import NodeInfo
 
+from .addresses import is_wildcard, parse_address
 from .key_exchange import KeyExchange
 from .membership_port import MembershipPort
 from .ports import Address, DatagramPort, Environment, PortStatistics
@@ -232,9 +233,17 @@ class Endpoint:
             accept_early=self._accept,
             wall_clock=environment.wall_clock,
             token_bytes=environment.token_bytes,
-            hostname=environment.hostname(),
+            machine=self._machine(environment),
             engine=engine_name(self._usual_engine),
         )
+
+    def _machine(self, environment: Environment) -> str:
+        """Return what tells this port from one with the same bound address on another machine, even after a restart."""
+        if self._role is Role.CLIENT:  # it has no successor at its port
+            return f"{environment.hostname()} {self.name}"
+        host, _ = parse_address(self.address)
+        outward = environment.outward_address(is_ipv6=":" in host) if is_wildcard(host) else None
+        return f"{environment.hostname()} {outward}"
 
     @property
     def sessions_in_use(self) -> Mapping[tuple[str, str | None], ClientSession]:

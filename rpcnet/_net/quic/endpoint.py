@@ -105,7 +105,7 @@ class QuicEndpoint(ABC):
         accept_early: the same for a peer that sends before the handshake is complete, and is identified by a ticket;
             None without support for early data.
         clock: returns the time on the scale of the ``now`` arguments, for output that takes several bursts.
-        hostname: the name of this machine; see ``resets.py``.
+        machine: tells this machine from others; see ``resets.py``.
     """
 
     engine: str
@@ -120,7 +120,7 @@ class QuicEndpoint(ABC):
         *,
         accept_early: Callable[[QuicLink], EarlyLinkHandler] | None = None,
         clock: Callable[[], float] = trio.current_time,
-        hostname: str = "",
+        machine: str = "",
     ) -> None:
         self.on_dirty: Callable[[], None] | None = None
         """Called when the first link has something to send, so that the pump flushes."""
@@ -143,7 +143,7 @@ class QuicEndpoint(ABC):
         self._dirty: list[QuicLink] = []
         self._timers = Timers[QuicLink]()
         self._goodbyes = ClosedConnections(config.idle_timeout)
-        self._resets = StatelessResets(identity.security.reset_key(f"{hostname} {port.local_address}"))
+        self._resets = StatelessResets(identity.security.reset_key(f"{machine} {port.local_address}"))
         self._is_closed = False
         self._log_at: dict[str, float] = {}
         self._count = EndpointCounters()

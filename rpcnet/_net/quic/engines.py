@@ -138,7 +138,7 @@ def open_endpoint(
     accept_early: Callable[[QuicLink], EarlyLinkHandler] | None = None,
     clock: Callable[[], float] = trio.current_time,
     token_bytes: Callable[[int], bytes] = os.urandom,
-    hostname: str = "",
+    machine: str = "",
     engine: str | None = None,
 ) -> QuicEndpoint:
     """Return an endpoint for all QUIC connections of a port.
@@ -154,7 +154,7 @@ def open_endpoint(
             None without support for early data.
         clock: returns the time on the scale of the ``now`` arguments, for output that takes several bursts.
         token_bytes: returns random bytes.
-        hostname: the name of this machine; see ``resets.py``.
+        machine: tells this machine from others; see ``resets.py``.
         engine: ``aioquic`` or ``native``; None for :func:`engine_name`.
 
     Raises:
@@ -162,14 +162,12 @@ def open_endpoint(
     """
     if (engine or engine_name()) == "aioquic":
         identity = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure)
-        return AioquicEndpoint(
-            port, identity, config, accept, accept_early=accept_early, clock=clock, hostname=hostname
-        )
+        return AioquicEndpoint(port, identity, config, accept, accept_early=accept_early, clock=clock, machine=machine)
 
     from .native_endpoint import NativeEndpoint, configure_native  # noqa: PLC0415 - needs the optional module
 
     proved = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure_native)
     seed = token_bytes(_SEED_BYTES)
     return NativeEndpoint(
-        port, proved, config, accept, accept_early=accept_early, clock=clock, hostname=hostname, seed=seed
+        port, proved, config, accept, accept_early=accept_early, clock=clock, machine=machine, seed=seed
     )

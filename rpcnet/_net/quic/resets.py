@@ -4,6 +4,7 @@ The rules of this file:
 
 * The key follows from the secret or the private key, the host's name and the bound address. So the next process at the
   same address has the same key, and no other running process does: it could be made to reveal tokens (RFC 9000, 21.11).
+  Machines from one image may have one name and all bind ``0.0.0.0``; then their addresses in the network count too.
 * A connection id has six random bytes, and then the first two of their HMAC-SHA256. Only such ids are answered, so
   noise and the resets of other processes are not. The token of an id is the first 16 bytes of its HMAC-SHA256.
 * A reset is shorter than the datagram that it answers, and only so many are sent per second.

@@ -6,13 +6,16 @@ import time
 from pathlib import Path
 
 import pytest
+from _own_network import run_in_own_network
 from _quic_engines import ENGINES, pytest_generate_tests, quic_engine  # noqa: F401
 from _quic_pair import CLIENT, LATENCY, SERVER, Pair, WirePort, security
 
+import rpcnet
 from _pki import Files, root
 from rpcnet._net.quic.endpoint import CloseKind, QuicLink
 from rpcnet._net.quic.engines import open_endpoint
 from rpcnet._net.quic.resets import StatelessResets
+from rpcnet._net.udp.udp import RealEnvironment
 
 ELSEWHERE = ("10.0.0.3", 7946)
 NO_TIME = 1e-6
@@ -59,10 +62,28 @@ def test_no_other_process_answers_for_a_connection(other: str) -> None:
     link, _, _, _ = pair.connect()
     port = WirePort(ELSEWHERE if other == "address" else SERVER, lambda *_: None, 1200)
     secure = security("Gq7_bYt2-VnXw5Zr9KdLm1") if other == "secret" else security()
-    options = {"clock": lambda: 0.0, "wall_clock": time.time, "hostname": "other" if other == "host" else ""}
+    options = {"clock": lambda: 0.0, "wall_clock": time.time, "machine": "other" if other == "host" else ""}
     end = open_endpoint(port, secure, "b", pair.config, pair._accept, **options)
     end.receive(send(pair, link), CLIENT, 0.0)
     assert (end.statistics().unknown_connection, port.sent) == (1, [])
+
+
+@pytest.mark.parametrize(("outward", "resets"), [("10.0.0.2", 1), ("10.0.0.3", 0)])
+def test_machines_of_one_name_that_bind_all_addresses_do_not_answer_for_each_other(
+    monkeypatch: pytest.MonkeyPatch, outward: str, resets: int
+) -> None:
+    def server_at(address: str) -> rpcnet.Server:
+        monkeypatch.setattr(RealEnvironment, "outward_address", lambda _self, is_ipv6: address)
+        return rpcnet.Server([], bind="0.0.0.0:7946", security=security())
+
+    async def main() -> None:
+        async with server_at("10.0.0.2") as first:
+            datagram = b"\x40" + first._running.endpoint._quic._resets.new_id() + bytes(40)
+        async with server_at(outward) as second:
+            second._running.endpoint._quic.receive(datagram, ("127.0.0.1", 9), 0.0)
+            assert second.statistics().quic.resets == resets
+
+    run_in_own_network(main)
 
 
 def test_damaged_datagrams_of_an_open_connection_never_reveal_its_token() -> None:
