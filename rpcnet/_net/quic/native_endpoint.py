@@ -9,6 +9,8 @@ The rules of this file:
 * A connection that has ended is released immediately. Its ids then lead to its goodbye, as with the other engine.
 * The engine checks that a peer holds the key of its certificate. With a ticket, it returns the certificates that the
   ticket stands for, and these are verified again. A server accepts a ticket only after verifying its peer.
+* Other threads can run while the engine waits for a signature from Python, and it takes no calls meanwhile. So what
+  handlers in threads may ask for, such as a peer's address, is kept in Python.
 """
 
 from __future__ import annotations
@@ -76,10 +78,19 @@ class NativeConnection(native.Connection):
 
     ended: Ended | None = None
     allows_streams: bool = False
+    address: Address
+    """The peer's address; see :meth:`follow_peer`."""
     route: Callable[[bytes], None]
     """Called with every connection id that still leads here when the connection ends."""
     paced_until: None = None
     """The engine sends what the pacer allows, and sets its timer for the rest."""
+
+    def get_peer_address(self) -> Address:
+        return self.address
+
+    def follow_peer(self) -> None:
+        """Take over the engine's address of the peer, after a datagram from another one."""
+        self.address = super().get_peer_address() or self.address
 
     def close(self, error_code: int, frame_type: int | None, reason_phrase: str) -> None:
         """Close the connection with the next datagrams."""
@@ -173,16 +184,15 @@ class NativeEndpoint(QuicEndpoint):
         wall_now = self._identity.wall_clock()
         try:
             settings = self._use(configuration, address)
-            return self._attach(link, self._native.connect(address, settings, session, early, now, wall_now))
+            return self._attach(link, self._native.connect(address, settings, session, early, now, wall_now), address)
         except RuntimeError:  # a panic: the link ends with the next flush
-            link.engine = connection = self._attach(link, _NO_CONNECTION)
-            connection.get_peer_address = lambda: address  # type: ignore[method-assign] # the engine knows none
+            link.engine = connection = self._attach(link, _NO_CONNECTION, address)
             self._break(link)
             return connection
 
-    def _attach(self, link: QuicLink, number: int) -> NativeConnection:
+    def _attach(self, link: QuicLink, number: int, address: Address) -> NativeConnection:
         connection = NativeConnection(self._native, number)
-        connection.route = self._route_to(link)
+        connection.address, connection.route = address, self._route_to(link)
         self._by_number[number] = link
         return connection
 
@@ -242,6 +252,9 @@ class NativeEndpoint(QuicEndpoint):
                 self._count.datagrams += 1
                 link.acked = True
                 self._touch(link)
+                connection: Any = link.engine  # without a cast, which would be a call for every datagram
+                if source != connection.address:
+                    connection.follow_peer()
             else:
                 self._count.refused += 1
         elif isinstance(got, native.Incoming):
@@ -308,7 +321,8 @@ class NativeEndpoint(QuicEndpoint):
             if accepted is not None:
                 self._port.send([(accepted, source)])
             return
-        link = self._add_accepted(lambda link: self._attach(link, accepted), source, now, is_proved=incoming.is_proved)
+        attach = partial(self._attach, number=accepted, address=source)
+        link = self._add_accepted(attach, source, now, is_proved=incoming.is_proved)
         self._count.datagrams += 1
         self._touch(link)
 

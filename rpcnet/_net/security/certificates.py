@@ -69,8 +69,12 @@ class Credentials:
     """The authorities between the leaf and one that the peers know, starting with the leaf's issuer."""
 
     def key_bytes(self) -> bytes:
-        """Return the private key as PKCS #8, not encrypted."""
-        return self.private_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+        """Return the private key as PKCS #8, not encrypted; the same bytes whatever the form of its file."""
+        key = self.private_key
+        if isinstance(key, ec.EllipticCurvePrivateKey):
+            # cryptography 44 would keep a missing or compressed public key, which the native engine cannot read.
+            key = ec.derive_private_key(key.private_numbers().private_value, key.curve)
+        return key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
 
 
 @attrs.frozen

@@ -43,7 +43,14 @@ from rpcnet._net.addresses import (
     parse_address,
     to_socket,
 )
-from rpcnet._net.ports import SAFE_DATAGRAM_BYTES, DatagramPort, PortStatistics, ServiceRecord, SocketUser
+from rpcnet._net.ports import (
+    SAFE_DATAGRAM_BYTES,
+    DatagramPort,
+    PortStatistics,
+    ServiceRecord,
+    SocketTraffic,
+    SocketUser,
+)
 from rpcnet.errors import ConfigError
 
 from .dns_resolver import DnsResolver
@@ -99,6 +106,7 @@ class UdpPort:
             (socket.IPPROTO_IP, _IP_MTU_DISCOVER) if is_ipv4 else (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER)
         )
         self._user: SocketUser | None = None
+        self._lent_traffic: SocketTraffic | None = None
 
     @property
     def local_address(self) -> str:
@@ -116,7 +124,7 @@ class UdpPort:
     def lend_socket(self, user: SocketUser) -> None:
         """Lend the socket to an engine until the port is closed; read only with :meth:`read_lent` from now on."""
         user.use_socket(self._socket.fileno())
-        self._user = user
+        self._user, self._lent_traffic = user, user.traffic()
 
     def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
         """Call a function that reads the lent socket, and read the errors that it reports or finds instead."""
@@ -165,10 +173,8 @@ class UdpPort:
             except BlockingIOError:  # the buffer is full; as on any network, the datagram is lost
                 continue
             except OSError as error:  # of this datagram, or of an earlier one; reporting clears it
-                is_too_large = error.errno == errno.EMSGSIZE and self._user is not None
                 try:
-                    with self._fragmenting(_FRAGMENT_IF_NEEDED) if is_too_large else contextlib.nullcontext():
-                        size += sendto(data, to_socket(address))
+                    size += self._send_again(sendto, data, address, error)
                 except OSError:  # EMSGSIZE, ENETUNREACH, or EPERM from a firewall
                     continue
             taken += 1
@@ -176,6 +182,15 @@ class UdpPort:
         self._sent_bytes += size
         self._refused += len(datagrams) - taken
         return taken
+
+    def _send_again(self, sendto: Callable[[bytes, Any], int], data: bytes, address: Address, error: OSError) -> int:
+        if self._user is None:
+            return sendto(data, to_socket(address))
+        with self._fragmenting(_FRAGMENT_IF_NEEDED):
+            if error.errno == errno.EMSGSIZE:  # the kernel checks the size first, so an earlier error may still come
+                with contextlib.suppress(OSError):
+                    return sendto(data, to_socket(address))
+            return sendto(data, to_socket(address))
 
     def send_probe(self, data: bytes, address: Address) -> int:
         """Send a datagram that is lost if it needs fragmentation; return how many the kernel accepted."""
@@ -233,9 +248,12 @@ class UdpPort:
             refusals=self._refusals,
             network_errors=self._network_errors,
         )
-        if self._user is None:
+        if self._user is not None:
+            with contextlib.suppress(RuntimeError):  # from another thread, while the engine waits for a signature
+                self._lent_traffic = self._user.traffic()
+        lent = self._lent_traffic
+        if lent is None:
             return own
-        lent = self._user.traffic()
         return attrs.evolve(
             own,
             datagrams_received=self._received + lent.received,

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 import functools
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import attrs
@@ -12,8 +14,9 @@ import pytest
 from _quic_engines import ENGINES, pytest_generate_tests, quic_engine  # noqa: F401
 from _quic_pair import SERVER, Pair, TrustingSecurity
 from cryptography.hazmat.primitives.asymmetric import rsa
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+import rpcnet
 from _pki import Files, make_key, root
 from rpcnet._net.quic.endpoint import CloseKind
 from rpcnet._net.security.identity import Security
@@ -70,6 +73,23 @@ def test_unusual_certificates_of_openssl_work(tmp_path: Path, server_engine: str
     connect_twice(*ends, server_engine)
 
 
+@pytest.mark.quick  # so that it runs with cryptography 44, which keeps the form of the file
+@pytest.mark.parametrize("form", ["without", "compressed"])
+def test_an_ecdsa_key_works_whatever_its_file_says_about_the_public_key(tmp_path: Path, form: str) -> None:
+    key = make_key("p256")
+    # ECPrivateKey of RFC 5915, as `openssl ec` writes it with -no_public or -conv_form compressed
+    fields = bytes.fromhex(f"020101 0420{key.private_numbers().private_value:064x} a00a06082a8648ce3d030107")
+    if form == "compressed":
+        fields += bytes.fromhex("a124032200") + key.public_key().public_bytes(
+            Encoding.X962, PublicFormat.CompressedPoint
+        )
+    content = base64.encodebytes(bytes([0x30, len(fields)]) + fields)
+    a, b = (files(tmp_path, name, key=key) for name in "ab")
+    for one in (a, b):
+        one.put(one.key, b"-----BEGIN EC PRIVATE KEY-----\n" + content + b"-----END EC PRIVATE KEY-----\n")
+    connect_twice(a.security(), b.security(), "aioquic")
+
+
 @pytest.mark.slow
 def test_a_key_that_is_loaded_later_works_too(tmp_path: Path) -> None:
     a, b = files(tmp_path, "a"), files(tmp_path, "b")
@@ -80,6 +100,41 @@ def test_a_key_that_is_loaded_later_works_too(tmp_path: Path) -> None:
     pair.run(2)
     link, _, _, _ = pair.connect()
     assert link.engine.peer_chain[0] == renewed.certificate.public_bytes(Encoding.DER)
+
+
+@rpcnet.service
+class Keeper:
+    call: rpcnet.ServerCall
+
+    @rpcnet.rpc
+    async def keep_call(self) -> None:
+        self.call = rpcnet.current_call()
+
+
+async def test_other_threads_can_ask_for_peers_and_statistics_while_python_signs(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    quic_engine: str,  # noqa: F811
+) -> None:
+    if quic_engine == "aioquic":
+        pytest.skip("aioquic makes all signatures itself")
+    a, b = files(tmp_path, "a").security(), files(tmp_path, "b", key=rsa_key(2048, 3)).security()
+    keeper, asked = Keeper(), []
+
+    def sign_slowly(key: rsa.RSAPrivateKey, message: bytes) -> tuple[int, bytes]:
+        with ThreadPoolExecutor() as threads:
+            asked.extend([threads.submit(lambda: keeper.call.peer), threads.submit(server.statistics)])
+        return sign(key, message)
+
+    async with rpcnet.Server([keeper], security=b) as server, rpcnet.connect(server.address, security=a) as first:
+        await first.stub(Keeper).keep_call()
+        call, peer = keeper.call, keeper.call.peer
+        monkeypatch.setattr("rpcnet._net.quic.native_endpoint.sign", sign_slowly)
+        async with rpcnet.connect(server.address, security=a) as second:
+            await second.stub(Keeper).keep_call()
+    assert asked[0].result() == peer
+    assert asked[1].result().quic.established == 1
+    assert call.peer == peer  # even after the end of the connection
 
 
 @attrs.define

@@ -129,6 +129,16 @@ def test_datagrams_that_cannot_shrink_are_still_fragmented() -> None:
     run_in_own_network(main)
 
 
+def test_a_membership_datagram_is_fragmented_after_the_error_of_an_earlier_one_too() -> None:
+    async def main() -> None:
+        async with talking() as (port, _):
+            set_mtu(1000)
+            own = parse_address(port.local_address)
+            assert port.send([(b"nobody listens", ("127.0.0.1", 9)), (bytes(1400), own)]) == 2
+
+    run_in_own_network(main)
+
+
 OLD_KERNEL = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
