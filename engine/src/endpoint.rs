@@ -369,7 +369,10 @@ impl Endpoint {
         let has_taken = link.take_allowance(data);
         if has_taken {
             link.count_input(data.len());
-            link.guarded(|link| link.quic.handle_event(event));
+            // A stateless reset that follows the peer's close would replace its reason.
+            if !link.quic.is_closed() {
+                link.guarded(|link| link.quic.handle_event(event));
+            }
         }
         Some((id, has_taken))
     }

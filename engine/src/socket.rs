@@ -136,7 +136,7 @@ impl Socket {
     ///
     /// Long ones are read one at a time, so that each is processed while it is in the processor's cache.
     pub fn read(&mut self, most: usize) -> Result<Vec<Message>> {
-        let most = if self.bulk_reads > 0 { 1 } else { most };
+        let most = if self.bulk_reads > 0 { 1 } else { most.min(MESSAGES) };
         if self.space.is_empty() {
             self.space = vec![0; MESSAGES * MESSAGE_BYTES];
         }
@@ -155,7 +155,7 @@ impl Socket {
             header.msg_iov = &raw mut parts[index];
             header.msg_iovlen = 1;
             header.msg_control = (&raw mut controls[index]).cast();
-            header.msg_controllen = size_of::<Control>() as _;
+            header.msg_controllen = size_of::<Control>() as _; // such lengths have another type with musl
         }
         // SAFETY: the headers describe memory that outlives the call.
         let count = unsafe { libc::recvmmsg(self.descriptor, headers.as_mut_ptr(), most as u32, 0, null_mut()) };
@@ -319,8 +319,8 @@ fn send_message(
     if let Some(size) = segment_bytes {
         used += add_control(&mut control, used, libc::SOL_UDP, libc::UDP_SEGMENT, size as u16);
     }
-    header.msg_controllen = used as _; // the lengths have other types with musl
-                                       // SAFETY: the header describes memory that outlives the call.
+    header.msg_controllen = used as _;
+    // SAFETY: the header describes memory that outlives the call.
     let sent = unsafe { libc::sendmsg(descriptor, &raw const header, 0) };
     if sent < 0 {
         Err(Error::last_os_error())

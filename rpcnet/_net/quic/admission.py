@@ -12,8 +12,8 @@ The rules of this file:
 * IPv6 addresses count by their first 64 bits, which identify a site.
 * Rejected clients are told why. Without room for another connection, the handshake is completed first, so that the
   reason is authenticated. Without room for another handshake, the first packet is answered with the reason, which costs
-  no memory. Packets above the rate limit are dropped, because the client repeats them and mostly gets in; after a little
-  more than a second it gets the reason too.
+  no memory. Packets above the rate limit are dropped, because the client repeats them and mostly gets in; after
+  1.2 seconds it gets the reason too.
 * Every message names the limit and its value.
 """
 

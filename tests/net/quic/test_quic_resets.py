@@ -132,3 +132,20 @@ def test_a_datagram_that_is_no_longer_than_a_reset_gets_none() -> None:
     start = b"\x40" + resets.new_id()
     assert resets.answer(start.ljust(21, b"\0")) is None
     assert len(resets.answer(start.ljust(22, b"\0"))) == 21
+
+
+def test_a_reset_that_is_read_together_with_a_close_leaves_its_reason() -> None:
+    pair = Pair()
+    link, client, accepted, _ = pair.connect()
+    request = send(pair, link)
+    accepted.close(0x100, "the real reason")
+    pair.server.flush(pair.now)
+    close, _ = pair.ports[SERVER].sent[-1]
+    pair.restart_server()
+    pair.server.receive(request, CLIENT, pair.now)
+    reset, _ = pair.ports[SERVER].sent[-1]
+    assert pair.server.statistics().resets == 1
+    for data in (close, reset):
+        pair.client.receive(data, SERVER, pair.now)
+    pair.client.settle(pair.now)
+    assert (client.closed.kind, client.closed.message) == (CloseKind.CLOSED, "the real reason")
