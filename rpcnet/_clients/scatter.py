@@ -215,12 +215,12 @@ class ManyCalls:
     def _slot_in_thread(self, item: object) -> Slot:
         return self._slot_for(item, may_block=True)
 
-    def _slot_for(self, item: object, *, may_block: bool = False) -> Slot:
+    def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
         """Return the slot of an item, with what its call needs; raise ``Bulky`` if that needs a thread."""
         slot = Slot(item)
         try:
             if self._is_plain:
-                body = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block=may_block)
+                body = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block)
                 slot.request = detached(body) if self._items_may_change else body
             elif self._items_may_change:
                 slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))

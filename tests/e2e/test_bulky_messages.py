@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ import trio
 
 import rpcnet
 from rpcnet._core.bulky import BULKY_ELEMENTS
+from rpcnet._net.rpc.codec_threads import decode_in_thread
 
 PATIENCE = 60
 NUMBERS = [1000] * (BULKY_ELEMENTS + 1)
@@ -197,3 +199,16 @@ async def test_a_bulky_value_is_sent_as_it_was_before_another_task_changed_it() 
         nursery.start_soon(empty, table)
         assert await stub.anything({"numbers": table.numbers}) == {"numbers": NUMBERS}
         assert await stub.drain() == Table(NUMBERS, TABLE.stamp, [1])
+
+
+@pytest.mark.skipif(not gc.get_threshold()[2], reason="this Python collects garbage incrementally")
+async def test_full_collections_wait_while_a_long_message_is_decoded() -> None:
+    def decode(_: bytes) -> None:
+        during.append(gc.get_threshold())
+        raise rpcnet.InvalidArgument("invalid")
+
+    before, during = gc.get_threshold(), []
+    with pytest.raises(rpcnet.InvalidArgument):
+        await decode_in_thread(decode, bytes(9 << 20))
+    assert during == [(*before[:2], 1 << 30)]
+    assert gc.get_threshold() == before

@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
+import gc
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -22,6 +23,7 @@ from rpcnet._core.contracts.copies import OuterCopy
 T = TypeVar("T")
 
 _LONG_BYTES = 8 << 20
+_NEVER = 1 << 30
 _limiters: trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]] = trio.lowlevel.RunVar("rpcnet codec threads")
 
 
@@ -45,7 +47,26 @@ async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
 
 async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode a bulky message. A checkpoint."""
-    return await _run("decode long" if len(body) > _LONG_BYTES else "decode", functools.partial(decode, body))
+    if len(body) > _LONG_BYTES:
+        return await _run("decode long", functools.partial(_without_full_collections, decode, body))
+    return await _run("decode", functools.partial(decode, body))
+
+
+def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
+    """Decode while the garbage collector looks only at young objects.
+
+    It would otherwise go through all objects whenever their number has grown by a quarter, and stop every thread.
+    """
+    young, middle, old = gc.get_threshold()
+    if old == _NEVER:  # another run of Trio has done this
+        return decode(body)
+    gc.set_threshold(young, middle, _NEVER)
+    try:
+        return decode(body)
+    finally:
+        young, middle, current = gc.get_threshold()
+        if current == _NEVER:  # unless the application has set its own meanwhile
+            gc.set_threshold(young, middle, old)
 
 
 async def _run(purpose: str, convert: Callable[[], T]) -> T:
