@@ -23,7 +23,7 @@ from rpcnet.cli._lines import Output
 from rpcnet.cli._node_options import NodeOptions, Profile, _usual_bind
 from rpcnet.cli._options import split_seeds
 from rpcnet.cli._running import ending_signals
-from rpcnet.cli._serving import run_until_signal, serve
+from rpcnet.cli._serving import _Serving, run_until_signal, serve
 from rpcnet.cli.app import app
 
 HERE = Path(__file__).parent
@@ -246,6 +246,32 @@ async def test_a_signal_cancels_a_server_that_is_still_starting() -> None:
     shop = SlowShop()
     assert await served(shop) == (0, ["stopped"])
     assert shop.happened == ["entered"]
+
+
+async def test_a_slow_start_is_reported_before_the_server_is_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_entering, has_said, say_starting = trio.Event(), trio.Event(), _Serving.say_starting
+
+    async def say_while_entering(serving: _Serving) -> None:
+        await is_entering.wait()
+        await say_starting(serving)
+        has_said.set()
+
+    @rpcnet.service
+    class Model:
+        async def __aenter__(self) -> Self:
+            is_entering.set()
+            await has_said.wait()
+            return self
+
+        async def __aexit__(self, *_: object) -> None: ...
+
+        @rpcnet.rpc
+        async def predict(self) -> None: ...
+
+    monkeypatch.setattr("rpcnet.cli._serving._SLOW_START", 0.0)
+    monkeypatch.setattr(_Serving, "say_starting", say_while_entering)
+    _, said = await served(Brief("slow", services=[Model()]))
+    assert [line.partition(":")[0] for line in said[:2]] == ["starting", "ready"]
 
 
 async def test_metrics_are_served_until_the_server_has_drained(
