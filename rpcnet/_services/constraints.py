@@ -14,9 +14,11 @@ The rules of this file:
 from __future__ import annotations
 
 import collections.abc
+import dataclasses
 import functools
 import importlib
 import logging
+import re
 import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,6 +33,8 @@ from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 logger = logging.getLogger("rpcnet.rpc")
 
 _PARSERS = frozenset({"BeforeValidator", "PlainValidator"})
+_NEEDS_TEXT = re.compile(r"(must be|expected) (a )?str")
+"""How the standard library says that a function only takes text."""
 _CHECKS = _PARSERS | {
     *("BaseMetadata", "GroupedMetadata", "AllowInfNan", "UuidVersion", "PathType", "UrlConstraints"),
     *("AfterValidator", "WrapValidator"),
@@ -181,7 +185,7 @@ class _Rewriter:
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
         is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
-        own = [one for one in checks if not _is_meta(one)]
+        own = [one if kind is Any else _for_parsed_values(one) for one in checks if not _is_meta(one)]
         try:
             steps = [_msgspec_check(checked_as, one) for one in checks if _is_meta(one)]
             steps += [_pydantic_check(checked_as, own)] if own or not checks else []
@@ -231,20 +235,29 @@ def _msgspec_check(kind: Any, meta: Any) -> Callable[[Any], Any]:
 
 def _pydantic_check(kind: Any, checks: Sequence[Any]) -> Callable[[Any], Any]:
     pydantic: Any = importlib.import_module("pydantic")
-    validate: Callable[[Any], Any] = pydantic.TypeAdapter(Annotated[kind, None, *checks]).validate_python
-    others = [one for one in checks if type(one).__name__ not in _PARSERS]
-    if len(others) == len(checks):
-        return validate
-    validate_parsed = _pydantic_check(kind, others)
+    return pydantic.TypeAdapter(Annotated[kind, None, *checks]).validate_python  # type: ignore[no-any-return]
 
-    def check(value: Any) -> Any:
+
+def _for_parsed_values(check: Any) -> Any:
+    """Make a validator that only takes text, such as one that splits it, leave other values alone."""
+    if type(check).__name__ not in _PARSERS:
+        return check
+
+    @functools.wraps(check.func, updated=())  # pydantic reads the signature
+    def parse(value: Any, *info: Any) -> Any:
         try:
-            return validate(value)
+            return check.func(value, *info)
         except (TypeError, AttributeError) as error:
-            # A validator that only expects raw input, such as text to split, fails on the value itself. If it fails on
-            # text or on a part of the value, skipping it would let a peer bypass it.
-            if isinstance(value, str) or getattr(error, "obj", value) is not value:
+            if isinstance(value, str) or not _needs_text(error, value):
                 raise
-            return validate_parsed(value)
+            return value
 
-    return check
+    return dataclasses.replace(check, func=parse)
+
+
+def _needs_text(error: Exception, value: Any) -> bool:
+    """Return whether an error only says that the value is not text; a peer could provoke others to skip a validator."""
+    if isinstance(error, AttributeError):
+        return error.obj is value and error.name in dir(str)
+    has_parts = isinstance(value, Iterable) or dataclasses.is_dataclass(value) or attrs.has(type(value))
+    return not has_parts and _NEEDS_TEXT.search(str(error)) is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime as dt
+import re
 import sys
 import uuid
 from collections.abc import AsyncIterator
@@ -143,6 +144,9 @@ def test_the_items_of_a_stream_are_checked() -> None:
     [
         (pydantic.Base64Bytes, b"\xff raw"),
         (Annotated[list[str], BeforeValidator(lambda text: text.split(",")), Field(min_length=1)], ["a", "b"]),
+        (Annotated[list[str], BeforeValidator(lambda text, info: text.split(","))], ["a", "b"]),
+        (Annotated[dt.datetime, BeforeValidator(dt.datetime.fromisoformat)], NOON),
+        (Annotated[int, pydantic.PlainValidator(lambda text: int(re.sub(",", "", text)))], 1000),
         (Annotated[int, {"unhashable": []}, Field(description="pieces")], -1),
         (list[Annotated[int, {"unhashable": []}, Field(lt=0)]], [-1]),
         (PositiveInt | int, -1),
@@ -158,11 +162,30 @@ def no_markup(text: str) -> str:
     return text
 
 
+def small(number: Any) -> Any:
+    if number > 9:
+        raise TypeError("it is too large")
+    return number
+
+
+def split(text: str) -> list[str]:
+    return text.split(",")
+
+
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
         (Annotated[str, BeforeValidator(no_markup)], "<b>"),
         (Annotated[list[Any], BeforeValidator(lambda texts: [text.strip("<>") for text in texts])], [1, "<b>"]),
+        (Annotated[list[Any], BeforeValidator(lambda texts: [re.sub("<", "", text) for text in texts])], [1, "<b>"]),
+        (Annotated[Any, BeforeValidator(lambda text: text.strip("<>"))], ["<b>"]),
+        (Annotated[int, BeforeValidator(small)], 10),
+        (Annotated[int, pydantic.PlainValidator(small)], 10),
+        (
+            Annotated[list[int], BeforeValidator(lambda numbers: list(map(small, numbers))), BeforeValidator(split)],
+            [10],
+        ),
+        (Annotated[int, BeforeValidator(lambda number: number if number < 10 else number.misspelt)], 10),
     ],
 )
 def test_a_peer_cannot_skip_a_validator_by_making_it_fail(annotation: Any, value: Any) -> None:
