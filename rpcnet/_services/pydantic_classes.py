@@ -7,10 +7,12 @@ The rules of this file:
 * pydantic does not validate defaults, so a field that has its default is not given to the validator.
 * A field of a model that was never set stays unset. It is sent only if the receiver could not know its value: a factory
   created it, or it was modified.
+* Validators see such a field as set. The receiver only marks it as unset if they also accept the model without it.
 """
 
 from __future__ import annotations
 
+import collections
 import functools
 import importlib
 import typing
@@ -106,6 +108,9 @@ class _Models:
         self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
         self._encoders = _adapters(infos, _encoder)
         self.has_code = bool(self._encoders) or _has_code(cls.__pydantic_core_schema__)
+        decorators = cls.__pydantic_decorators__
+        hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
+        self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
         self._members = _adapters(infos, _member) if cls.model_config.get("use_enum_values") else {}
         self._paths = _input_paths(cls) if cls.__pydantic_custom_init__ and not self._is_root else {}
 
@@ -137,16 +142,23 @@ class _Models:
                 del given[name]
         try:
             made = self._validated(given)
-        except ValueError as error:
+        except ValueError:
             # Defaults may be invalid. They are accepted if the class creates the same ones itself.
-            try:
-                made = self._validated({name: value for name, value in given.items() if name not in unset})
-            except ValueError:
-                raise error from None
-            if not all(is_default(value, getattr(made, name)) for name, value in unset.items()):
+            made = self._without(unset, given)
+            if made is None or not all(is_default(value, getattr(made, name)) for name, value in unset.items()):
                 raise
+        else:
+            if self._sees_unset and not given.keys().isdisjoint(unset) and self._without(unset, given) is None:
+                return made
         made.__pydantic_fields_set__.difference_update(unset)
         return made
+
+    def _without(self, unset: _Fields, given: _Fields) -> Any:
+        """Return the object with only the fields that were set; None if it is invalid."""
+        try:
+            return self._validated({name: value for name, value in given.items() if name not in unset})
+        except ValueError:
+            return None
 
     def _validated(self, found: _Fields) -> Any:
         given: Any = _adapted(found, self._encoders) if self.has_code else found
@@ -274,8 +286,15 @@ def _adapt_member(others: Sequence[Any], adapters: Sequence[_Adapter], value: An
 
 
 def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
+    if isinstance(value, collections.Counter):
+        return collections.Counter({adapters[0](key): count for key, count in value.items()})
     if isinstance(value, dict):
-        return {adapters[0](key): adapters[-1](inner) for key, inner in value.items()}
+        adapted = {adapters[0](key): adapters[-1](inner) for key, inner in value.items()}
+        if isinstance(value, collections.defaultdict):
+            return collections.defaultdict(value.default_factory, adapted)
+        return collections.OrderedDict(adapted) if isinstance(value, collections.OrderedDict) else adapted
+    if type(value) is collections.deque:
+        return collections.deque(map(adapters[0], value), value.maxlen)
     if type(value) not in (list, tuple, set, frozenset):
         return value
     return type(value)(adapters[index % len(adapters)](inner) for index, inner in enumerate(value))

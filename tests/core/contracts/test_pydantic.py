@@ -13,6 +13,7 @@ import itertools
 import threading
 import urllib.parse
 import uuid
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, Literal, NewType, Self, TypeVar
 from zoneinfo import ZoneInfo
@@ -355,6 +356,54 @@ def test_a_field_with_a_factory_keeps_its_value_and_stays_unset() -> None:
         patch.labels.append("new")
     assert Patch().number == patch.number + 1
     assert round_trip(Patch, Patch(tags=[])).model_fields_set == {"tags"}
+
+
+class Change(BaseModel):
+    name: str | None = None
+    tags: list[str] = Field(default_factory=list)
+    id: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+class CheckedAfter(Change):
+    @pydantic.model_validator(mode="after")
+    def check(self) -> Self:
+        assert self.model_fields_set, "nothing is set"
+        return self
+
+
+class CheckedBefore(Change):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def check(cls, data: Any) -> Any:
+        assert data, "nothing is set"
+        return data
+
+
+class CheckedInPostInit(Change):
+    def model_post_init(self, _: Any) -> None:
+        assert self.model_fields_set, "nothing is set"
+
+
+@pytest.mark.parametrize("cls", [CheckedAfter, CheckedBefore, CheckedInPostInit])
+def test_a_field_that_the_validators_require_cannot_be_marked_as_unset(cls: type[Change]) -> None:
+    for name, value in {"name": "tea", "tags": ["hot"], "id": bytes(16)}.items():
+        assert received(cls, {name: value, "$rpcnet.unset": [name]}).model_fields_set == {name}
+    change = cls(name="tea")
+    arrived = round_trip(cls, change)
+    assert (arrived, arrived.model_fields_set) == (change, {"name"})
+
+
+class Palette(BaseModel, use_enum_values=True):
+    recent: deque[Color]
+    named: OrderedDict[str, Color]
+    counts: Counter[Level]
+    pictures: defaultdict[str, list[pydantic.Base64Bytes]]
+
+
+def test_collections_may_contain_values_that_the_model_stores_in_another_form() -> None:
+    level = next(iter(Level))
+    value = Palette(recent=[Color.RED], named={"a": Color.RED}, counts={level: level.value}, pictures={"a": [ENCODED]})
+    assert repr(round_trip(Palette, value)) == repr(value)
 
 
 class Labels(BaseModel):
