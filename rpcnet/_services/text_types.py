@@ -30,6 +30,8 @@ class TextType:
 
 _ANY_ADDRESS = {"IPvAnyAddress": "Address", "IPvAnyInterface": "Interface", "IPvAnyNetwork": "Network"}
 _SECRETS = {"SecretStr": str, "SecretBytes": bytes}
+_MAX_FRACTION_LENGTH = 2 * 4300 + 2
+"""A sign, a slash, and two integers within Python's default limit, which a program may have lifted."""
 
 
 def text_type(cls: type) -> TextType | None:
@@ -38,7 +40,7 @@ def text_type(cls: type) -> TextType | None:
     if library == "pathlib" and hasattr(cls, "as_posix"):
         return TextType((cls,), cls, operator.methodcaller("as_posix"))
     if library == "fractions" and name == "Fraction":
-        return TextType((cls,), lambda text: cls(*map(int, text.split("/", 1))))  # it would expand "1e999999999"
+        return TextType((cls,), functools.partial(_read_fraction, cls))
     if library == "zoneinfo" and name == "ZoneInfo":
         return TextType((cls,), _read_zone, _zone_key)
     if library == "pydantic" and name in _ANY_ADDRESS:
@@ -47,6 +49,12 @@ def text_type(cls: type) -> TextType | None:
     if library == "pydantic" and name in _SECRETS:
         return TextType((cls,), cls, operator.methodcaller("get_secret_value"), _SECRETS[name], is_secret=True)
     return TextType((cls,), cls) if is_text_class(cls) else None
+
+
+def _read_fraction(cls: type, text: str) -> Any:
+    if len(text) > _MAX_FRACTION_LENGTH:
+        raise ValueError("too long")
+    return cls(*map(int, text.split("/", 1)))  # the class itself would expand "1e999999999"
 
 
 @functools.cache

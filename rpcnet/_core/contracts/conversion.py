@@ -137,6 +137,8 @@ _MEASURED = 5000
 """How many values of a container are packed before it is first measured."""
 _HUGE = 1_000_000
 """A loop in C over more elements than this would keep other threads waiting."""
+_MAX_COLLISIONS = 256
+"""How many keys of a container may have the same hash; each is compared with all the others."""
 
 
 def _elements(values: Collection[Any]) -> Iterable[Any]:
@@ -224,6 +226,15 @@ def _list(name: str, accepted: Any, element: Conversion, room: Room) -> Conversi
     return Conversion(frozenset(), pack, unpack)
 
 
+def _check_hashes(keys: list[Any], key: Conversion) -> list[Any]:
+    """Return keys or elements, unless too many objects among them collide, as those that hash like numbers can."""
+    if len(keys) > _MAX_COLLISIONS and not key.exact.issuperset(map(type, _elements(keys))):
+        counts = collections.Counter(map(hash, _elements(keys)))
+        if max(counts.values()) > _MAX_COLLISIONS:
+            raise Mismatch(f"more than {_MAX_COLLISIONS} of its keys or elements have the same hash")
+    return keys
+
+
 def _set(kind: Any, element: Conversion, room: Room) -> Conversion:
     def pack(value: Any) -> Any:
         if not isinstance(value, kind):
@@ -241,7 +252,7 @@ def _set(kind: Any, element: Conversion, room: Room) -> Conversion:
         if type(value) is not list:
             raise Mismatch.of(kind.__name__, value)
         try:
-            found = kind(_elements(_unpack_each(value, element)))
+            found = kind(_elements(_check_hashes(_unpack_each(value, element), element)))
         except TypeError:
             raise Mismatch(f"expected {kind.__name__}, got an element that is not hashable") from None
         if len(found) != len(value):
@@ -299,6 +310,14 @@ def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) ->
     return key.exact.issuperset(map(type, mapping)) and value.exact.issuperset(map(type, mapping.values()))
 
 
+def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -> dict[Any, Any]:
+    if len(mapping) <= _MAX_COLLISIONS:
+        return {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
+    keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key)
+    items = zip(keys, mapping.items(), strict=True)
+    return {new: _at(name, value.unpack, inner, None) for new, (name, inner) in items}
+
+
 def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversion:
     def pack(mapping: Any) -> Any:
         if not isinstance(mapping, kind):
@@ -330,7 +349,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversi
             drop_unset_key(mapping)
         if _is_exact(mapping, key, value):
             return mapping
-        found = {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
+        found = _unpack_items(mapping, key, value)
         if len(found) != len(mapping):
             raise Mismatch(f"expected {kind.__name__}, got a duplicate key")
         return found

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import datetime as dt
 import re
+import sys
+import uuid
 from collections import Counter, OrderedDict, defaultdict, deque
 from fractions import Fraction
 from typing import Annotated, Any
@@ -89,6 +91,42 @@ def test_a_collection_that_would_behave_differently_is_rejected(annotation: Any,
 def test_a_fraction_is_only_read_from_two_integers(text: str) -> None:
     with pytest.raises(InvalidArgument, match="expected Fraction as text"):
         codec(Fraction).decode_arguments(cbor2.dumps([text]))
+
+
+def test_a_fraction_has_a_limit_even_if_the_program_has_lifted_that_of_python() -> None:
+    limit = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(0)
+    try:
+        longest = Fraction(-(10**4300 - 1), 10**4299)
+        assert round_trip(Fraction, longest) == longest
+        with pytest.raises(InvalidArgument, match="expected Fraction as text"):
+            round_trip(Fraction, Fraction(10**9000))
+    finally:
+        sys.set_int_max_str_digits(limit)
+
+
+COLLIDING = [number * sys.hash_info.modulus for number in range(300)]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "content"),
+    [
+        (set[Fraction], [str(number) for number in COLLIDING]),
+        (frozenset[tuple[Fraction]], [[str(number)] for number in COLLIDING]),
+        (Counter[Fraction], {str(number): 1 for number in COLLIDING}),
+        (OrderedDict[uuid.UUID, int], {number.to_bytes(16): 1 for number in COLLIDING}),
+    ],
+    ids=["set", "tuples", "Counter", "OrderedDict"],
+)
+def test_keys_that_were_chosen_to_collide_are_rejected(annotation: Any, content: Any) -> None:
+    with pytest.raises(InvalidArgument, match="p0: more than 256 of its keys or elements have the same hash"):
+        codec(annotation).decode_arguments(cbor2.dumps([content]))
+
+
+def test_keys_that_collide_by_chance_are_accepted() -> None:
+    powers = {Fraction(1, 2**exponent) for exponent in range(400)}
+    assert round_trip(set[Fraction], powers) == powers
+    assert round_trip(Counter[Fraction], Counter(powers)) == Counter(powers)
 
 
 def test_the_constraints_of_untyped_keys_are_checked() -> None:
