@@ -93,10 +93,9 @@ def is_foreign_link(path: Path, target: Path) -> bool:
 
 def is_planted(path: Path, status: os.stat_result) -> bool:
     """Return whether another user has put a file into a folder like /tmp; Linux calls this rule protected_regular."""
-    if sys.platform == "win32":
-        return False
-    folder = path.parent.stat()
-    return bool(folder.st_mode & stat.S_ISVTX) and status.st_uid not in (0, os.geteuid(), folder.st_uid)
+    if sys.platform != "win32" and (folder := path.parent.stat()).st_mode & stat.S_ISVTX:
+        return status.st_uid not in (0, os.geteuid(), folder.st_uid)
+    return False
 
 
 def open_without_following(path: Path, mode: int) -> io.FileIO:
