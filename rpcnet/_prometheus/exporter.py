@@ -10,6 +10,7 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 from starlette.applications import Starlette
 from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
 
 import rpcnet
 from rpcnet._clients.targets import status_of
@@ -139,6 +140,16 @@ async def serve_at(
     registry.register(exporter)
     try:
         task_status.started(f"{listener.url}metrics")
-        await listener.serve(Starlette(routes=[Route("/metrics", make_asgi_app(registry))]))
+        await listener.serve(Starlette(routes=[Route("/metrics", _MetricsPage(registry))]))
     finally:
         registry.unregister(exporter)
+
+
+class _MetricsPage:
+    """Wraps prometheus-client's ASGI app: in older versions a function, which Starlette would call with a request."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._app = make_asgi_app(registry)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self._app(scope, receive, send)
