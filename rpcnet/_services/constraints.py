@@ -17,6 +17,8 @@ import collections.abc
 import dataclasses
 import functools
 import importlib
+import inspect
+import json
 import logging
 import re
 import types
@@ -33,7 +35,7 @@ from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 logger = logging.getLogger("rpcnet.rpc")
 
 _PARSERS = frozenset({"BeforeValidator", "PlainValidator"})
-_NEEDS_TEXT = re.compile(r"(must be|expected) (a )?str")
+_NEEDS_TEXT = re.compile(r"(must be|expected) (a )?str|convert non-string|'str' object cannot be interpreted")
 """How the standard library says that a function only takes text."""
 _CHECKS = _PARSERS | {
     *("BaseMetadata", "GroupedMetadata", "AllowInfNan", "UuidVersion", "PathType", "UrlConstraints"),
@@ -243,21 +245,41 @@ def _for_parsed_values(check: Any) -> Any:
     if type(check).__name__ not in _PARSERS:
         return check
 
-    @functools.wraps(check.func, updated=())  # pydantic reads the signature
-    def parse(value: Any, *info: Any) -> Any:
+    def parse(value: Any, otherwise: Callable[[Any], Any], *info: Any) -> Any:
         try:
             return check.func(value, *info)
         except (TypeError, AttributeError) as error:
-            if isinstance(value, str) or not _needs_text(error, value):
+            if isinstance(value, str) or not (check.func is json.loads or _needs_text(error, value)):
                 raise
-            return value
+        return otherwise(value)
 
-    return dataclasses.replace(check, func=parse)
+    @functools.wraps(check.func, updated=())  # pydantic reads the signature
+    def before(value: Any, *info: Any) -> Any:
+        return parse(value, lambda same: same, *info)
+
+    if type(check).__name__ == "BeforeValidator":
+        return dataclasses.replace(check, func=before)
+    # A PlainValidator replaces the checks before it, so those must run if it is skipped.
+    wrap = importlib.import_module("pydantic").WrapValidator
+    if _takes_info(check.func):
+        return wrap(lambda value, handler, info: parse(value, handler, info))  # noqa: PLW0108 - as above
+    return wrap(lambda value, handler: parse(value, handler))  # noqa: PLW0108 - as above
+
+
+def _takes_info(function: Callable[..., Any]) -> bool:
+    """Return whether a validator has a second required argument, for which pydantic passes its ``ValidationInfo``."""
+    try:
+        parameters = list(inspect.signature(function).parameters.values())
+    except (TypeError, ValueError):  # some builtins have no signature
+        return False
+    positional = [one for one in parameters[1:] if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    return any(one.default is one.empty for one in positional)
 
 
 def _needs_text(error: Exception, value: Any) -> bool:
     """Return whether an error only says that the value is not text; a peer could provoke others to skip a validator."""
     if isinstance(error, AttributeError):
         return error.obj is value and error.name in dir(str)
-    has_parts = isinstance(value, Iterable) or dataclasses.is_dataclass(value) or attrs.has(type(value))
+    is_container = isinstance(value, Iterable) and not isinstance(value, bytes)
+    has_parts = is_container or dataclasses.is_dataclass(value) or attrs.has(type(value))
     return not has_parts and _NEEDS_TEXT.search(str(error)) is not None

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import datetime as dt
+import json
 import re
 import sys
 import uuid
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Annotated, Any, NamedTuple, NewType, NotRequired
 
@@ -181,6 +183,8 @@ def split(text: str) -> list[str]:
         (Annotated[Any, BeforeValidator(lambda text: text.strip("<>"))], ["<b>"]),
         (Annotated[int, BeforeValidator(small)], 10),
         (Annotated[int, pydantic.PlainValidator(small)], 10),
+        (Annotated[PositiveInt, pydantic.PlainValidator(lambda text: int(text.replace(",", "")))], -5),
+        (Annotated[PositiveInt, pydantic.PlainValidator(lambda text, info: int(text.strip()))], -5),
         (
             Annotated[list[int], BeforeValidator(lambda numbers: list(map(small, numbers))), BeforeValidator(split)],
             [10],
@@ -191,6 +195,20 @@ def split(text: str) -> list[str]:
 def test_a_peer_cannot_skip_a_validator_by_making_it_fail(annotation: Any, value: Any) -> None:
     with pytest.raises(InvalidArgument, match=r"S\.method: p: "):
         arrives(declared(annotation), value)
+
+
+@pytest.mark.parametrize("validator", [BeforeValidator, pydantic.PlainValidator])
+@pytest.mark.parametrize(
+    ("kind", "parser", "value"),
+    [
+        (datetime, lambda text: datetime.fromisoformat(text.replace("/", "-")), datetime(2020, 1, 1, tzinfo=UTC)),
+        (dict[str, int], json.loads, {"a": 1}),
+        (bytes, bytes.fromhex, b"a"),
+        (int, lambda text: int(text, 16), 10),
+    ],
+)
+def test_a_value_that_needs_no_parsing_passes_its_parser(validator: Any, kind: Any, parser: Any, value: Any) -> None:
+    assert arrives(declared(Annotated[kind, validator(parser)]), value) == value
 
 
 def test_constraints_are_not_part_of_the_schema() -> None:
