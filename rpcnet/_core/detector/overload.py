@@ -5,7 +5,7 @@ The rules of this file:
 * Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. If this
   node was repeatedly late in the last minute or two, each second of it gives suspects as much time again, up to four
   times as much.
-* When more than thirty nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the
+* When 32 or more nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the
   next twenty seconds, silence means nothing, and other nodes are not asked about a silent one, because this alone can
   keep the machine busy. For twenty seconds more, suspects have four times as much time.
 * Late ticks in those first twenty seconds are not announced. Every node would tell every other that it is degraded, and

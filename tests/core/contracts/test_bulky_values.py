@@ -119,6 +119,7 @@ def test_a_truncated_bulky_message_is_invalid() -> None:
 
 
 def test_arrays_count_when_a_part_of_a_message_is_measured() -> None:
+    assert 1200 < Room(2000).size_of([np.zeros(600, np.uint8)] * 2) < 1250
     with pytest.raises(TooLarge):
         Room(1000).size_of([np.zeros(600, np.uint8)] * 2)
 
