@@ -94,7 +94,7 @@ class Bar:
         try:
             with trio.fail_after(20), trio.CancelScope() as scope:
                 stream.on_end = scope.cancel
-                await send_values(stream, endless(), lambda body: body)
+                await send_values(stream, endless(), lambda body, may_block: body)
             with trio.fail_after(20):
                 return await stream.wait_end()
         finally:
