@@ -1,11 +1,11 @@
 """Goodput against offered load: how many calls an overloaded server answers in time, with rpcnet and with grpc.aio.
 
-Run it with ``python benchmarks/overload.py``; it takes under three minutes and prints a table. ``--publish`` writes the
+Run it with ``python benchmarks/overload.py``; it takes five minutes and prints a table. ``--publish`` writes the
 table and the plot into ``docs/resilience.md``.
 
 Each point has a new server process with default settings and a client process. The client starts calls at random
-times, whatever has become of the earlier ones, and does not retry. The handlers sleep instead of computing, so that the
-points of one load can run at the same time without competing for the processors.
+times, whatever has become of the earlier ones, and does not retry. The handlers sleep instead of computing, so that both
+peers can run at the same time. More points at once would overload two cores, and measure that instead.
 """
 
 from __future__ import annotations
@@ -329,8 +329,8 @@ def main() -> None:
     """Measure every workload at every load, and print the tables."""
     parser = argparse.ArgumentParser(description="Goodput against offered load, with rpcnet and with grpc.aio.")
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="the workloads")
-    parser.add_argument("--loads", nargs="+", type=float, default=[0.5, 0.9, 1.5, 2.0, TABLE_LOAD, 4.0])
-    parser.add_argument("--seconds", type=float, default=18.0, help=f"of each run, including {WARM_UP:g} of warm-up")
+    parser.add_argument("--loads", nargs="+", type=float, default=[0.9, 1.5, TABLE_LOAD, 4.0])
+    parser.add_argument("--seconds", type=float, default=15.0, help=f"of each run, including {WARM_UP:g} of warm-up")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the figures to this SVG file")
     parser.add_argument("--publish", action="store_true", help="write the table and the plot into the docs")
     parser.add_argument("--peer", choices=PEERS, help=argparse.SUPPRESS)
@@ -344,7 +344,7 @@ def main() -> None:
     results: dict[tuple[str, str, float], Point] = {}
     for load in sorted(options.loads):
         keys = [(peer, name, load) for name in options.only for peer in PEERS]
-        with ThreadPoolExecutor(len(keys)) as runs:
+        with ThreadPoolExecutor(len(PEERS)) as runs:
             results.update(zip(keys, runs.map(lambda key: measure(*key, options.seconds), keys), strict=True))
         print(f"\n{load:g} times the capacity\n\n{table(results, load)}", flush=True)
     if options.plot is not None:
