@@ -4,8 +4,8 @@ Run it with ``python benchmarks/overload.py``; it takes five minutes and prints 
 table and the plot into ``docs/resilience.md``.
 
 Each point has a new server process with default settings and a client process. The client starts calls at random
-times, whatever has become of the earlier ones, and does not retry. The handlers sleep instead of computing, so that both
-peers can run at the same time. More points at once would overload two cores, and measure that instead.
+times, whatever has become of the earlier ones, and does not retry. The handlers sleep instead of computing, so that
+both peers can run at the same time. More points at once would overload two cores, and measure that instead.
 """
 
 from __future__ import annotations

@@ -66,7 +66,18 @@ def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
     finally:
         young, middle, current = gc.get_threshold()
         if current == _NEVER:  # unless the application has set its own meanwhile
+            _forget_missed_collections()
             gc.set_threshold(young, middle, old)
+
+
+def _forget_missed_collections() -> None:
+    """Let the next full collection wait as long as usual, since most messages are freed before then.
+
+    It would otherwise follow at once, and go through all the new objects. Freezing resets the collector's counts.
+    """
+    if not gc.get_freeze_count():  # the objects that the application has frozen must stay so
+        gc.freeze()
+        gc.unfreeze()
 
 
 async def _run(purpose: str, convert: Callable[[], T]) -> T:

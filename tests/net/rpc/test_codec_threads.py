@@ -1,0 +1,34 @@
+"""Decoding a long message neither causes full garbage collections nor changes the collector's settings."""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+
+from rpcnet._net.rpc.codec_threads import decode_in_thread
+
+LONG = bytes(9 << 20)
+pytestmark = pytest.mark.slow
+
+
+def many_objects(_body: bytes) -> list[list[int]]:
+    return [[] for _ in range(200_000)]
+
+
+async def test_no_full_collection_is_due_after_a_long_message() -> None:
+    if gc.get_freeze_count():
+        pytest.skip("this process has frozen objects")
+    thresholds = gc.get_threshold()
+    await decode_in_thread(many_objects, LONG)
+    assert gc.get_count()[2] <= 1
+    assert (gc.get_threshold(), gc.get_freeze_count()) == (thresholds, 0)
+
+
+async def test_objects_that_the_application_has_frozen_stay_frozen() -> None:
+    gc.freeze()
+    try:
+        await decode_in_thread(many_objects, LONG)
+        assert gc.get_freeze_count() > 0
+    finally:
+        gc.unfreeze()
