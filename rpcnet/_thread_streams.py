@@ -7,7 +7,7 @@ The rules of this file:
 * The values of a generator are encoded in its thread, which may run up to ``AHEAD_BYTES`` ahead of the reader. Waking
   the other side costs more than a small value does, so it happens once for all values that are ready.
 * Between two values, the thread notices a cancellation. Then the generator is closed, also in its thread.
-* A caller's iterator may wait for its next value for ever, as ``iter(queue.get, None)`` does. Its thread is abandoned,
+* A caller's iterator may wait for its next value forever, as ``iter(queue.get, None)`` does. Its thread is abandoned,
   so that the call can end. A handler's thread is not, because it counts towards the node's limit.
 """
 

@@ -5,7 +5,7 @@ The rules of this file:
 * Calls get threads in the order of their arrival. ``QueuePolicy`` refuses those that would get one too late, and a
   ``ConcurrencyLimit`` those that would only slow down the running calls of their method.
 * The queue has no task of its own: it is reviewed when a thread becomes free, and by the calls that wait.
-* A unary handler ends at some time, but a stream may hold its thread for ever. So without a ``queue_timeout``, a call
+* A unary handler ends at some time, but a stream may hold its thread forever. So without a ``queue_timeout``, a call
   only gives up while streams hold all threads.
 """
 

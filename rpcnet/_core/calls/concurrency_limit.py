@@ -135,7 +135,7 @@ class ConcurrencyLimit:
         if self._has_queue(time_left, now):
             self._limited_until = now + 2 * max(time_left, self._seconds.mean)
             return expected
-        # This does not prolong the limit: handlers that hang would keep it for ever.
+        # This does not prolong the limit: handlers that hang would keep it forever.
         return expected if now < self._limited_until and self.running >= _GROWTH * self._company.mean else None
 
     def _may_be_in_time(self, time_left: float) -> bool:
