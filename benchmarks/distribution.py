@@ -24,8 +24,8 @@ import rpcnet
 from rpcnet import NodeInfo, NodeState, WorkerView
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, LoadEstimator
 from rpcnet._core.membership.load_gossip import LoadMeter
-from rpcnet._signals import LoadReported
-from rpcnet._simulator.drawing import PALE, document, rectangle, text
+from rpcnet._core.signals import LoadReported
+from rpcnet._simulator.traces.drawing import PALE, document, rectangle, text
 
 JOBS = {
     "mixed": ((0.010, 0.7), (0.100, 0.2), (1.000, 0.1)),

@@ -21,7 +21,7 @@ from aioquic.quic.events import StreamDataReceived
 from aioquic.tls import Epoch
 from measure import machine, versions
 
-from rpcnet._net.quic.engine import Engine, configure
+from rpcnet._net.quic.python_engine.engine import Engine, configure
 from rpcnet._net.security.identity import Credentials, Security
 
 CLIENT, SERVER = ("10.0.0.1", 1), ("10.0.0.2", 1)

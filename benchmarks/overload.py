@@ -29,7 +29,7 @@ import attrs
 import trio
 
 import rpcnet
-from rpcnet._simulator.drawing import PALE, document, element, line, text
+from rpcnet._simulator.traces.drawing import PALE, document, element, line, text
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 BEGIN, END = "<!-- measured overload -->", "<!-- end of measured overload -->"

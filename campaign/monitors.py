@@ -15,7 +15,7 @@ from typing import Any
 
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.swim import SwimMachine
-from rpcnet._simulator.invariants import watch
+from rpcnet._simulator.membership.invariants import watch
 
 from .calls import Failing
 from .supervision import Injected

@@ -33,7 +33,7 @@ from .world import Load, Start, World
 __all__ = ["Injected", "Supervision"]
 
 _PAUSE = 4.0
-_WORKER = "rpcnet._tasks.dispatch.Dispatcher._work"
+_WORKER = "rpcnet._handlers.dispatch.Dispatcher._work"
 _SUPERVISE = NodeParts._supervise.__code__  # noqa: SLF001 - identifies supervised tasks
 
 

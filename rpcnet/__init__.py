@@ -45,11 +45,9 @@ if TYPE_CHECKING:
         QueryReport,
         RttReport,
     )
-    from ._builtin_contracts import Health, HealthStatus, KeyInfo, KeyListing, Keys, Reflection, ServiceSummary
     from ._clients.middleware import ClientAttempt, ClientCall
     from ._clients.nursery import ClusterNursery, RemoteTask
     from ._clients.scatter import ScatterResults, scatter
-    from ._context import detached
     from ._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, Random, RoundRobin, WorkerView
     from ._core.balancing.breaker import CircuitBreaker
     from ._core.balancing.hedging import HedgePolicy
@@ -57,11 +55,13 @@ if TYPE_CHECKING:
     from ._core.balancing.resilience import RetryPolicy
     from ._core.balancing.strategies import ConsistentHash, LatencyAware, PowerOfTwoChoices, PreferZone, Weighted
     from ._core.balancing.warm_policy import WarmPolicy
+    from ._core.builtin_contracts import Health, HealthStatus, KeyInfo, KeyListing, Keys, Reflection, ServiceSummary
     from ._core.detector.accrual import PhiAccrualDetector
-    from ._logs import LogFields
-    from ._middleware import Call, Middleware, Proceed
     from ._net.security.identity import Security
     from ._net.seeds.seed_sources import SeedSource
+    from ._util.context import detached
+    from ._util.logs import LogFields
+    from ._util.middleware import Call, Middleware, Proceed
     from .call import Peer, ServerCall, current_call
     from .client import ClusterClient
     from .cluster_connection import connect_cluster
@@ -281,11 +281,19 @@ _HOMES: dict[str, tuple[str, ...]] = {
         "QueryReport",
         "RttReport",
     ),
-    "_builtin_contracts": ("Health", "HealthStatus", "KeyInfo", "KeyListing", "Keys", "Reflection", "ServiceSummary"),
+    "_core.builtin_contracts": (
+        "Health",
+        "HealthStatus",
+        "KeyInfo",
+        "KeyListing",
+        "Keys",
+        "Reflection",
+        "ServiceSummary",
+    ),
     "_clients.middleware": ("ClientAttempt", "ClientCall"),
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
     "_clients.scatter": ("ScatterResults", "scatter"),
-    "_context": ("detached",),
+    "_util.context": ("detached",),
     "_core.detector.accrual": ("PhiAccrualDetector",),
     "_core.balancing.balancing": ("LeastConnections", "LoadBalancingStrategy", "Random", "RoundRobin", "WorkerView"),
     "_core.balancing.breaker": ("CircuitBreaker",),
@@ -294,12 +302,12 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_core.balancing.resilience": ("RetryPolicy",),
     "_core.balancing.strategies": ("ConsistentHash", "LatencyAware", "PowerOfTwoChoices", "PreferZone", "Weighted"),
     "_core.balancing.warm_policy": ("WarmPolicy",),
-    "_logs": ("LogFields",),
-    "_middleware": ("Call", "Middleware", "Proceed"),
+    "_util.logs": ("LogFields",),
+    "_util.middleware": ("Call", "Middleware", "Proceed"),
     "_net.security.identity": ("Security",),
     "_net.seeds.seed_sources": ("SeedSource",),
-    "_node_assembly": (),  # imported by `Node()`; through this table, so that public classes get their path
-    "_server_assembly": (),  # imported by `Server()`
+    "_assembly.node": (),  # imported by `Node()`; through this table, so that public classes get their path
+    "_assembly.server": (),  # imported by `Server()`
     "call": ("Peer", "ServerCall", "current_call"),
     "client": ("ClusterClient",),
     "cluster_connection": ("connect_cluster",),

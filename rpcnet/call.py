@@ -13,16 +13,15 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, cast
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-
-from ._context import call_maker, served_call
 from ._core.addresses import format_address
 from ._core.calls.bodies import decode_metadata
-from ._middleware import Call
+from ._handlers.handlers import Handler
 from ._net.rpc.server_session import IncomingCall
-from ._tasks.handlers import Handler
+from ._util.context import call_maker, served_call
+from ._util.middleware import Call
 from .config import RpcConfig
 from .events import NodeInfo
 

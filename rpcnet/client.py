@@ -17,12 +17,9 @@ from contextlib import AbstractAsyncContextManager, suppress
 from random import Random
 from typing import Any, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-
-from ._blocks import Block
-from ._checks import policy_or_none
 from ._clients.all_workers import call_each
 from ._clients.by_name import MethodsByName
 from ._clients.contracts import Incompatible, no_compatible_workers
@@ -43,10 +40,12 @@ from ._core.calls.bodies import encode_metadata
 from ._core.contracts.compatibility import Compatibility, count_arguments, explain
 from ._core.registry.readiness import ready_first
 from ._core.registry.snapshots import best_of
-from ._middleware import Middleware
 from ._net.endpoint import Endpoint
 from ._tasks.subscriptions import EventStream, Listeners
-from ._threads import check_run
+from ._util.blocks import Block
+from ._util.checks import policy_or_none
+from ._util.middleware import Middleware
+from ._util.threads import check_run
 from .config import RpcConfig
 from .errors import NoWorkers, ResourceExhausted, RpcNetError, StatusError
 from .events import ClusterEvent, NodeInfo

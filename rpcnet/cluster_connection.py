@@ -19,16 +19,13 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from random import Random
 from typing import cast
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
-
 from ._assembly.client_port import ClientParts, ClientSettings, Route, first_to_answer, open_client_port
 from ._assembly.common import check_seeds, child
-from ._blocks import Block
 from ._builtin.cluster import Cluster
-from ._checks import policy_or_none
 from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
 from ._clients.stubs import make_stub
@@ -41,13 +38,15 @@ from ._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from ._core.balancing.redialling import DialKey, Redialling
 from ._core.balancing.resilience import RetryPolicy
 from ._core.registry.following import ClusterReport, FollowedCluster, ReportKind
-from ._middleware import Middleware
 from ._net.environment import current_environment
 from ._net.security.identity import Security
 from ._net.seeds.seeds import Seed, SeedBook, SeedSource
 from ._tasks.bus import Bus
 from ._tasks.lifetime import serving
 from ._tasks.subscriptions import SubscriptionHub
+from ._util.blocks import Block
+from ._util.checks import policy_or_none
+from ._util.middleware import Middleware
 from .client import ClientHost, ClusterClient
 from .config import RpcConfig, SupervisionConfig
 from .errors import ConfigError, JoinError, RpcNetError, Unavailable

@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Literal
 
-from rpcnet import _attrs as attrs
+import attrs
 
-from ._checks import between as _between
-from ._checks import is_number, is_whole_number
+from ._util.checks import between as _between
+from ._util.checks import is_number, is_whole_number
 from .errors import ConfigError
 from .quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
 

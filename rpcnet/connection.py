@@ -7,11 +7,10 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeVar, cast
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from ._assembly.client_port import ClientParts, ClientSettings, first_to_answer, most_informative, open_client_port
 from ._assembly.common import checked, child
-from ._blocks import Block
 from ._clients.by_name import MethodsByName
 from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
@@ -19,13 +18,14 @@ from ._clients.stubs import caller_of, make_stub
 from ._clients.targets import Target
 from ._core.balancing.resilience import RetryPolicy
 from ._core.calls.bodies import encode_metadata
-from ._middleware import Middleware
 from ._net.addresses import check_setting
 from ._net.environment import current_environment
 from ._net.ports import PortStatistics
 from ._net.quic.endpoint import EndpointStatistics
 from ._net.security.identity import Security
 from ._tasks.lifetime import serving
+from ._util.blocks import Block
+from ._util.middleware import Middleware
 from .config import RpcConfig
 from .errors import Unavailable
 from .selectors import Selector

@@ -19,7 +19,8 @@ import typing
 from collections.abc import Mapping
 from typing import Any, ClassVar, dataclass_transform
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._util.introspection import own_annotations, signature_of
 
 __all__ = [

@@ -7,7 +7,7 @@ The rules of this file:
   ``(boot_id, incarnation)`` never decreases.
 * Events report changes, and snapshots hold the state: after :class:`EventsDropped`, read the snapshot again.
 
-Events that only matter inside a node are in ``_signals.py``.
+Events that only matter inside a node are in ``_core/signals.py``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import enum
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from rpcnet import _attrs as attrs
+import attrs
 
 __all__ = [
     "DEGRADED_STALL",

@@ -33,8 +33,8 @@ from typing import IO, cast
 
 import trio
 
-from ._threads import run_in_thread
 from ._util import file_system
+from ._util.threads import run_in_thread
 from .errors import Aborted, DataLoss, FailedPrecondition, InvalidArgument, OutOfRange, ResourceExhausted
 
 __all__ = ["BLOCK_BYTES", "FileBlocks", "blocks_of", "opened_file", "partial_size", "read_file", "save_file"]

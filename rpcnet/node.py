@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, TypeVar
 
-from ._lifecycle import Lifecycle, late_types
-from ._middleware import Middleware
+from ._assembly.lifecycle import Lifecycle, import_late, late_types
+from ._util.middleware import Middleware
 from .config import NodeConfig
 from .errors import NotFound
 from .events import ClusterEvent, QueryReceived
@@ -16,12 +16,12 @@ from .selectors import Selector
 if TYPE_CHECKING:
     from ._assembly.broadcaster import QueryAnswers
     from ._assembly.keys import ClusterKeys
+    from ._assembly.node import NodeAssembly
     from ._builtin.health import HealthBoard
     from ._clients.middleware import ClientCall
     from ._clients.nursery import ClusterNursery
     from ._net.security.identity import Security
     from ._net.seeds.seeds import SeedSource
-    from ._node_assembly import NodeAssembly
     from ._tasks.subscriptions import EventStream
     from .call import ServerCall
     from .client import ClientHost, ClusterClient
@@ -35,7 +35,7 @@ T = TypeVar("T")
 if not TYPE_CHECKING:
     globals().update(
         late_types(
-            "_node_assembly",
+            "_assembly.node",
             *("ClientCall", "ClientHost", "ClusterClient", "ClusterKeys", "ClusterMembership", "ClusterNursery"),
             *("EventStream", "HealthBoard", "NodeAssembly", "NodeRegistry", "NodeStatistics", "QueryAnswers"),
             *("Security", "SeedSource", "ServerCall", "WorkerRegistry"),
@@ -105,9 +105,7 @@ class Node(Lifecycle):
     ) -> None:
         # Nearly all of rpcnet comes with this import, and a program that only names the class does not need it. It runs
         # here, and not in __aenter__, because a node that has opened its port must not block the event loop.
-        from . import _node_assembly  # noqa: PLC0415
-
-        self._assembly: NodeAssembly = _node_assembly.NodeAssembly(
+        self._assembly: NodeAssembly = import_late("_assembly.node").NodeAssembly(
             self,
             name=name,
             bind=bind,

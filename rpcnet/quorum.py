@@ -16,9 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from rpcnet import _attrs as attrs
+import attrs
 
-from ._checks import is_number, is_whole_number
+from ._util.checks import is_number, is_whole_number
 from .errors import ConfigError
 from .selectors import Selector
 

@@ -8,7 +8,7 @@ The rules of this file:
 * ``k!=v`` and ``k notin (a,b)`` also match if the tag does not exist, as in Kubernetes.
 * A value that contains a comma, a space, a parenthesis or a quote, or starts with ``=`` or ``~``, must be in double
   quotes; inside them, ``\"`` is a quote and ``\\`` a backslash. Whitespace around words and operators is ignored.
-* Regular expressions have at most 256 characters and run in bounded time (``_patterns.py``), so that a tag of one node
+* Regular expressions have at most 256 characters and run in bounded time, so that a tag of one node
   cannot block another.
 * Selectors with the same terms are equal: terms and listed values are sorted, without duplicates.
 """
@@ -19,9 +19,9 @@ import enum
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
-from rpcnet import _attrs as attrs
+import attrs
 
-from ._patterns import Pattern, Unsupported
+from ._util.patterns import Pattern, Unsupported
 from .errors import ConfigError
 
 __all__ = ["MAX_REGEX_LENGTH", "Operator", "Selector", "Term"]

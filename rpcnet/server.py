@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
+import attrs
 
-from ._lifecycle import Lifecycle, late_types
-from ._middleware import Middleware
+from ._assembly.lifecycle import Lifecycle, import_late, late_types
+from ._util.middleware import Middleware
 from .config import NodeConfig, RpcConfig
 
 if TYPE_CHECKING:
+    from ._assembly.server import ServerAssembly
     from ._builtin.health import HealthBoard
     from ._core.calls.call_meter import MethodCalls
     from ._net.ports import PortStatistics
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from ._net.quic.endpoint import EndpointStatistics
     from ._net.security.identity import Security
     from ._net.security.sealing import SealingStatistics
-    from ._server_assembly import ServerAssembly
     from .call import ServerCall
 
 __all__ = ["Server", "ServerStatistics"]
@@ -27,7 +27,7 @@ __all__ = ["Server", "ServerStatistics"]
 if not TYPE_CHECKING:
     globals().update(
         late_types(
-            "_server_assembly",
+            "_assembly.server",
             *("EndpointStatistics", "HealthBoard", "MethodCalls", "PortStatistics", "PumpStatistics"),
             *("SealingStatistics", "Security", "ServerAssembly", "ServerCall"),
         )
@@ -101,9 +101,8 @@ class Server(Lifecycle):
         config: RpcConfig | None = None,
         drain_timeout: float = NodeConfig().drain_timeout,
     ) -> None:
-        from . import _server_assembly  # noqa: PLC0415 - nearly all of rpcnet; see Node.__init__
-
-        self._assembly: ServerAssembly = _server_assembly.ServerAssembly(
+        # Nearly all of rpcnet comes with this import; see Node.__init__.
+        self._assembly: ServerAssembly = import_late("_assembly.server").ServerAssembly(
             self,
             config,
             drain_timeout,

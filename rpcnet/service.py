@@ -21,14 +21,22 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 from weakref import WeakSet
 
-from rpcnet import _attrs as attrs
+import attrs
 
-from ._checks import is_whole_number
-from ._definitions import BUILTIN_PREFIX, Kind, MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
-from ._direct import direct, is_covered, written
 from ._services.binding import by_position
 from ._services.decorators import awaitable, hidden_functions
-from ._signatures import Mark, both, check_name, check_override, define, is_ours, names_in
+from ._services.definitions import (
+    BUILTIN_PREFIX,
+    Kind,
+    MethodDefinition,
+    Parameter,
+    Requirement,
+    ServiceDefinition,
+    Shape,
+)
+from ._services.direct import direct, is_covered, written
+from ._services.signatures import Mark, both, check_name, check_override, define, is_ours, names_in
+from ._util.checks import is_whole_number
 from .errors import ApplicationError, ConfigError
 from .selectors import Selector
 

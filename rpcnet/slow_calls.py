@@ -8,9 +8,9 @@ from collections.abc import Mapping
 
 import trio
 
-from ._checks import is_number
 from ._clients.middleware import ClientAttempt, ClientCall
-from ._middleware import Call, Proceed
+from ._util.checks import is_number
+from ._util.middleware import Call, Proceed
 from .call import ServerCall
 from .errors import ConfigError
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from ._core.broadcast.user_events import UserStatistics
 from ._core.calls.call_meter import MethodCalls

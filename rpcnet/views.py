@@ -7,11 +7,9 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-
-from ._blocks import Block
 from ._core.balancing.balancing import WorkerView
 from ._core.balancing.load_estimator import ReportedLoads
 from ._core.detector.detector import DetectorSnapshot
@@ -20,6 +18,7 @@ from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
 from ._tasks.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 from ._tasks.subscriptions import EventStream, SubscriptionHub
+from ._util.blocks import Block
 from .errors import NoWorkers
 from .events import ClusterEvent, NodeInfo, NodeState, PartitionStatus
 from .selectors import Selector

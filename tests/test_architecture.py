@@ -39,37 +39,20 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "rpcnet.service",
         "rpcnet.selectors",
         "rpcnet.quorum",
-        "rpcnet._signals",
         "rpcnet._version",
         "rpcnet._util",
         "rpcnet._services",
-        "rpcnet._attrs",
-        "rpcnet._annotations",
-        "rpcnet._arrays",
-        "rpcnet._fields",
-        "rpcnet._models",
-        "rpcnet._checks",
-        "rpcnet._context",
-        "rpcnet._logs",
-        "rpcnet._middleware",
-        "rpcnet._definitions",
-        "rpcnet._direct",
-        "rpcnet._threads",
-        "rpcnet._thread_streams",
-        "rpcnet._blocks",
-        "rpcnet._patterns",
-        "rpcnet._signatures",
-        "rpcnet._builtin_contracts",
     ),
     ("rpcnet._core",),
     ("rpcnet._net",),
+    ("rpcnet._handlers",),
     ("rpcnet._tasks",),
     ("rpcnet._clients",),
     (
-        *("rpcnet.node", "rpcnet.server", "rpcnet._lifecycle", "rpcnet._node_assembly", "rpcnet._server_assembly"),
+        *("rpcnet.node", "rpcnet.server"),
         *("rpcnet.connection", "rpcnet.cluster_connection"),
         *("rpcnet.call", "rpcnet.slow_calls", "rpcnet.client", "rpcnet.views", "rpcnet.statistics"),
-        *("rpcnet._assembly", "rpcnet._builtin", "rpcnet._dashboard", "rpcnet._http"),
+        *("rpcnet._assembly", "rpcnet._builtin", "rpcnet._dashboard"),
     ),
     ("rpcnet",),  # the facade: rpcnet/__init__.py
     ("rpcnet._simulator", "rpcnet._prometheus"),  # shared by packages of the top layer
@@ -86,7 +69,7 @@ TASKS = frozenset(
     }
 )
 QUIC_FILES = "rpcnet/_net/quic/*.py"
-ASYNCIO_FILES = ("rpcnet/_tasks/asyncio_handlers.py", "rpcnet/ext/asyncio/*.py", "rpcnet/ext/mdns.py")
+ASYNCIO_FILES = ("rpcnet/_handlers/asyncio_handlers.py", "rpcnet/ext/asyncio/*.py", "rpcnet/ext/mdns.py")
 FORBIDDEN_EVERYWHERE = frozenset({"asyncio", "trio_asyncio"})
 FORBIDDEN_IN_CORE = frozenset(
     {
@@ -248,7 +231,7 @@ ALLOWED_CYCLES = {
     ("rpcnet._net.quic.identity", "rpcnet._net.quic.link"): "an identity belongs to its connection",
     ("rpcnet._net.rpc.liveness_check", "rpcnet._net.rpc.client_session"): "a check belongs to its session",
     ("rpcnet._net.rpc.server_session", "rpcnet._net.rpc.reverse_session"): "each connection has a session both ways",
-    ("rpcnet._simulator.streams", "rpcnet._simulator.world"): "a stream belongs to its world",
+    ("rpcnet._simulator.membership.streams", "rpcnet._simulator.membership.world"): "a stream belongs to its world",
     ("rpcnet.testing._schedule_player", "rpcnet.testing._cluster"): "a player changes its cluster",
 }
 """Imports that may close a cycle, with the reason. All of them are only for type checkers."""
@@ -331,7 +314,7 @@ REFUSED = {
     "a machine that imports a port": ("rpcnet/_core/membership/swim.py", "import rpcnet._net.udp.udp"),
     "a machine that imports the facade": ("rpcnet/_core/membership/swim.py", "from rpcnet import Node"),
     "vocabulary that imports a machine": ("rpcnet/events.py", "from ._core.membership.members import Member"),
-    "vocabulary that imports it in a function": ("rpcnet/config.py", "def f():\n    import rpcnet._core.text"),
+    "vocabulary that imports it in a function": ("rpcnet/config.py", "def f():\n    import rpcnet._core.cbor"),
     "a port that imports a task": ("rpcnet/_net/udp/udp.py", "import rpcnet._tasks.bus"),
     "a task that imports the node": ("rpcnet/_tasks/bus.py", "from ..node import Node"),
     "a node that imports the test harness": ("rpcnet/node.py", "from .testing import SimulatedCluster"),
@@ -381,9 +364,9 @@ ACCEPTED = {
     "the moment as an argument": ("rpcnet/_core/membership/swim.py", "def f(self, now):\n    self.now(now)"),
     "a method that opens": ("rpcnet/_core/membership/swim.py", "self.relays.open(now)"),
     "a set in order": ("rpcnet/_core/membership/swim.py", "for x in sorted(set(names)):\n    send(x)"),
-    "asyncio where it is allowed": ("rpcnet/_tasks/asyncio_handlers.py", "import trio_asyncio"),
+    "asyncio where it is allowed": ("rpcnet/_handlers/asyncio_handlers.py", "import trio_asyncio"),
     "asyncio where it is the host": ("rpcnet/ext/asyncio/_guest.py", "import asyncio"),
-    "the engine in its folder": ("rpcnet/_net/quic/engine.py", "import aioquic"),
+    "the engine in its folder": ("rpcnet/_net/quic/python_engine/engine.py", "import aioquic"),
     "a generator with its own seed": ("rpcnet/node.py", "import random\nrng = random.Random(7)"),
     "tasks on their bus": ("rpcnet/_tasks/registry.py", "from .bus import Bus\nfrom .._core import registry"),
     "a facade over the node": ("rpcnet/__init__.py", "from .node import Node as Node\nfrom .errors import JoinError"),

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from rpcnet import _http
-from rpcnet._http import HttpListener
+from rpcnet._net import http as _http
+from rpcnet._net.http import HttpListener
 
 
 async def application(scope: Any, receive: Any, send: Any) -> None:

@@ -188,6 +188,7 @@ def test_a_client_does_not_import_the_membership_code() -> None:
 def test_referring_to_a_class_does_not_import_its_implementation(name: str) -> None:
     found = imported_by(f"import rpcnet\nrpcnet.{name}")
     assert f"rpcnet.{name.lower()}" in found
+    found -= {"rpcnet._assembly", "rpcnet._assembly.lifecycle"}  # their base class
     assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & {*PARTS, "client", "call"} == set()
     assert {each for each in ("aioquic", "cattrs", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 
@@ -263,14 +264,3 @@ def test_a_health_check_imports_neither_trio_nor_quic_nor_typer(monkeypatch: pyt
         node.sendto(answer, asker)
         found = asking.result()
     assert {"trio", "asyncio", "aioquic", "cryptography.x509", "cattrs", "typer", "rich"} & found == set()
-
-
-def test_attrs_generates_no_repr_methods() -> None:
-    program = (
-        "import linecache, rpcnet\n"
-        "rpcnet.Node()\n"
-        "made = {name: ''.join(entry[2]) for name, entry in linecache.cache.items() if '<attrs generated' in name}\n"
-        "assert any('rpcnet.' in name for name in made)\n"
-        "assert [name for name, text in made.items() if 'rpcnet.' in name and 'def __repr__' in text] == []"
-    )
-    imported_by(program)

@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.lowlevel import current_task
 
-from rpcnet._threads import task_and_deadline
+from rpcnet._util.threads import task_and_deadline
 
 pytestmark = pytest.mark.quick
 

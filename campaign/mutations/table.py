@@ -125,7 +125,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="drain that refuses too late",
-        file="rpcnet/_tasks/dispatch.py",
+        file="rpcnet/_handlers/dispatch.py",
         text="if self._draining.is_set() and not (handler is not None and handler.is_builtin):",
         replacement="if False:",
         why="a draining node still serves new calls",
@@ -141,7 +141,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="call not counted as ended",
-        file="rpcnet/_tasks/dispatch.py",
+        file="rpcnet/_handlers/dispatch.py",
         text="        call.drop()\n        self.queue.end(call, Status.CANCELLED)",
         replacement="        call.drop()",
         why="a node counts ended calls as running, so that its drain does not end",

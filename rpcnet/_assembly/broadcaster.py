@@ -9,11 +9,11 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.broadcast.user_messages import check_answer, check_event, check_where
-from rpcnet._signals import Ask, Publish, QueryCancelled, QueryOutcome, Respond
+from rpcnet._core.signals import Ask, Publish, QueryCancelled, QueryOutcome, Respond
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.snapshots import nodes_of
 from rpcnet.config import GossipConfig

@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.balancing.resilience import RetryPolicy
-from rpcnet._middleware import Middleware, check_middleware
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._net.endpoint import Endpoint, Pause, Role
 from rpcnet._net.ports import DatagramPort, Environment
 from rpcnet._net.security.identity import Security
+from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, RpcNetError, SecurityError, Unavailable
 

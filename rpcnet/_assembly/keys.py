@@ -23,16 +23,16 @@ import binascii
 from collections.abc import Callable, Collection, Mapping, Sequence
 from random import Random
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._builtin_contracts import KeyInfo, KeyListing, Keys
-from rpcnet._checks import is_number
+from rpcnet._core.builtin_contracts import KeyInfo, KeyListing, Keys
 from rpcnet._core.keys.key_ring_sync import KeyRingSync
 from rpcnet._core.keys.keyring import GossipKey, KeyRing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.key_exchange import KeyExchange
-from rpcnet._threads import check_run
+from rpcnet._util.checks import is_number
+from rpcnet._util.threads import check_run
 from rpcnet.errors import Aborted, ConfigError, DeadlineExceeded, FailedPrecondition, RpcNetError, SecurityError
 from rpcnet.events import NodeInfo
 from rpcnet.service import rpc

@@ -6,15 +6,15 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.followers import Followers
 from rpcnet._core.membership.members import MemberRecord
+from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._dashboard import ClusterSource
 from rpcnet._net.seeds.seeds import SeedBook
 from rpcnet._net.seeds.snapshot_file import SnapshotFile
-from rpcnet._signals import Leave, UpdateRecord
 from rpcnet._tasks.failure_detector import FailureDetectorTask
 from rpcnet._tasks.joining import Joiner, SeedTask
 from rpcnet._tasks.membership import MembershipTask

@@ -13,15 +13,15 @@ import logging
 from collections.abc import Callable
 from random import Random
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.health import HealthBoard
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.handler_table import HandlerTable
 from rpcnet._tasks.rpc_server import RpcServerTask
-from rpcnet._tasks.service_lifetimes import ServiceLifetimes
 from rpcnet._tasks.supervisor import NodeTask, Supervisor
 from rpcnet.config import NodeConfig
 

@@ -16,13 +16,13 @@ import platform
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import contextmanager
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._assembly.keys import KeyReport
 from rpcnet._assembly.node_parts import NodeParts
-from rpcnet._builtin_contracts import Health, KeyListing
 from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, parse_address
+from rpcnet._core.builtin_contracts import Health, KeyListing
 from rpcnet._core.calls.call_meter import MethodCalls
 from rpcnet._core.keys.keyring import GossipKey
 from rpcnet._net.environment import current_environment

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._builtin_contracts import KeyListing
+import attrs
+
+from rpcnet._core.builtin_contracts import KeyListing
 from rpcnet.events import NodeState
 from rpcnet.service import rpc, service
 from rpcnet.views import ClusterHealth

@@ -16,7 +16,8 @@ import enum
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.events import (
     ClusterEvent,
     EventsDropped,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from rpcnet._builtin_contracts import Reflection, ServiceSummary
+from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
 from rpcnet._core.contracts.contracts import contract_of
 from rpcnet._core.contracts.schema import describe_service
 from rpcnet.errors import NotFound

@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from rpcnet._checks import is_number
+from rpcnet._util.checks import is_number
 from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError
 from rpcnet.events import NodeInfo
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet.config import RpcConfig

@@ -23,20 +23,20 @@ from typing import Any, Generic, NoReturn, TypeVar, cast
 import trio
 from trio.lowlevel import current_task
 
-from rpcnet._context import served_call
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._core.bulky import BULKY_BYTES, Bulky
 from rpcnet._core.calls.bodies import MethodEntry, join_metadata
 from rpcnet._core.calls.framing import CALL, FrameKind, timeout_to_wire
-from rpcnet._middleware import Middleware, check_middleware
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread, encoded
 from rpcnet._net.rpc.early import EarlyDataLost
 from rpcnet._net.rpc.pending_call import PendingCall, Waiter
 from rpcnet._net.rpc.stream_values import send_values
-from rpcnet._threads import check_run, task_and_deadline
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.context import served_call
+from rpcnet._util.middleware import Middleware, check_middleware
+from rpcnet._util.threads import check_run, task_and_deadline
 from rpcnet.errors import (
     ApplicationError,
     DeadlineExceeded,

@@ -19,7 +19,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, cast
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 

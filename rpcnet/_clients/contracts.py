@@ -17,7 +17,7 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from rpcnet._builtin_contracts import Reflection
+from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._core.calls.bodies import MethodEntry
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet._core.contracts.compatibility import ANY_NUMBER, Limit, count_arguments

@@ -20,16 +20,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
 from typing import Any, Generic, TypeVar, cast
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import policy_or_none
 from rpcnet._core.balancing.hedging import HedgePolicy, Hedging
 from rpcnet._core.balancing.resilience import RetryPolicy, may_retry
-from rpcnet._middleware import Middleware
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.codec_threads import decoded, encoded
 from rpcnet._net.rpc.pending_call import PendingCall
+from rpcnet._util.checks import policy_or_none
+from rpcnet._util.middleware import Middleware
 from rpcnet.errors import RpcNetError, StatusError
 
 from .caller import Caller

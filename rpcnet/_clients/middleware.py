@@ -6,7 +6,7 @@ The rules of this file:
   node is still one call: middleware runs around all attempts.
 * Around a stream, a middleware runs in the task of the block: ``proceed`` returns when the block ends, and raises the
   error that ended it. So its cancel scopes and nurseries enclose the block as if they were written there.
-* A group with a single error is replaced by that error: see ``rpcnet/_middleware.py``.
+* A group with a single error is replaced by that error: see ``rpcnet/_util/middleware.py``.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, TypeAlias
 
+import attrs
 import trio
 from trio.lowlevel import current_task
 
-from rpcnet import _attrs as attrs
-from rpcnet._blocks import STREAM_USAGE, AsyncOnlyStream
 from rpcnet._core.calls.bodies import decode_metadata, encode_metadata
-from rpcnet._middleware import Call, chained, sole_error
+from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
+from rpcnet._util.middleware import Call, chained, sole_error
 from rpcnet.config import RpcConfig
 
 from .caller import Caller

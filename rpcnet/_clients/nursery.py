@@ -21,13 +21,13 @@ from functools import partial
 from threading import get_ident
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._blocks import Block
-from rpcnet._checks import is_number, is_whole_number
 from rpcnet._net.rpc.cancelled_calls import Cleanup
-from rpcnet._threads import check_run, check_thread
+from rpcnet._util.blocks import Block
+from rpcnet._util.checks import is_number, is_whole_number
+from rpcnet._util.threads import check_run, check_thread
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
 

@@ -12,10 +12,11 @@ from collections.abc import Iterable
 from random import Random
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
-from rpcnet._middleware import Middleware
 from rpcnet._net.endpoint import Endpoint, Pause
+from rpcnet._util.middleware import Middleware
 from rpcnet.errors import StatusError
 
 from .caller import Caller

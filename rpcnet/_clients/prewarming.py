@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.balancing.warm_policy import WarmPolicy, choose_warm_nodes
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._tasks.subscriptions import EventStream

@@ -16,7 +16,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector

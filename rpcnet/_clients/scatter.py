@@ -33,17 +33,17 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Literal, TypeVar, cast, overload
 
+import attrs
 import trio
 from trio.lowlevel import ParkingLot
 
-from rpcnet import _attrs as attrs
-from rpcnet._blocks import AsyncOnlyStream
 from rpcnet._core.bulky import BULKY_BYTES, Bulky
 from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread
 from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._net.rpc.stream_values import BATCH, each_of, iterating
-from rpcnet._thread_streams import is_in_memory, may_move_to_thread, values_from_thread
-from rpcnet._threads import check_run, has_real_threads
+from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
+from rpcnet._util.blocks import AsyncOnlyStream
+from rpcnet._util.threads import check_run, has_real_threads
 from rpcnet.errors import RpcNetError, StatusError
 from rpcnet.selectors import Selector
 

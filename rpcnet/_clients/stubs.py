@@ -19,11 +19,11 @@ from typing import Any, Protocol, TypeVar, cast
 
 import trio
 
-from rpcnet._blocks import STREAM_USAGE, AsyncOnlyStream
 from rpcnet._core.contracts.contracts import Contract, contract_of
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues
+from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
 from rpcnet.config import RpcConfig
 from rpcnet.errors import StatusError
 from rpcnet.service import Shape, definition_of

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.balancing.resilience import RetryState
 from rpcnet._core.calls.framing import timeout_to_wire
 from rpcnet._core.contracts.compatibility import Contracted

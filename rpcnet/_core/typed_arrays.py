@@ -21,10 +21,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, final
 
+import attrs
 import cbor2
 
-from rpcnet import _attrs as attrs
-from rpcnet._arrays import ELEMENTS, TypedArray, is_array, pack_array
+from rpcnet._services.arrays import ELEMENTS, TypedArray, is_array, pack_array
 
 from .ownership import owned_buffers
 

@@ -14,7 +14,8 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._builtin.admin_contract import EventReport, MemberReport
 from rpcnet.events import NodeState
 

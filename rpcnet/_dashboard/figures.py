@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Self
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._builtin.admin_contract import MethodReport
 from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet.errors import Status

@@ -13,7 +13,7 @@ import logging
 import trio
 
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
-from rpcnet._http import HttpListener
+from rpcnet._net.http import HttpListener
 from rpcnet._net.variables import read_variable
 from rpcnet.errors import ConfigError
 

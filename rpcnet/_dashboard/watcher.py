@@ -15,9 +15,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.admin_contract import Admin
 from rpcnet._net.environment import current_environment
 from rpcnet.errors import RpcNetError

@@ -21,6 +21,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import attrs
 import trio
 from starlette.applications import Starlette
 from starlette.datastructures import Headers, MutableHeaders
@@ -30,7 +31,6 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.event_forms import plain
 from rpcnet._core.addresses import is_literal
 from rpcnet._net.environment import current_environment

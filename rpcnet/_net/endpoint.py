@@ -22,7 +22,6 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
 from rpcnet._core.balancing.redialling import Redialling
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.call_meter import CallMeter
 from rpcnet._core.timers import WakeUps
@@ -38,6 +37,7 @@ from rpcnet._net.security.health_datagrams import HealthFlags, answer_health
 from rpcnet._net.security.identity import Security
 from rpcnet._net.security.sealing import REFUSALS, GossipKey, Sealer, SealingStatistics
 from rpcnet._net.udp.host_names import HostNames
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import Unavailable
 from rpcnet.events import NodeInfo

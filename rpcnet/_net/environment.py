@@ -10,9 +10,9 @@ from contextvars import Context, ContextVar
 
 import trio
 
-from rpcnet._context import logged_as
 from rpcnet._net.udp.udp import RealEnvironment
-from rpcnet._threads import set_thread_runner
+from rpcnet._util.context import logged_as
+from rpcnet._util.threads import set_thread_runner
 
 from .ports import Environment
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeAlias
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.message_codec import KINDS
 from rpcnet._net.rpc.server_session import StateRequest

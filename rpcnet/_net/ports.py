@@ -14,9 +14,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
+import attrs
 import trio
-
-from rpcnet import _attrs as attrs
 
 from .addresses import Address
 

@@ -23,10 +23,10 @@ from functools import cache
 from threading import get_ident
 from typing import Protocol
 
+import attrs
 import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.quic.endpoint import QuicEndpoint, QuicLink
 from rpcnet._net.security.health_datagrams import QUESTION_TYPE
 from rpcnet._net.security.sealing import Sealer

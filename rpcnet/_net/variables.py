@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 
-from rpcnet._core.text import unquoted
+from rpcnet._util.text import unquoted
 
 log = logging.getLogger("rpcnet.security")
 SECRET_VARIABLE = "RPCNET_SECRET"  # noqa: S105 - the name of the variable

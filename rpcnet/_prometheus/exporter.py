@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 import rpcnet
 from rpcnet._clients.targets import status_of
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
-from rpcnet._http import HttpListener
+from rpcnet._net.http import HttpListener
 from rpcnet.errors import Status
 
 from .metrics import CALLS, COMMON, NODE, NodeSeen

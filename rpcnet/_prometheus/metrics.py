@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
+import attrs
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric as Family
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._net.security.sealing import REFUSALS
 from rpcnet._version import __version__

@@ -1,0 +1,1 @@
+"""Reads a service class: annotations, signatures and local calls."""

@@ -15,7 +15,7 @@ import typing
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rpcnet._fields import Unsupported
+from rpcnet._services.fields import Unsupported
 
 MAX_NESTING = 16
 """How deep type arguments may nest. A type that contains itself with ever longer arguments has no end."""

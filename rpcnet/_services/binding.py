@@ -15,8 +15,9 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._definitions import MethodDefinition, Parameter, Requirement
+import attrs
+
+from rpcnet._services.definitions import MethodDefinition, Parameter, Requirement
 from rpcnet._util.introspection import signature_of
 
 from .constraints import is_field_info

@@ -26,9 +26,10 @@ import typing
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._fields import Unsupported
-from rpcnet._models import without_pydantic
+import attrs
+
+from rpcnet._services.fields import Unsupported
+from rpcnet._services.models import without_pydantic
 
 from .aliases import MAX_NESTING, QUALIFIERS, alias_value, is_alias
 

@@ -17,8 +17,8 @@ import types
 from collections.abc import AsyncIterable, Callable, Iterator
 from typing import Any
 
-from rpcnet._direct import answers_with_stream
-from rpcnet._threads import run_in_thread
+from rpcnet._services.direct import answers_with_stream
+from rpcnet._util.threads import run_in_thread
 
 _MAX_DECORATORS = 4
 """How many decorators without ``functools.wraps`` are searched for the function below them."""

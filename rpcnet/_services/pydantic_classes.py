@@ -21,8 +21,9 @@ from enum import Enum
 from types import UnionType
 from typing import Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._fields import UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
+import attrs
+
+from rpcnet._services.fields import UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
 from rpcnet._util.introspection import signature_of
 
 _Adapter = Callable[[Any], Any]

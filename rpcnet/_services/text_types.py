@@ -8,8 +8,9 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._models import is_text_class
+import attrs
+
+from rpcnet._services.models import is_text_class
 
 
 @attrs.frozen

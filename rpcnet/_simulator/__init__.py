@@ -1,1 +1,1 @@
-"""The simulator of the core: the protocol state machines of many nodes in virtual time, without tasks and sockets."""
+"""Simulations in virtual time: of the membership protocol, and of the network below whole nodes."""

@@ -20,11 +20,11 @@ from collections.abc import Callable, Hashable
 from time import thread_time
 from typing import Any, ParamSpec, Protocol, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
-from rpcnet._signals import Accused, ProbeAnswered, ProbeDue, QueryCancelled
+from rpcnet._core.signals import Accused, ProbeAnswered, ProbeDue, QueryCancelled
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, UserEvent
 
 from .commands import CommandChannel

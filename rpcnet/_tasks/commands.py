@@ -14,10 +14,10 @@ from __future__ import annotations
 import math
 from typing import Any, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._signals import Command, Result
+from rpcnet._core.signals import Command, Result
 
 T = TypeVar("T")
 

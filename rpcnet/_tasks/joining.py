@@ -23,19 +23,19 @@ import logging
 from collections.abc import Iterator
 from random import Random
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.membership.exchanges import AskerExchange, EmptyView, ReceivedRecord
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
+from rpcnet._core.signals import SeedsResolved
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.membership_port import ReceivedRecords
 from rpcnet._net.rpc.ends import UDP_HINT
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
 from rpcnet._net.udp.routes import NoRouteError
-from rpcnet._signals import SeedsResolved
 from rpcnet.config import GossipConfig, NodeConfig
 from rpcnet.errors import JoinError, NameConflict, RpcNetError, Unauthenticated, VersionMismatch
 

@@ -17,8 +17,8 @@ from typing import Protocol
 
 import trio
 
-from rpcnet._context import logged_as
 from rpcnet._net.environment import clean_context
+from rpcnet._util.context import logged_as
 from rpcnet.errors import NodeCrashed
 
 

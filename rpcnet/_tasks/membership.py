@@ -21,10 +21,10 @@ import random
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.broadcast import user_messages as user
 from rpcnet._core.broadcast.user_events import UserEventMachine, UserState
 from rpcnet._core.membership.exchanges import AskerExchange, clear_record_caches, encode_fetch
@@ -42,11 +42,7 @@ from rpcnet._core.membership.swim import (
     SwimMachine,
 )
 from rpcnet._core.partition.partition import PartitionSnapshot
-from rpcnet._core.timers import earlier
-from rpcnet._net.membership_port import Inbound, MembershipPort, ReceivedDatagram, ReceivedRecords, ReceivedRefusal
-from rpcnet._net.rpc.server_session import StateRequest
-from rpcnet._net.udp.deadline_timer import DeadlineTimer
-from rpcnet._signals import (
+from rpcnet._core.signals import (
     AddressRefused,
     Ask,
     Command,
@@ -60,6 +56,10 @@ from rpcnet._signals import (
     SeedsResolved,
     UpdateRecord,
 )
+from rpcnet._core.timers import earlier
+from rpcnet._net.membership_port import Inbound, MembershipPort, ReceivedDatagram, ReceivedRecords, ReceivedRefusal
+from rpcnet._net.rpc.server_session import StateRequest
+from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet.config import NodeConfig
 from rpcnet.errors import NameConflict, RpcNetError
 from rpcnet.events import ClusterEvent, EventsDropped, NameConflictDetected, NodeInfo, SelfIsolated

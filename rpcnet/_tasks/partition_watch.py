@@ -12,7 +12,7 @@ import trio
 from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
-from rpcnet._signals import DeathConfirmed
+from rpcnet._core.signals import DeathConfirmed
 from rpcnet.config import NodeConfig
 from rpcnet.events import (
     ClusterEvent,

@@ -7,7 +7,7 @@ from typing import Any
 
 from rpcnet._core.membership.swim import Effect, Emit, SwimMachine
 from rpcnet._core.partition.partition import PartitionSnapshot
-from rpcnet._signals import (
+from rpcnet._core.signals import (
     Accused,
     DeathConfirmed,
     LeaseExpired,

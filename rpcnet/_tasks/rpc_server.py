@@ -10,15 +10,15 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.balancing.redialling import DialKey
 from rpcnet._core.membership.load_gossip import LoadMeter
+from rpcnet._core.signals import LoadChanged, PeerHeard, PeerUnreachable, Stalled
+from rpcnet._handlers.dispatch import Dispatcher
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._signals import LoadChanged, PeerHeard, PeerUnreachable, Stalled
 from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced
 
 from .bus import Bus
-from .dispatch import Dispatcher
-from .handler_table import HandlerTable
-from .loop_watch import LoopWatch
 from .snapshots import nodes_of
 
 _BUSY_INTERVAL = 0.1

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet.events import NodeInfo
 

@@ -7,8 +7,8 @@ from threading import get_ident
 
 import trio
 
-from rpcnet._signals import Signal
-from rpcnet._threads import check_run
+from rpcnet._core.signals import Signal
+from rpcnet._util.threads import check_run
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeInfo, NodeJoined
 
 from .bus import Mailbox

@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._middleware import sole_error
+from rpcnet._util.middleware import sole_error
 from rpcnet.config import SupervisionConfig
 from rpcnet.errors import NameConflict
 

@@ -17,11 +17,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Annotated, NoReturn
 
+import attrs
 import trio
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet.selectors import Selector
 
 from ._description import Unreadable

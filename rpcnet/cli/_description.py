@@ -13,7 +13,8 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.contracts.schema import (
     ABSENT,
     FieldDescription,

@@ -23,9 +23,9 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import Any, Self
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.event_forms import plain
 
 from ._outcomes import printable, to_line

@@ -15,14 +15,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import attrs
 import trio
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._core.contracts.contracts import described_service
 from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
-from rpcnet._core.text import decode_text
+from rpcnet._util.text import decode_text
 from rpcnet.service import Shape
 
 from ._description import Unreadable, read_method, read_service, show, signature

@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Annotated
 
+import attrs
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
 
 from ._lines import Output
 from ._options import (

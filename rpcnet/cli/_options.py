@@ -19,12 +19,12 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated, Any, Concatenate, ParamSpec, TypeVar
 
+import attrs
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
-from rpcnet._core.text import split_words
 from rpcnet._net.variables import ALIASES, SECRET_VARIABLE, VARIABLES, ignored_variables, read_variable
+from rpcnet._util.text import split_words
 
 LOCAL = "127.0.0.1:7946"
 """The default address of the first node on a machine, where commands look for one."""

@@ -21,7 +21,8 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.errors import ApplicationError, ConfigError, SecurityError, StatusError
 
 _NOWHERE = logging.NullHandler()

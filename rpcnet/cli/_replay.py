@@ -15,9 +15,9 @@ from rich.console import Console
 from rich.text import Text
 
 from rpcnet import ConfigError
-from rpcnet._simulator.timeline import LOST_WORDS, Selection, Timeline
-from rpcnet._simulator.timeline_drawing import draw_timeline
-from rpcnet._simulator.trace import MAX_AT, TraceEntry, TraceHeader, read_trace
+from rpcnet._simulator.traces.timeline import LOST_WORDS, Selection, Timeline
+from rpcnet._simulator.traces.timeline_drawing import draw_timeline
+from rpcnet._simulator.traces.trace import MAX_AT, TraceEntry, TraceHeader, read_trace
 
 from ._tables import one_line
 

@@ -21,11 +21,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import attrs
 import trio
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet.files import partial_path
 from rpcnet.service import Shape

@@ -33,11 +33,11 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+import attrs
 import trio
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.event_forms import as_data, as_line, timed
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._prometheus import metrics_endpoint

@@ -18,13 +18,13 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
+import attrs
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
-from rpcnet._core.text import decode_text
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.seeds.seeds import check_seed
+from rpcnet._util.text import decode_text
 
 from ._options import split_seeds
 

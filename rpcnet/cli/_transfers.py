@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeAlias
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet.errors import DataLoss
 from rpcnet.service import Shape

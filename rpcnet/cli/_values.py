@@ -31,10 +31,10 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
-from rpcnet._arrays import ELEMENTS, is_array
 from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side
+from rpcnet._services.arrays import ELEMENTS, is_array
 
 from ._description import show
 from ._outcomes import Misfit

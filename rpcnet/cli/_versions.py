@@ -13,10 +13,10 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
+import attrs
 import trio
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet.service import BUILTIN_PREFIX
 
 T = TypeVar("T")

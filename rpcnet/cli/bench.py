@@ -8,12 +8,12 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
 
+import attrs
 import trio
 import typer
 from rich.console import Console
 
 import rpcnet
-from rpcnet import _attrs as attrs
 
 from ._asking import Question, StubMaker, asking
 from ._method import DescribedMethod

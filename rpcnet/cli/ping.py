@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import attrs
 import trio
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._net.security.health_datagrams import HealthFlags
 
 from ._asking import Question, StubMaker, asking

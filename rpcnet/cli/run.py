@@ -24,11 +24,11 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Annotated
 
+import attrs
 import trio
 import typer
 
 import rpcnet
-from rpcnet import _attrs as attrs
 
 from ._application import ApplicationMistake, Server, import_application, make_application
 from ._node_options import NodeOptions, running_node

@@ -11,21 +11,21 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
+import attrs
 import typer
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
 from rpcnet import ConfigError
-from rpcnet import _attrs as attrs
-from rpcnet._core.text import decode_text
-from rpcnet._simulator.campaign import Report, Row, compare, run_all
-from rpcnet._simulator.figures import MEASURES
-from rpcnet._simulator.plot import plot
-from rpcnet._simulator.running import SimulationResult
-from rpcnet._simulator.scenario import Scenario, resized
-from rpcnet._simulator.scenario_json import scenario_from_json, scenario_to_json
-from rpcnet._simulator.scenarios import SCENARIOS, scenario_named
+from rpcnet._simulator.membership.campaign import Report, Row, compare, run_all
+from rpcnet._simulator.membership.figures import MEASURES
+from rpcnet._simulator.membership.plot import plot
+from rpcnet._simulator.membership.running import SimulationResult
+from rpcnet._simulator.membership.scenario import Scenario, resized
+from rpcnet._simulator.membership.scenario_json import scenario_from_json, scenario_to_json
+from rpcnet._simulator.membership.scenarios import SCENARIOS, scenario_named
+from rpcnet._util.text import decode_text
 
 from ._replay import replay
 

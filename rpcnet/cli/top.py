@@ -9,12 +9,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
+import attrs
 import trio
 import typer
 from rich.console import Group, RenderableType
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._dashboard.figures import CallBook
 from rpcnet._dashboard.watcher import MOST_WORKERS, ask_workers
 

@@ -16,12 +16,10 @@ custom port or environment with ``use_environment``.
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import DatagramPort, Environment, PortStatistics, ServiceRecord
 from rpcnet._net.udp.udp import RealEnvironment
-from rpcnet._simulator.invariants import InvariantBroken
-from rpcnet._simulator.net.latency import LatencyMixture
-from rpcnet._simulator.net.memory import Link, LinkSettings, SimulatedDisk
-from rpcnet._simulator.plot import plot
-from rpcnet._simulator.running import SimulationResult, simulate
-from rpcnet._simulator.scenario import (
+from rpcnet._simulator.membership.invariants import InvariantBroken
+from rpcnet._simulator.membership.plot import plot
+from rpcnet._simulator.membership.running import SimulationResult, simulate
+from rpcnet._simulator.membership.scenario import (
     Block,
     BusyLoop,
     HostGone,
@@ -35,16 +33,18 @@ from rpcnet._simulator.scenario import (
     Scenario,
     UpdateTags,
 )
-from rpcnet._simulator.scenario_json import scenario_from_json, scenario_to_json
-from rpcnet._simulator.scenarios import SCENARIOS
-from rpcnet._simulator.trace import Message, Trace, TraceEntry
+from rpcnet._simulator.membership.scenario_json import scenario_from_json, scenario_to_json
+from rpcnet._simulator.membership.scenarios import SCENARIOS
+from rpcnet._simulator.net.latency import LatencyMixture
+from rpcnet._simulator.net.memory import Link, LinkSettings, SimulatedDisk
+from rpcnet._simulator.traces.trace import Message, Trace, TraceEntry
 
-from ._checks_balancing import check_balancing
-from ._checks_environment import check_environment, use_environment
-from ._checks_port import check_datagram_port
-from ._checks_seeds import check_seed_source
-from ._checks_service import check_service
 from ._cluster import SimulatedCluster, SimulatedNode
+from ._conformance.balancing import check_balancing
+from ._conformance.environment import check_environment, use_environment
+from ._conformance.port import check_datagram_port
+from ._conformance.seeds import check_seed_source
+from ._conformance.service import check_service
 from ._determinism import Difference, NotDeterministic, first_difference
 from ._run import run
 from ._schedules import (

@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 
 from rpcnet._net.addresses import is_literal, parse_address
 from rpcnet._net.ports import ServiceRecord
+from rpcnet._simulator.membership.scenario import check_number
 from rpcnet._simulator.net.latency import is_between
 from rpcnet._simulator.net.memory import MemoryNetwork
-from rpcnet._simulator.scenario import check_number
 from rpcnet.errors import ConfigError
 
 from ._nodes import SimulatedNode

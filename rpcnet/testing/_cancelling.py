@@ -14,12 +14,11 @@ import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any
 
+import attrs
 import outcome
 import trio
 
-from rpcnet import _attrs as attrs
-
-from ._checks import require, shown
+from ._conformance.common import require, shown
 from ._killing import open_shields
 
 _TURNS = 10

@@ -24,11 +24,10 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import attrs
 import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT, CancelReason, Deadlines
 from trio.lowlevel import Task
-
-from rpcnet import _attrs as attrs
 
 from ._pausing import ancestry
 

@@ -25,7 +25,7 @@ from rpcnet._net.environment import set_environment_here
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import SeedSource
 from rpcnet._simulator.net.memory import MemoryNetwork
-from rpcnet._simulator.recorder import Recorder
+from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
 from rpcnet.node import Node

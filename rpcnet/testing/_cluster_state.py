@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from rpcnet._simulator.net.memory import MemoryNetwork
-from rpcnet._simulator.recorder import Recorder
-from rpcnet._simulator.trace import EntryKind, Trace
+from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._simulator.traces.trace import EntryKind, Trace
 
 from ._clocks import NodeClocks
 from ._nodes import SimulatedNode

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._net.variables import read_variable
-from rpcnet._simulator.recorder import Recorder
-from rpcnet._simulator.trace import TraceEntry
+from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._simulator.traces.trace import TraceEntry
 
 CHECK_VARIABLE = "RPCNET_CHECK_DETERMINISM"
 _SHOWN_COMMON = 5

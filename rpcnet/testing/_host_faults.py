@@ -15,7 +15,7 @@ import trio
 
 from rpcnet._simulator.net.latency import AnyLatency, as_latency
 from rpcnet._simulator.net.memory import MemoryNetwork
-from rpcnet._simulator.recorder import Recorder
+from rpcnet._simulator.traces.recorder import Recorder
 
 from ._arguments import check_node, check_number
 from ._cluster_state import ClusterState

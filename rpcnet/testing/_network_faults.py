@@ -16,7 +16,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._simulator.net.latency import AnyLatency, Latency, as_latency
 from rpcnet._simulator.net.memory import Link, LinkSettings
 

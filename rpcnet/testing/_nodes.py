@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.environment import current_environment, set_environment_here
 from rpcnet._net.seeds.seeds import SeedSource

@@ -19,11 +19,10 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
+import attrs
 import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.lowlevel import Task
-
-from rpcnet import _attrs as attrs
 
 LAG = "lag"
 """The reason for the pauses of a lagging node."""

@@ -26,18 +26,18 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import attrs
 import trio
 import trio._core._run as trio_scheduler
 from trio.testing import MockClock
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.environment import set_environment
 from rpcnet._net.variables import read_variable
 from rpcnet._simulator.net.memory import STARTS_AT, MemoryNetwork, SimulatedEnvironment, thread_seconds
 from rpcnet._simulator.net.memory_threads import no_threads
-from rpcnet._simulator.recorder import MAX_ENTRIES, Recorder
-from rpcnet._simulator.trace import Trace
-from rpcnet._threads import set_portal_runner
+from rpcnet._simulator.traces.recorder import MAX_ENTRIES, Recorder
+from rpcnet._simulator.traces.trace import Trace
+from rpcnet._util.threads import set_portal_runner
 from rpcnet.errors import ConfigError, NodeCrashed
 
 from ._cluster import SimulatedCluster

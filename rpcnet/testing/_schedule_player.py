@@ -23,11 +23,10 @@ from functools import partial
 from itertools import combinations, count
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
-from rpcnet._simulator.net.latency import AnyLatency, Latency
-from rpcnet._simulator.scenario import (
+from rpcnet._simulator.membership.scenario import (
     Block,
     BusyLoop,
     HostGone,
@@ -38,6 +37,7 @@ from rpcnet._simulator.scenario import (
     Restart,
     UpdateTags,
 )
+from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet.errors import ConfigError, JoinError
 
 from ._nodes import SimulatedNode

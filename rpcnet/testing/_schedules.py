@@ -4,7 +4,7 @@ The rules of this file:
 
 * A schedule is a frozen value that can be written as JSON. Together with the seed of the run, it determines all faults.
   ``_schedule_player.py`` applies it.
-* The faults of :mod:`rpcnet._simulator.scenario` have the same meaning here. The faults defined below need the whole
+* The faults of the membership simulator have the same meaning here. The faults defined below need the whole
   stack.
 * Nodes are numbered in the order in which they were first started. Times are seconds since the schedule began.
 * Faults may overlap freely. A fault ends when its time is over, unless it ends a node permanently.
@@ -15,8 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeAlias, get_args
 
-from rpcnet import _attrs as attrs
-from rpcnet._simulator.scenario import (
+import attrs
+
+from rpcnet._simulator.membership.scenario import (
     Block,
     BusyLoop,
     HostGone,
@@ -28,7 +29,7 @@ from rpcnet._simulator.scenario import (
     UpdateTags,
     check_fault,
 )
-from rpcnet._simulator.scenario_json import converter_of, from_json, to_json
+from rpcnet._simulator.membership.scenario_json import converter_of, from_json, to_json
 from rpcnet.errors import ConfigError
 
 from ._arguments import check_whole

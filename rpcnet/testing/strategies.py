@@ -25,8 +25,9 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeAlias
 
-from rpcnet import _attrs as attrs
-from rpcnet._simulator.scenario import (
+import attrs
+
+from rpcnet._simulator.membership.scenario import (
     MAX_SECONDS,
     Block,
     BusyLoop,

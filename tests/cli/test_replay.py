@@ -19,9 +19,9 @@ import trio
 from rich.console import Console
 from typer.testing import CliRunner
 
-from rpcnet._simulator import timeline_drawing
-from rpcnet._simulator.timeline import Flight, Selection, Timeline
-from rpcnet._simulator.timeline_drawing import draw_timeline
+from rpcnet._simulator.traces import timeline_drawing
+from rpcnet._simulator.traces.timeline import Flight, Selection, Timeline
+from rpcnet._simulator.traces.timeline_drawing import draw_timeline
 from rpcnet.cli import _replay
 from rpcnet.cli.app import app
 from rpcnet.testing import Message, SimulatedCluster, Trace, TraceEntry, run

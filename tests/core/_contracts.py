@@ -9,8 +9,8 @@ from typing import Annotated, Any, NamedTuple, NewType, NotRequired, Required, T
 
 import attrs
 
-from rpcnet._annotations import strip
 from rpcnet._core.contracts.values import MethodCodec, compile_method, compile_service
+from rpcnet._services.annotations import strip
 from rpcnet.errors import ApplicationError
 from rpcnet.service import MethodDefinition, Parameter, Shape, definition_of, rpc, service
 

@@ -11,7 +11,7 @@ import attrs
 from rpcnet._core.detector.detector import DetectorMachine
 from rpcnet._core.detector.prober import Cycle
 from rpcnet._core.detector.suspicion import OpenSuspicion, is_confirmer
-from rpcnet._signals import Accused, Coordinates, ProbeAnswered, ProbeDue, Suspicion
+from rpcnet._core.signals import Accused, Coordinates, ProbeAnswered, ProbeDue, Suspicion
 from rpcnet.config import DetectorConfig, GossipConfig
 from rpcnet.events import ClusterEvent, NodeInfo, NodeState, NodeSuspected
 

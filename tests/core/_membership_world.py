@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rpcnet._simulator.world import World
+from rpcnet._simulator.membership.world import World
 from rpcnet.events import ClusterEvent, NodeEvent, NodeState
 
 

@@ -16,9 +16,9 @@ import trio
 
 import rpcnet
 from rpcnet._core.contracts.values import compile_service
+from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._net.pump import PortPump, Writer
 from rpcnet._net.quic.endpoint import CloseKind, LinkClosed, QuicLink, StreamsExhausted
-from rpcnet._tasks.handler_table import HandlerTable
 from rpcnet.call import CallHost
 from rpcnet.service import definition_of
 

@@ -18,13 +18,13 @@ from _session_bench import CODECS, NUMBERS, SMALL, Choices, Link, Pump, as_pump,
 import rpcnet
 from rpcnet._core.calls.bodies import Hello, encode_error, encode_hello, encode_metadata, join_metadata
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, StreamKind, encode_frame
+from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.server_session import IncomingCall, ServerSession, StateRequest
 from rpcnet._net.rpc.session import InboundStream, Session
 from rpcnet._net.rpc.stream_values import send_values
-from rpcnet._tasks.dispatch import Dispatcher
 
 TABLE = table()
 HELLO = Hello(

@@ -20,7 +20,7 @@ from rpcnet._core.membership.message_codec import (
 )
 from rpcnet._core.membership.messages import Accusation, Datagram, Head, Ping, Status, Update
 from rpcnet._core.membership.swim import Effect, Emit, OpenSync, SendDatagram, SwimMachine
-from rpcnet._signals import NewsAgeMeasured
+from rpcnet._core.signals import NewsAgeMeasured
 from rpcnet.config import GossipConfig
 from rpcnet.events import ClusterEvent, NodeState
 

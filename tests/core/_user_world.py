@@ -13,7 +13,7 @@ from rpcnet._core.broadcast.queries import SentQuery
 from rpcnet._core.broadcast.user_event_queue import STRING_OVERHEAD
 from rpcnet._core.broadcast.user_events import Emit, Send, UserEffect, UserEventMachine, UserState
 from rpcnet._core.broadcast.user_messages import EndQuery
-from rpcnet._signals import Ask, Publish, QueryOutcome, Respond
+from rpcnet._core.signals import Ask, Publish, QueryOutcome, Respond
 from rpcnet.config import GossipConfig
 from rpcnet.events import ClusterEvent, NodeInfo, NodeState, QueryReceived, UserEvent
 

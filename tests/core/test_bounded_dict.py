@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rpcnet._core.bounded_dict import BoundedDict
+from rpcnet._util.bounded_dict import BoundedDict
 
 pytestmark = pytest.mark.quick
 

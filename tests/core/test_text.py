@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rpcnet._core.text import decode_text, has_bom, split_words, unquoted
+from rpcnet._util.text import decode_text, has_bom, split_words, unquoted
 
 TEXT = 'name = "Zürich"\r\n\r\nrack = 7\r\n'
 READ = 'name = "Zürich"\n\nrack = 7\n'

@@ -13,10 +13,11 @@ import trio.testing
 from _fake_cluster import World
 from _listening import listening
 
-from rpcnet import ConfigError, Unavailable, _http
+from rpcnet import ConfigError, Unavailable
 from rpcnet._builtin.admin_contract import Admin, EventReport, MethodReport, NodeReport
 from rpcnet._dashboard import ClusterSource, web
 from rpcnet._dashboard.server import TOKEN_VARIABLE, check_dashboard, serve_dashboard
+from rpcnet._net import http as _http
 from rpcnet.service import rpc
 
 TOKEN = "correct-horse-battery"

@@ -24,7 +24,7 @@ __all__ = ["Forked", "plain_commands"]
 _PLAIN = re.compile(r"rpcnet [^|&;<>$`\\]+")
 _context = multiprocessing.get_context("forkserver")
 _COMMANDS = Path(rpcnet.cli.__file__).parent.glob("[a-z]*.py")
-_context.set_forkserver_preload(["rpcnet._node_assembly", *(f"rpcnet.cli.{path.stem}" for path in _COMMANDS)])
+_context.set_forkserver_preload(["rpcnet._assembly.node", *(f"rpcnet.cli.{path.stem}" for path in _COMMANDS)])
 
 
 def plain_commands(text: str) -> list[list[str]]:

@@ -21,8 +21,8 @@ from aioquic.quic.events import (
     StreamReset,
 )
 
-from rpcnet._net.quic.engine import Configuration, Engine, configure
-from rpcnet._net.quic.fast_streams import Stream
+from rpcnet._net.quic.python_engine.engine import Configuration, Engine, configure
+from rpcnet._net.quic.python_engine.fast_streams import Stream
 from rpcnet._net.security.identity import Credentials, Security
 
 Address = tuple[str, int]

@@ -14,8 +14,8 @@ import attrs
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.ports import PortStatistics
 from rpcnet._net.quic.endpoint import EarlyLinkHandler, LinkClosed, LinkHandler, QuicEndpoint, QuicLink
-from rpcnet._net.quic.engine import Configuration, configure
 from rpcnet._net.quic.engines import open_endpoint
+from rpcnet._net.quic.python_engine.engine import Configuration, configure
 from rpcnet._net.security.identity import Credentials, Security, _SharedSecret
 from rpcnet.config import RpcConfig
 

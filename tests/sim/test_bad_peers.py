@@ -12,13 +12,13 @@ from _raw_peer import Connection, RawPeer, hello, open_raw_peer
 from _world import Work, World, stub
 
 import rpcnet
+from rpcnet._assembly.node import NodeAssembly
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.framing import FrameKind, FrameReader, StreamKind, encode_frame
 from rpcnet._core.contracts.values import compile_service
 from rpcnet._core.membership.exchanges import AskerExchange, EmptyView
 from rpcnet._core.membership.members import node_id_of
 from rpcnet._net.rpc.session import CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH
-from rpcnet._node_assembly import NodeAssembly
 from rpcnet.service import definition_of
 from rpcnet.testing import SimulatedCluster, run
 

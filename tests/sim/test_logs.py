@@ -14,8 +14,8 @@ import trio
 
 import rpcnet
 from rpcnet._core.keys.keyring import GossipKey
-from rpcnet._logs import LOGGERS
 from rpcnet._net.quic.engines import engine_name
+from rpcnet._util.logs import LOGGERS
 from rpcnet.testing import SimulatedCluster, run
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -21,7 +21,7 @@ from trio.testing import MockClock
 import rpcnet
 from _trio_asyncio import needs_trio_asyncio
 from rpcnet._simulator.net.memory_threads import run_inline
-from rpcnet._threads import set_thread_runner
+from rpcnet._util.threads import set_thread_runner
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced

@@ -13,8 +13,8 @@ import trio
 from _world import seen
 from trio.testing import MockClock
 
+from rpcnet._core.signals import OwnVitals
 from rpcnet._net.membership_port import ReceivedRefusal
-from rpcnet._signals import OwnVitals
 from rpcnet.events import LocalDegraded, SelfIsolated
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 

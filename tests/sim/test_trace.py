@@ -15,7 +15,7 @@ import trio
 from _world import World, stub
 
 from rpcnet import ConfigError
-from rpcnet._simulator.recorder import Recorder
+from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet.testing import Message, SimulatedCluster, Trace, TraceEntry, run
 
 pytestmark = pytest.mark.traced
@@ -222,7 +222,7 @@ def test_an_oversized_trace_file_is_rejected(
     long = {**ENTRY, "what": "x" * 500}
     (tmp_path / "a").write_text("".join(json.dumps(line) + "\n" for line in (HEADER, ENTRY, long)))
     assert len(Trace.load(tmp_path / "a")) == 2
-    monkeypatch.setattr(f"rpcnet._simulator.trace.{limit}", {"MAX_LOADED": 1, "MAX_LINE_BYTES": 200}[limit])
+    monkeypatch.setattr(f"rpcnet._simulator.traces.trace.{limit}", {"MAX_LOADED": 1, "MAX_LINE_BYTES": 200}[limit])
     with pytest.raises(ConfigError, match=complaint) as caught:
         Trace.load(tmp_path / "a")
     assert str(caught.value).startswith(f"{tmp_path / 'a'}:3: ")

@@ -413,7 +413,7 @@ def test_nodes_without_support_for_reverse_calls_use_one_connection_each(
         hello = common.hello_of(config, node_id=node_id, **more)  # type: ignore[arg-type]
         return attrs.evolve(hello, two_way=node_id not in old_ids)
 
-    monkeypatch.setattr("rpcnet._node_assembly.hello_of", hello_of)
+    monkeypatch.setattr("rpcnet._assembly.node.hello_of", hello_of)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         old_ids.update(node_id_of(cluster.security.cluster, name) for name in old)

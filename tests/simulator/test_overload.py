@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rpcnet._simulator.world import World
+from rpcnet._simulator.membership.world import World
 
 
 def test_no_living_node_is_declared_dead_on_an_overloaded_machine() -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from rpcnet._simulator.campaign import Report, compare, run_all
-from rpcnet._simulator.scenario import HostGone, Scenario, UpdateTags, resized
-from rpcnet._simulator.scenarios import SCENARIOS, scenario_named
+from rpcnet._simulator.membership.campaign import Report, compare, run_all
+from rpcnet._simulator.membership.scenario import HostGone, Scenario, UpdateTags, resized
+from rpcnet._simulator.membership.scenarios import SCENARIOS, scenario_named
 
 
 def shipped(name: str, **changes: object) -> Scenario:

@@ -21,13 +21,13 @@ from rpcnet._core.membership.message_codec import (
     encode_update,
 )
 from rpcnet._core.membership.swim import Emit, SendDatagram
-from rpcnet._signals import ProbeDue
-from rpcnet._simulator import running, state_log
-from rpcnet._simulator.figures import statistic
-from rpcnet._simulator.invariants import InvariantBroken
-from rpcnet._simulator.network import DATAGRAM_OVERHEAD
-from rpcnet._simulator.state_log import StateLog
-from rpcnet._simulator.world import World
+from rpcnet._core.signals import ProbeDue
+from rpcnet._simulator.membership import running, state_log
+from rpcnet._simulator.membership.figures import statistic
+from rpcnet._simulator.membership.invariants import InvariantBroken
+from rpcnet._simulator.membership.network import DATAGRAM_OVERHEAD
+from rpcnet._simulator.membership.state_log import StateLog
+from rpcnet._simulator.membership.world import World
 from rpcnet.events import NodeFailed, NodeState
 from rpcnet.testing import (
     SCENARIOS,

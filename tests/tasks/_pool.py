@@ -13,13 +13,13 @@ import trio.testing
 
 import rpcnet
 from rpcnet._core.contracts.values import compile_method
+from rpcnet._handlers.dispatch import Dispatcher
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._tasks.dispatch import Dispatcher
-from rpcnet._tasks.handler_table import HandlerTable
-from rpcnet._tasks.handlers import Handler
-from rpcnet._tasks.loop_watch import LoopWatch
 from rpcnet.call import CallHost
 from rpcnet.errors import (
     CallCancelled,

@@ -12,7 +12,7 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet._tasks import abandoning
+from rpcnet._handlers import abandoning
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 PATIENCE = 30

@@ -11,7 +11,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._signals import Accused, PeerHeard, ProbeDue, SeedsResolved, Verdict
+from rpcnet._core.signals import Accused, PeerHeard, ProbeDue, SeedsResolved, Verdict
 from rpcnet._tasks.bus import Bus, Mailbox
 from rpcnet._tasks.subscriptions import EventStream, SubscriptionHub
 from rpcnet.events import (

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from rpcnet._signals import Command, Publish, Result
+from rpcnet._core.signals import Command, Publish, Result
 from rpcnet._tasks.commands import CommandChannel
 
 pytestmark = pytest.mark.quick

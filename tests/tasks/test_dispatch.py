@@ -10,8 +10,8 @@ import trio.testing
 from _pool import open_pool, quick, slow
 from trio.testing import MockClock
 
-from rpcnet._context import inherited_deadline
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.context import inherited_deadline
 from rpcnet.errors import (
     Internal,
 )

@@ -11,9 +11,9 @@ import trio.testing
 from _pool import Pool, Pump, Session, Table, Work, open_pool, quick, slow
 from trio.testing import MockClock
 
+from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._tasks.dispatch import Dispatcher
 from rpcnet.errors import (
     CallCancelled,
     DeadlineExceeded,

@@ -11,8 +11,8 @@ import trio
 from trio.testing import MockClock
 
 from rpcnet._core.detector.detector import DetectorMachine, DetectorSnapshot
+from rpcnet._core.signals import OwnVitals, ProbeAnswered, ProbeDue, Stalled
 from rpcnet._core.timers import WakeUps
-from rpcnet._signals import OwnVitals, ProbeAnswered, ProbeDue, Stalled
 from rpcnet._tasks.bus import Bus, Mailbox
 from rpcnet._tasks.failure_detector import FailureDetectorTask
 from rpcnet.config import DetectorConfig, GossipConfig

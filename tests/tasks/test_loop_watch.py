@@ -11,7 +11,7 @@ import trio
 from _pool import Pool, open_pool, quick, slow
 from trio.testing import MockClock
 
-from rpcnet._tasks.loop_watch import LoopWatch
+from rpcnet._handlers.loop_watch import LoopWatch
 
 
 class Clock:

@@ -81,7 +81,7 @@ async def test_a_port_that_waits_in_a_plain_function_is_interrupted(
                 threading.Event().wait()
             return got
 
-    monkeypatch.setattr("rpcnet.testing._checks.PATIENCE", 0.05)
+    monkeypatch.setattr("rpcnet.testing._conformance.common.PATIENCE", 0.05)
     async with simulated() as environment:
         with pytest.raises(AssertionError, match=r"receive\(\): did not return within 0.05 seconds; .* never waits"):
             await check_datagram_port(binding(environment, Blocks))

@@ -227,7 +227,7 @@ async def test_a_source_that_holds_the_loop_each_time_is_told(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seconds = [0.0]
-    monkeypatch.setattr("rpcnet.testing._checks_seeds._now", lambda: seconds[0])
+    monkeypatch.setattr("rpcnet.testing._conformance.seeds._now", lambda: seconds[0])
 
     class AsksTheOldWay(Source):
         async def addresses(self) -> Any:
@@ -243,7 +243,7 @@ async def test_a_source_that_holds_the_loop_once_had_bad_luck(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seconds = [0.0]
-    monkeypatch.setattr("rpcnet.testing._checks_seeds._now", lambda: seconds[0])
+    monkeypatch.setattr("rpcnet.testing._conformance.seeds._now", lambda: seconds[0])
 
     class Unlucky(Source):
         asked = 0

@@ -15,8 +15,9 @@ from collections.abc import Callable, Mapping
 from itertools import takewhile
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import NodeInfo
 
 from .load_estimator import NO_LOADS, Loads

@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import enum
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import between
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.checks import between
 from rpcnet.errors import (
     CallCancelled,
     ConfigError,

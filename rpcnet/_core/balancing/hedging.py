@@ -17,9 +17,10 @@ import math
 from bisect import bisect_left
 from itertools import accumulate
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import between, is_number
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.checks import between, is_number
 from rpcnet.errors import ConfigError
 
 from .resilience import RetryBudget

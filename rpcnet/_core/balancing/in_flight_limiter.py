@@ -15,8 +15,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import between
+import attrs
+
+from rpcnet._util.checks import between
 from rpcnet.events import NodeInfo
 
 

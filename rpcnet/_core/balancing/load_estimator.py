@@ -20,8 +20,9 @@ import math
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
-from rpcnet import _attrs as attrs
-from rpcnet._signals import LoadReported
+import attrs
+
+from rpcnet._core.signals import LoadReported
 from rpcnet.events import ClusterEvent, NodeFailed, NodeJoined, NodeLeft, NodeReplaced
 
 _HALF_LIFE = 4.0

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import RpcNetError
 
 if TYPE_CHECKING:

@@ -18,8 +18,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Protocol
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import between
+import attrs
+
+from rpcnet._util.checks import between
 from rpcnet.errors import ConfigError, ResourceExhausted, StatusError, Unauthenticated, Unavailable
 from rpcnet.events import NodeInfo
 

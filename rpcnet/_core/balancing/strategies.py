@@ -27,8 +27,9 @@ from hashlib import blake2b
 from itertools import accumulate
 from zlib import crc32
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import is_number
+import attrs
+
+from rpcnet._util.checks import is_number
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo
 

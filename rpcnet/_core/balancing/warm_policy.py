@@ -11,8 +11,9 @@ from __future__ import annotations
 from hashlib import blake2b
 from heapq import nsmallest
 
-from rpcnet import _attrs as attrs
-from rpcnet._checks import between
+import attrs
+
+from rpcnet._util.checks import between
 from rpcnet.events import NodeInfo
 
 

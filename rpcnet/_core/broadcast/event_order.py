@@ -22,8 +22,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .user_messages import MAX_BEHIND, MAX_MISSING, Event, Identity, Missing, Send
 

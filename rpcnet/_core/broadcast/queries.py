@@ -29,9 +29,10 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
-from rpcnet._signals import Ask, QueryOutcome, Respond
+import attrs
+
+from rpcnet._core.signals import Ask, QueryOutcome, Respond
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import GossipConfig
 from rpcnet.errors import DeadlineExceeded, FailedPrecondition
 from rpcnet.events import NodeInfo, NodeState, QueryReceived

@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.membership.gossip import TransmitQueue, transmit_limit
 
 from .user_messages import Identity, with_remaining

@@ -22,9 +22,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
+import attrs
+
+from rpcnet._core.signals import Ask, Publish, Respond
 from rpcnet._core.timers import earlier
-from rpcnet._signals import Ask, Publish, Respond
 from rpcnet.config import GossipConfig
 from rpcnet.events import NodeInfo, UserEvent
 

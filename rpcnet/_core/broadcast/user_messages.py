@@ -24,11 +24,12 @@ from __future__ import annotations
 
 import struct
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.membership.members import MAX_BOOT_ID, MAX_NAME_CHARS, MAX_TEXT_BYTES, is_address
 from rpcnet._core.membership.message_reader import Reader
 from rpcnet._core.membership.messages import MessageError
-from rpcnet._signals import Ask, QueryOutcome
+from rpcnet._core.signals import Ask, QueryOutcome
 from rpcnet.errors import ConfigError
 from rpcnet.events import ClusterEvent
 from rpcnet.selectors import Operator, Selector

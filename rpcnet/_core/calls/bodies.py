@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import cast
 
+import attrs
 import cbor2
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.cbor import reader
 from rpcnet._core.typed_arrays import Parts, ReceivedParts
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 
-from rpcnet import _attrs as attrs
+import attrs
 
 _GAIN = 1 / 8
 _MIN_RUNNING = 2

@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Collection, Iterable
 from typing import Protocol, TypeVar
 
-from rpcnet import _attrs as attrs
+import attrs
 
 GRACE = 0.2
 """The share of a timeout for which a new queue refuses nothing."""

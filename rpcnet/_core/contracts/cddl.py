@@ -18,8 +18,8 @@ import string
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rpcnet._arrays import ELEMENTS
 from rpcnet._core.typed_arrays import tags_of
+from rpcnet._services.arrays import ELEMENTS
 
 from .schema import (
     FieldDescription,

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet._fields import UNSET_KEY, Field, Model
-from rpcnet._models import explain, is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._services.fields import UNSET_KEY, Field, Model
+from rpcnet._services.models import explain, is_root_model, is_typed_dict, model_of, same_classes
 
 from .rebuilding import Rebuilder
 from .scalars import Conversion, Mismatch, without_state

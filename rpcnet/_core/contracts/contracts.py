@@ -29,8 +29,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import ApplicationError, ConfigError, Status
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
 

@@ -17,7 +17,9 @@ import functools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from rpcnet._annotations import (
+from rpcnet._core.bulky import Bulky, paced
+from rpcnet._core.cbor import Room
+from rpcnet._services.annotations import (
     COLLECTIONS,
     Description,
     Form,
@@ -31,11 +33,9 @@ from rpcnet._annotations import (
     union_tags,
     wire_types,
 )
-from rpcnet._core.bulky import Bulky, paced
-from rpcnet._core.cbor import Room
-from rpcnet._fields import UNSET_KEY
-from rpcnet._models import same_classes
 from rpcnet._services.constraints import constraints_of
+from rpcnet._services.fields import UNSET_KEY
+from rpcnet._services.models import same_classes
 
 from .classes import class_conversion
 from .scalars import (

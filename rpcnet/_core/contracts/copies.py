@@ -21,11 +21,12 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, class_fields
-from rpcnet._arrays import is_array, pack_array
-from rpcnet._fields import Unsupported, empty_object
-from rpcnet._models import is_model
+import attrs
+
+from rpcnet._services.annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, class_fields
+from rpcnet._services.arrays import is_array, pack_array
+from rpcnet._services.fields import Unsupported, empty_object
+from rpcnet._services.models import is_model
 
 IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
 MISSING = object()

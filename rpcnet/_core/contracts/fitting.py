@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from .schema import ABSENT, FieldDescription, TypeDescription, read_description
 from .wire_forms import KINDS, Side, alternatives, flatten, mask_of, show, tag_of

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sized
 from typing import Any
 
-from rpcnet._fields import UNSET_KEY, Model
+from rpcnet._services.fields import UNSET_KEY, Model
 
 from .copies import IMMUTABLE, MISSING, copied, difference, restored
 from .scalars import Mismatch

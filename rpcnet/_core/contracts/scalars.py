@@ -7,7 +7,7 @@ The rules of this file:
   rejected if it has attributes of its own.
 * Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
   enums as their values.
-* A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_arrays.py``.
+* A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_services/arrays.py``.
 * If a method has buffers, long strings of bytes arrive as a ``memoryview`` of the message, so that only those that must
   be ``bytes`` are copied to become that.
 * Error messages contain the type that arrived, but no value, except where one of a list of names was expected, such as
@@ -29,15 +29,16 @@ import uuid
 from collections.abc import Callable
 from typing import Any, cast
 
-from rpcnet import _attrs as attrs
-from rpcnet._annotations import PLAIN_TYPES, Description, sent_literal, show
-from rpcnet._arrays import TypedArray, is_array, make_array, pack_array
+import attrs
+
 from rpcnet._core.bulky import Bulky, paced
 from rpcnet._core.cbor import Room
 from rpcnet._core.typed_arrays import LONG_STRING, LongBuffer
-from rpcnet._fields import UNSET_KEY
-from rpcnet._models import explain
+from rpcnet._services.annotations import PLAIN_TYPES, Description, sent_literal, show
+from rpcnet._services.arrays import TypedArray, is_array, make_array, pack_array
 from rpcnet._services.constraints import Constraint
+from rpcnet._services.fields import UNSET_KEY
+from rpcnet._services.models import explain
 from rpcnet._services.text_types import TextType, text_type
 
 from .durations import duration_text, read_duration

@@ -22,8 +22,9 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
-from rpcnet import _attrs as attrs
-from rpcnet._annotations import (
+import attrs
+
+from rpcnet._services.annotations import (
     LEAF_TYPES,
     Description,
     Form,
@@ -36,9 +37,9 @@ from rpcnet._annotations import (
     union_tags,
     wire_types,
 )
-from rpcnet._arrays import ELEMENTS, ArrayType
-from rpcnet._fields import Field
-from rpcnet._models import is_root_model
+from rpcnet._services.arrays import ELEMENTS, ArrayType
+from rpcnet._services.fields import Field
+from rpcnet._services.models import is_root_model
 from rpcnet._services.text_types import text_type
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 

@@ -27,11 +27,11 @@ from typing import Any, NoReturn, cast
 
 from cbor2 import dumps
 
-from rpcnet._annotations import Form, class_fields, describe, parts
 from rpcnet._core.bulky import BULKY_ELEMENTS, MAX_VALUES, Bulky, TooManyValues, is_out_of_memory
 from rpcnet._core.cbor import CBOR_ERRORS, HEADS, MAX_INTEGER_BYTES, TooLarge, reader, reason
 from rpcnet._core.typed_arrays import Parts
-from rpcnet._models import read_model
+from rpcnet._services.annotations import Form, class_fields, describe, parts
+from rpcnet._services.models import read_model
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
 

@@ -16,8 +16,9 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from rpcnet import _attrs as attrs
-from rpcnet._arrays import show_shape
+import attrs
+
+from rpcnet._services.arrays import show_shape
 
 from .durations import read_duration
 from .scalars import has_unknown_bits

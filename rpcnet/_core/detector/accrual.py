@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from rpcnet._checks import is_number
+from rpcnet._util.checks import is_number
 from rpcnet.errors import ConfigError
 
 _EXACT_UNTIL = 25.0

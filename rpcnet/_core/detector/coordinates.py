@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from rpcnet._signals import Coordinates
+from rpcnet._core.signals import Coordinates
 
 if TYPE_CHECKING:
     import random

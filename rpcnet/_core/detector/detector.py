@@ -33,11 +33,11 @@ import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.membership.gossip import DisseminationTime
 from rpcnet._core.membership.stalls import longest_of_class
-from rpcnet._core.timers import earlier
-from rpcnet._signals import (
+from rpcnet._core.signals import (
     Accused,
     LeaseExpired,
     NewsAgeMeasured,
@@ -52,6 +52,7 @@ from rpcnet._signals import (
     Verdict,
     VitalsHeard,
 )
+from rpcnet._core.timers import earlier
 from rpcnet.config import DetectorConfig, GossipConfig
 from rpcnet.events import (
     ClusterEvent,

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.membership.stalls import StallMonitor
 
 from .evidence import Evidence

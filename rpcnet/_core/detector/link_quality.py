@@ -11,8 +11,9 @@ The rules of this file:
 
 from __future__ import annotations
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, LinkDegraded, NodeInfo
 
 _SILENT_PERIODS = 3.0

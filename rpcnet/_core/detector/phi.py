@@ -37,8 +37,9 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .round_trips import RoundTripModel
 

@@ -21,7 +21,7 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from rpcnet._signals import Coordinates
+from rpcnet._core.signals import Coordinates
 from rpcnet.events import NodeInfo
 
 if TYPE_CHECKING:

@@ -30,10 +30,11 @@ import enum
 import math
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.membership.messages import FIRST_RELAY_SEQ
+from rpcnet._core.signals import Coordinates, ProbeAnswered, ProbeDue, ProbeNacked
 from rpcnet._core.timers import Timers
-from rpcnet._signals import Coordinates, ProbeAnswered, ProbeDue, ProbeNacked
 from rpcnet.config import DetectorConfig
 
 from .coordinates import ORIGIN, Position, distance, is_sane

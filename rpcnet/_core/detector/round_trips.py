@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from rpcnet._core.bounded_dict import BoundedDict
+from rpcnet._util.bounded_dict import BoundedDict
 
 _Z90 = 1.2815515655446004
 _FORGET = 0.99

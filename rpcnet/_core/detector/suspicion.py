@@ -26,7 +26,8 @@ import hashlib
 import math
 from collections.abc import Iterator
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.timers import Timers
 
 from .phi import conviction_phi, conviction_time, joint_phi, needed_evidence

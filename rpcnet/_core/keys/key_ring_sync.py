@@ -26,8 +26,9 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from rpcnet import _attrs as attrs
-from rpcnet._builtin_contracts import KeyListing
+import attrs
+
+from rpcnet._core.builtin_contracts import KeyListing
 from rpcnet._core.membership.message_reader import Reader
 from rpcnet._core.membership.messages import MessageError
 from rpcnet.errors import SecurityError

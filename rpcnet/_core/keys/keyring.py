@@ -17,8 +17,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 
-from rpcnet import _attrs as attrs
-from rpcnet._builtin_contracts import KeyInfo
+import attrs
+
+from rpcnet._core.builtin_contracts import KeyInfo
 from rpcnet.errors import SecurityError
 
 __all__ = ["KEY_BYTES", "MAX_KEYS", "GossipKey", "KeyInfo", "KeyRing"]

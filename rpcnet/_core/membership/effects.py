@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.events import ClusterEvent
 
 from .metadata import Fetch

@@ -41,7 +41,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import Protocol
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from .antientropy import ALL_BUCKETS, HASHES_BYTES, BucketHashes, is_in
 from .members import MemberRecord, is_news

@@ -51,7 +51,7 @@ from collections.abc import Container, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from rpcnet._core.bounded_dict import BoundedDict
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .message_codec import REFRESH_BYTES, SMALLEST_UPDATE_BYTES, encode_age
 from .message_reader import AGE_BYTES

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rpcnet._core.bounded_dict import BoundedDict
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .members import supersedes
 from .message_reader import ID_BYTES

@@ -26,8 +26,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Sequence
 
-from rpcnet import _attrs as attrs
-from rpcnet._signals import LoadReported
+import attrs
+
+from rpcnet._core.signals import LoadReported
 from rpcnet.events import NodeState
 
 from .gossip import MUCH_NEWS, RefreshQueue

@@ -23,11 +23,11 @@ import struct
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
+import attrs
 import cbor2
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.addresses import is_wildcard, parse_address
-from rpcnet._signals import Coordinates
+from rpcnet._core.signals import Coordinates
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo, NodeState
 

@@ -46,7 +46,7 @@ from typing import NoReturn
 import cbor2
 
 from rpcnet._core.cbor import reason
-from rpcnet._signals import Coordinates
+from rpcnet._core.signals import Coordinates
 from rpcnet.events import NodeState
 
 from .members import (

@@ -11,8 +11,9 @@ The rules of this file:
 
 from __future__ import annotations
 
-from rpcnet import _attrs as attrs
-from rpcnet._signals import Coordinates
+import attrs
+
+from rpcnet._core.signals import Coordinates
 from rpcnet.errors import ProtocolError
 from rpcnet.events import NodeState
 

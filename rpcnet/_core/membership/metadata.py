@@ -22,8 +22,9 @@ from hashlib import blake2b
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .members import MAX_INLINE_BYTES
 from .message_codec import DIGEST_BYTES, decode_metadata

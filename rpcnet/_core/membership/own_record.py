@@ -34,8 +34,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import GossipConfig
 from rpcnet.events import DEGRADED_STALL, NameConflictDetected, NodeLeft, NodeState, NodeUpdated
 
@@ -62,7 +63,7 @@ from .stalls import stall_class
 if TYPE_CHECKING:
     import random
 
-    from rpcnet._signals import OwnVitals
+    from rpcnet._core.signals import OwnVitals
 
 _INTERVAL = 1.0
 _MAX_CLAIMS = 8

@@ -23,9 +23,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.addresses import is_literal, parse_address
-from rpcnet._signals import DeathConfirmed, ProbeRefused
+from rpcnet._core.signals import DeathConfirmed, ProbeRefused
 from rpcnet.events import NodeState
 
 from .datagram_builder import DatagramBuilder
@@ -35,7 +36,7 @@ from .messages import FIRST_RELAY_SEQ, Ack, Head, Nack, Ping, PingReq, ShortAck,
 from .roster import Member, Roster
 
 if TYPE_CHECKING:
-    from rpcnet._signals import ProbeDue
+    from rpcnet._core.signals import ProbeDue
 
     from .unverified_records import Check
 

@@ -26,7 +26,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.config import GossipConfig
 from rpcnet.events import NodeState
 

@@ -24,8 +24,9 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import TypeVar
 
-from rpcnet import _attrs as attrs
-from rpcnet._signals import Accused, DeathConfirmed, VitalsHeard
+import attrs
+
+from rpcnet._core.signals import Accused, DeathConfirmed, VitalsHeard
 from rpcnet.events import (
     ClusterEvent,
     NodeFailed,

@@ -21,9 +21,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.timers import earlier
-from rpcnet._signals import (
+import attrs
+
+from rpcnet._core.signals import (
     AddressRefused,
     DeathConfirmed,
     LeaseExpired,
@@ -36,6 +36,7 @@ from rpcnet._signals import (
     Suspicion,
     Verdict,
 )
+from rpcnet._core.timers import earlier
 from rpcnet.config import GossipConfig
 from rpcnet.events import NodeInfo, NodeState
 

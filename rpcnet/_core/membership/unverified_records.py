@@ -12,7 +12,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from .members import MemberRecord, supersedes
 from .messages import FIRST_CHECK_SEQ

@@ -24,7 +24,7 @@ and the new nodes wait until they meet a node that may continue, or until all of
 
 from __future__ import annotations
 
-from rpcnet import _attrs as attrs
+import attrs
 
 
 @attrs.frozen

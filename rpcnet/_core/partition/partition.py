@@ -59,9 +59,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
-from rpcnet import _attrs as attrs
+import attrs
+
+from rpcnet._core.signals import DeathConfirmed
 from rpcnet._core.timers import earlier
-from rpcnet._signals import DeathConfirmed
 from rpcnet.config import DetectorConfig, GossipConfig, PartitionConfig
 from rpcnet.events import (
     ClusterEvent,

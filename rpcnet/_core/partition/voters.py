@@ -21,7 +21,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.events import NodeEvent, NodeFailed, NodeInfo, NodeLeft, NodeReaped, NodeState, NodeUpdated
 from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
 from rpcnet.selectors import Selector

@@ -16,9 +16,10 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._core.balancing.load_estimator import ReportedLoads
-from rpcnet._signals import LoadReported
+from rpcnet._core.signals import LoadReported
 from rpcnet.events import (
     ClusterEvent,
     NodeFailed,

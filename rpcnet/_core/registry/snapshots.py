@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import TypeAlias
 
-from rpcnet._core.bounded_dict import BoundedDict
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, NodeEvent, NodeInfo, NodeReaped, NodeState
 from rpcnet.selectors import Selector
 from rpcnet.service import BUILTIN_PREFIX

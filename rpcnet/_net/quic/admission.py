@@ -23,9 +23,10 @@ import enum
 import ipaddress
 from collections import OrderedDict
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
+import attrs
+
 from rpcnet._net.addresses import Address
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 
 _SHARE = 4

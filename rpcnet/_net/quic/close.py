@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import enum
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from .connection import Ended
-from .engine import CONNECTION_REFUSED, IDLE_MESSAGE, error_name
+from .python_engine.engine import CONNECTION_REFUSED, IDLE_MESSAGE, error_name
 
 CLOSE_UNAUTHENTICATED = 0x01
 """The application error code of a connection closed because its peer could not be verified."""

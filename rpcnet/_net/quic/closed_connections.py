@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._net.ports import Address
 
 _MAX_IDS = 4096

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._net.addresses import Address
 
 

@@ -38,11 +38,11 @@ from rpcnet._net.variables import read_variable
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 
-from .aioquic_endpoint import AioquicEndpoint
 from .endpoint import QuicEndpoint
-from .engine import configure
 from .identity import EndpointIdentity
 from .link import EarlyLinkHandler, LinkHandler, QuicLink
+from .python_engine.endpoint import AioquicEndpoint
+from .python_engine.engine import configure
 
 _VARIABLE = "RPCNET_ENGINE"
 _VERSION = "0.3"

@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, cast
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._net.addresses import Address, format_address
 from rpcnet.errors import RpcNetError
 

@@ -19,21 +19,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
+import attrs
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.ports import ProbingPort, SocketPort
 from rpcnet._net.security.certificates import Credentials
 from rpcnet._net.security.signatures import is_signed, sign
+from rpcnet._util.bounded_dict import BoundedDict
 
 from . import _native as native
 from .admission import Verdict
 from .connection import Connection, Ended
 from .endpoint import SOON, QuicEndpoint
-from .engine import CID_BYTES, IDLE_MESSAGE, VERSION
 from .link import LinkHandler, QuicLink
+from .python_engine.engine import CID_BYTES, IDLE_MESSAGE, VERSION
 from .tickets import Ticket
 
 _DATA, _RESET, _STOPPED, _CONNECTED, _MORE_STREAMS, _CLOSED, _TICKET = range(7)

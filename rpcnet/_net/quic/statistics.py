@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rpcnet import _attrs as attrs
+import attrs
 
 
 @attrs.frozen

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
-from rpcnet import _attrs as attrs
+import attrs
 
 from .connection import SessionTicket
 

@@ -29,7 +29,6 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
 from rpcnet._core.balancing.redialling import DialKey, Redialling
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.framing import FrameKind, encode_frame
 from rpcnet._net.addresses import Address, is_literal, parse_address
@@ -38,6 +37,7 @@ from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import CloseKind, QuicEndpoint
 from rpcnet._net.udp.host_names import HostNames
 from rpcnet._net.udp.routes import NoRouteError
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 

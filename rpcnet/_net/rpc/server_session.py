@@ -23,9 +23,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.calls.bodies import Hello, encode_error, size_error, split_metadata
 from rpcnet._core.calls.calls import IncomingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (

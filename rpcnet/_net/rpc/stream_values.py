@@ -30,9 +30,9 @@ from typing import Any, Generic, Protocol, Self, TypeVar
 import trio
 
 from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
-from rpcnet._direct import close_iterator
-from rpcnet._thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
-from rpcnet._threads import Portal, check_thread
+from rpcnet._services.direct import close_iterator
+from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
+from rpcnet._util.threads import Portal, check_thread
 from rpcnet.errors import RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 

@@ -20,11 +20,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
+import attrs
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.keys.keyring import KEY_BYTES, MAX_KEYS, GossipKey
 from rpcnet.errors import SecurityError
 

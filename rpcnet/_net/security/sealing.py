@@ -25,15 +25,15 @@ import hashlib
 import struct
 from collections.abc import Sequence
 
+import attrs
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._core.keys.keyring import GossipKey, KeyRing
 from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
+from rpcnet._util.bounded_dict import BoundedDict
 
 __all__ = ["MAX_PAYLOAD_BYTES", "REFUSALS", "SALT_BYTES", "SEALED_TYPES", "GossipKey", "Sealer", "SealingStatistics"]
 

@@ -29,7 +29,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from rpcnet._core.text import decode_text, has_bom, unquoted
+from rpcnet._util.text import decode_text, has_bom, unquoted
 from rpcnet.errors import SecurityError
 
 MAX_FILE_BYTES = 1 << 20

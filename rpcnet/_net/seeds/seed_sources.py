@@ -18,14 +18,14 @@ from random import Random
 from typing import Any, Protocol
 from urllib.parse import unquote
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
-from rpcnet._core.text import decode_text, split_words
 from rpcnet._net.addresses import check_setting, format_address, is_literal, parse_address
 from rpcnet._net.ports import Environment, ServiceRecord
 from rpcnet._net.udp.dns_resolver import require_dnspython
+from rpcnet._util.text import decode_text, split_words
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.membership")

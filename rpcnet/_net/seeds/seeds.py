@@ -16,10 +16,10 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from random import Random
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import is_literal, parse_address
 from rpcnet._net.ports import Environment
 

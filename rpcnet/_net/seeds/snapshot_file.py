@@ -18,10 +18,10 @@ import logging
 import re
 from typing import Any, NoReturn
 
+import attrs
 import cbor2
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._core.cbor import CBOR_ERRORS, reader, reason
 from rpcnet._core.membership.members import MAX_BOOT_ID, MAX_INCARNATION, MAX_NAME_CHARS, is_address
 from rpcnet._net.ports import Environment

@@ -18,10 +18,10 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.ports import ServiceRecord
 from rpcnet.errors import ConfigError
 

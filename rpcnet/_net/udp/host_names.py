@@ -18,9 +18,9 @@ from collections.abc import Callable
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address, has_interface, is_link_local, is_literal, is_wildcard, parse_address
 from rpcnet._net.ports import DatagramPort, Environment
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .routes import NoRouteError
 

@@ -17,8 +17,8 @@ import socket
 import struct
 import sys
 
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address, from_socket, is_wildcard
+from rpcnet._util.bounded_dict import BoundedDict
 
 _IP_PKTINFO, _IPV6_RECVPKTINFO, _IPV6_PKTINFO = 8, 49, 50  # Linux; not all are in the socket module of Python 3.11
 _PACKET_INFO = struct.Struct("=I4s4s")  # in_pktinfo: interface, address to answer from, destination

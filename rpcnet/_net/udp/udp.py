@@ -31,9 +31,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import (
     Address,
     format_address,

@@ -20,8 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from rpcnet._core.bounded_dict import BoundedDict
 from rpcnet._net.addresses import Address
+from rpcnet._util.bounded_dict import BoundedDict
 
 _FIRST_PER_SECOND, _OTHER_PER_SECOND = 1000.0, 2000.0
 _BURST = 0.05

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Any, Literal, TypeVar
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet.errors import ConfigError
 
 T = TypeVar("T")

@@ -15,14 +15,14 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import is_literal, is_loopback, is_wildcard, parse_address
 from rpcnet._net.environment import current_environment, environment_of_run
 from rpcnet._net.ports import ServiceRecord
 from rpcnet._net.udp.files import read_head_now
-from rpcnet._threads import Portal
+from rpcnet._util.threads import Portal
 
 from .latency import AnyLatency, Latency
 from .memory_links import DatagramKind, DatagramObserver, Link, LinkSettings

@@ -14,7 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Generic, Literal, TypeVar
 
-from rpcnet import _attrs as attrs
+import attrs
+
 from rpcnet._net.addresses import Address
 from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
 from rpcnet.errors import ConfigError

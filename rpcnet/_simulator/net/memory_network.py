@@ -25,9 +25,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, TypeVar
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.addresses import Address, format_address
 from rpcnet._net.ports import ServiceRecord
 from rpcnet.errors import ConfigError

@@ -33,7 +33,7 @@ import trio._threads as trio_threads
 from outcome import Error, Outcome, Value, acapture, capture
 from trio._threads import PARENT_TASK_DATA
 
-from rpcnet._threads import Portal
+from rpcnet._util.threads import Portal
 
 T = TypeVar("T")
 _WHY = (

@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from rpcnet import _attrs as attrs
+import attrs
 
 __all__ = ["FileReport", "Snapshot", "Totals", "analyse", "compare", "merge", "serial", "snapshot", "standard_library"]
 

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import attrs
 import trio
 
 import rpcnet
-from rpcnet import _attrs as attrs
 from rpcnet._builtin.event_forms import as_line
 from rpcnet._net.quic.engines import engine_advice, engine_name
 from rpcnet._version import __version__

@@ -22,10 +22,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Self
 
+import attrs
 import trio
 
 import rpcnet
-from rpcnet import _attrs as attrs
 
 from .job import FileReport, analyse
 

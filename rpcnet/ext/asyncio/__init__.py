@@ -25,7 +25,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 import rpcnet
-from rpcnet._tasks.asyncio_handlers import asyncio_host
+from rpcnet._handlers.asyncio_handlers import asyncio_host
 
 from ._guest import Guest, running_loop
 from ._host import run_in_host

@@ -24,7 +24,7 @@ T = TypeVar("T")
 async def run_in_host(loop: asyncio.AbstractEventLoop, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run an asyncio function in the loop, with a copy of the context of this Trio task.
 
-    ``_tasks/abandoning.py`` relies on the names of the variables here.
+    ``_handlers/abandoning.py`` relies on the names of the variables here.
 
     Raises:
         CallCancelled: the function was cancelled, but not from here.

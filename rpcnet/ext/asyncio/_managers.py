@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._blocks import AsyncOnlyStream
+from rpcnet._util.blocks import AsyncOnlyStream
 
 from ._guest import Errand, Guest
 

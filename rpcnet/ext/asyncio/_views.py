@@ -20,9 +20,9 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
+import attrs
 import trio
 
-from rpcnet import _attrs as attrs
 from rpcnet._net.rpc.stream_values import BATCH, ReceivedValues
 from rpcnet.files import FileBlocks
 

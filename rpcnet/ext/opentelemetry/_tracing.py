@@ -24,7 +24,7 @@ from opentelemetry.trace import Link, Span, SpanKind, StatusCode, Tracer, Tracer
 
 import rpcnet
 from rpcnet._clients.targets import status_of
-from rpcnet._middleware import sole_error
+from rpcnet._util.middleware import sole_error
 from rpcnet._version import __version__
 from rpcnet.errors import Status, StatusError
 

@@ -19,7 +19,7 @@ from rpcnet._core.broadcast.user_messages import (
     encode_query,
     encode_reply,
 )
-from rpcnet._signals import Respond
+from rpcnet._core.signals import Respond
 from rpcnet.config import GossipConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, FailedPrecondition
 from rpcnet.events import NodeState, QueryReceived

@@ -31,7 +31,7 @@ from rpcnet._core.broadcast.user_messages import (
     with_remaining,
 )
 from rpcnet._core.membership.messages import MessageError
-from rpcnet._signals import Publish
+from rpcnet._core.signals import Publish
 from rpcnet.config import GossipConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeState, UserEvent

@@ -12,10 +12,10 @@ from _contracts import Color, codec, round_trip
 from numpy.typing import NDArray
 from typing_extensions import TypeAliasType, TypeVar
 
-from rpcnet._annotations import check_annotation, describe
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method
+from rpcnet._services.annotations import check_annotation, describe
 from rpcnet.errors import ConfigError, InvalidArgument
 from rpcnet.service import rpc, service
 from rpcnet.testing import check_service

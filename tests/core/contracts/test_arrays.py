@@ -17,13 +17,13 @@ from _versions import Version, check
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._annotations import check_annotation, show
 from rpcnet._core.calls.framing import FrameKind, FrameReader, encode_frame
 from rpcnet._core.cbor import Room
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method, read_description
 from rpcnet._core.typed_arrays import LongBody, Parts, ReceivedParts, strings_of
+from rpcnet._services.annotations import check_annotation, show
 from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
 
 np = pytest.importorskip("numpy")

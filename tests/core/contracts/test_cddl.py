@@ -15,10 +15,10 @@ from _cddl import Schema
 from _contracts import Color, Page, Person, Rights, Tree, codec
 from _versions import TABLE, generic, version
 
-from rpcnet._annotations import show
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.schema import describe_method, describe_service
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._services.annotations import show
 from rpcnet.errors import ApplicationError
 from rpcnet.service import definition_of, rpc, service
 

@@ -20,7 +20,7 @@ import cbor2
 import pytest
 from _contracts import Color, Film, Level, Point, codec, round_trip
 
-from rpcnet._annotations import check_annotation
+from rpcnet._services.annotations import check_annotation
 from rpcnet.errors import ApplicationError, ConfigError, InvalidArgument
 
 T = TypeVar("T")

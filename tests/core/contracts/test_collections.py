@@ -17,9 +17,9 @@ import pydantic
 import pytest
 from _contracts import Color, codec, round_trip
 
-from rpcnet._annotations import check_annotation
 from rpcnet._core.contracts.contracts import schema_hash
 from rpcnet._core.contracts.schema import describe_method
+from rpcnet._services.annotations import check_annotation
 from rpcnet._services.constraints import with_constraints
 from rpcnet.errors import ConfigError, InvalidArgument
 

@@ -31,8 +31,8 @@ from _contracts import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._annotations import check_annotation, show
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._services.annotations import check_annotation, show
 from rpcnet.errors import Internal, InvalidArgument
 
 PLAIN_SCALARS: list[tuple[Any, st.SearchStrategy[Any]]] = [

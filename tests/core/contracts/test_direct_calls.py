@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from rpcnet._direct import CLOSE_TIMEOUT
+from rpcnet._services.direct import CLOSE_TIMEOUT
 from rpcnet.errors import NotFound
 from rpcnet.service import rpc, service
 

@@ -26,11 +26,11 @@ from _versions import (
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from rpcnet._annotations import check_annotation, show
 from rpcnet._core.contracts.contracts import schema_hash
 from rpcnet._core.contracts.fitting import MAX_PROBLEMS, differences
 from rpcnet._core.contracts.schema import describe_method
 from rpcnet._core.contracts.values import compile_method
+from rpcnet._services.annotations import check_annotation, show
 from rpcnet.errors import ApplicationError, ConfigError, InvalidArgument
 from rpcnet.service import MethodDefinition, Parameter, Shape
 

@@ -21,7 +21,7 @@ import pydantic
 import pytest
 from _contracts import codec, failure_of
 
-from rpcnet._annotations import check_annotation
+from rpcnet._services.annotations import check_annotation
 from rpcnet.errors import InvalidArgument
 
 msgspec = pytest.importorskip("msgspec")

@@ -10,8 +10,8 @@ import pytest
 from _contracts import Point, codec, round_trip
 from _versions import Version, check, generic
 
-from rpcnet._annotations import check_annotation
 from rpcnet._core.contracts.fitting import differences
+from rpcnet._services.annotations import check_annotation
 from rpcnet.errors import ConfigError, InvalidArgument
 
 K = TypeVar("K")

@@ -24,10 +24,10 @@ from _versions import (
     generic,
 )
 
-from rpcnet._annotations import check_annotation, show
 from rpcnet._core.contracts.contracts import schema_hash
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method
+from rpcnet._services.annotations import check_annotation, show
 from rpcnet.errors import ConfigError, InvalidArgument
 
 msgspec = pytest.importorskip("msgspec")

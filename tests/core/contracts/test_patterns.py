@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from rpcnet._patterns import Pattern, Unsupported
+from rpcnet._util.patterns import Pattern, Unsupported
 
 ATOMS = st.sampled_from(["a", "b", ".", "[ab]", "[^a]", r"\w", r"\d", "", "^", "$", r"\.", "[]a]", r"\x61", "{", "a{"])
 REPEATS = st.sampled_from(["", "", "*", "+", "?", "*?", "{2}", "{1,2}", "{,2}", "{1,}", "{2,3}?"])

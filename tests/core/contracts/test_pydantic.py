@@ -26,10 +26,10 @@ from _contracts import Color, Level, codec, round_trip
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, Json, PrivateAttr, RootModel
 from pydantic.alias_generators import to_camel
 
-from rpcnet._annotations import check_annotation, show
 from rpcnet._core.contracts.contracts import schema_hash
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method
+from rpcnet._services.annotations import check_annotation, show
 from rpcnet.errors import ConfigError, InvalidArgument
 
 T = TypeVar("T")

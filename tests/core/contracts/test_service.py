@@ -17,7 +17,7 @@ import attrs
 import pytest
 import trio
 
-from rpcnet._annotations import check_annotation
+from rpcnet._services.annotations import check_annotation
 from rpcnet.errors import ApplicationError, ConfigError
 from rpcnet.service import MethodDefinition, Parameter, Requirement, Shape, definition_of, rpc, service
 

@@ -26,11 +26,11 @@ from _contracts import LIMIT, codec, round_trip
 from pydantic import Field, IPvAnyAddress, SecretBytes, SecretStr
 from typing_extensions import ReadOnly, TypedDict
 
-from rpcnet._annotations import check_annotation
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import Changes, changes, differences
 from rpcnet._core.contracts.schema import describe_method, describe_service
 from rpcnet._core.contracts.values import compile_service
+from rpcnet._services.annotations import check_annotation
 from rpcnet.errors import ConfigError, InvalidArgument
 from rpcnet.service import Kind, definition_of, implementation_of, rpc, service
 from rpcnet.testing import check_service

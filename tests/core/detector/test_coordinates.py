@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rpcnet._core.detector.coordinates import ORIGIN, Position, distance, is_sane, updated
-from rpcnet._signals import Coordinates
+from rpcnet._core.signals import Coordinates
 
 Distances = Callable[[int, int], float]
 

@@ -9,7 +9,7 @@ import tracemalloc
 import pytest
 from _detector_bench import Bench, info, names, non_juror_of, of, probes, suspicions
 
-from rpcnet._signals import PeerHeard, ProbeAnswered, ProbeDue, Suspicion, Verdict, VitalsHeard
+from rpcnet._core.signals import PeerHeard, ProbeAnswered, ProbeDue, Suspicion, Verdict, VitalsHeard
 from rpcnet.events import (
     ClusterEvent,
     NodeFailed,

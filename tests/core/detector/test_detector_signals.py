@@ -9,7 +9,7 @@ import pytest
 from _detector_bench import Bench, cycle_of, info, names, of, probes, suspicions
 
 from rpcnet._core.detector.coordinates import ORIGIN
-from rpcnet._signals import (
+from rpcnet._core.signals import (
     LeaseExpired,
     OwnVitals,
     PeerHeard,

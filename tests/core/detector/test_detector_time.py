@@ -7,7 +7,16 @@ import math
 import pytest
 from _detector_bench import Bench, cycle_of, info, names, of, probes, suspicions
 
-from rpcnet._signals import NewsAgeMeasured, OwnVitals, PeerHeard, ProbeDue, ProbeRefused, Stalled, Verdict, VitalsHeard
+from rpcnet._core.signals import (
+    NewsAgeMeasured,
+    OwnVitals,
+    PeerHeard,
+    ProbeDue,
+    ProbeRefused,
+    Stalled,
+    Verdict,
+    VitalsHeard,
+)
 from rpcnet.events import ClusterEvent, LocalDegraded, NodeJoined, NodeState, NodeSuspected
 
 # --- stalls

@@ -6,7 +6,7 @@ import pytest
 from _detector_bench import Bench, info, names, of, probes, suspicions
 
 from rpcnet._core.detector.overload import OverloadMonitor
-from rpcnet._signals import NewsAgeMeasured, OwnVitals, ProbeRefused, Verdict
+from rpcnet._core.signals import NewsAgeMeasured, OwnVitals, ProbeRefused, Verdict
 from rpcnet.events import LocalDegraded, NodeJoined
 
 

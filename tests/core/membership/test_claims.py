@@ -29,7 +29,7 @@ from rpcnet._core.membership.message_codec import decode_datagram
 from rpcnet._core.membership.messages import Ack, Claim, PingReq, Status, Update
 from rpcnet._core.membership.own_record import Claims
 from rpcnet._core.membership.swim import Effect, SendDatagram, SwimMachine
-from rpcnet._signals import OwnVitals, PeerHeard, ProbeDue, Suspicion
+from rpcnet._core.signals import OwnVitals, PeerHeard, ProbeDue, Suspicion
 from rpcnet.events import NameConflictDetected
 
 NAMESAKE = record("a", boot_id=50, address="z:1")

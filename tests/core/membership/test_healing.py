@@ -29,7 +29,7 @@ from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import Accusation
 from rpcnet._core.membership.roster import Roster
 from rpcnet._core.membership.swim import OpenSync, SwimMachine
-from rpcnet._signals import Suspicion
+from rpcnet._core.signals import Suspicion
 
 
 def many(number: int, address: str = "n:1") -> list[MemberRecord]:

@@ -15,7 +15,7 @@ from rpcnet._core.membership.load_gossip import FULL, LOADS, LoadMeter, step_of,
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.membership.swim import SwimMachine
-from rpcnet._signals import LoadReported
+from rpcnet._core.signals import LoadReported
 from rpcnet.events import NodeState
 
 

@@ -53,7 +53,7 @@ from rpcnet._core.membership.messages import (
     Status,
     Update,
 )
-from rpcnet._signals import Coordinates
+from rpcnet._core.signals import Coordinates
 from rpcnet.errors import ProtocolError
 from rpcnet.events import NodeState
 

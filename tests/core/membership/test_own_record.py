@@ -43,7 +43,7 @@ from rpcnet._core.membership.members import (
 from rpcnet._core.membership.message_codec import decode_datagram, encode_update
 from rpcnet._core.membership.messages import Status, Update
 from rpcnet._core.membership.swim import SendDatagram, SwimMachine
-from rpcnet._signals import OwnVitals, ProbeDue, Suspicion, VitalsHeard
+from rpcnet._core.signals import OwnVitals, ProbeDue, Suspicion, VitalsHeard
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeLeft, NodeState, NodeUpdated
 

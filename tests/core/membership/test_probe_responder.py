@@ -28,7 +28,7 @@ from _swim_bench import (
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import Accusation, Ack, Claim, Datagram, Nack, Ping, PingReq, Status, Update
 from rpcnet._core.membership.swim import AskOverStream, SendDatagram
-from rpcnet._signals import (
+from rpcnet._core.signals import (
     AddressRefused,
     DeathConfirmed,
     OwnVitals,

@@ -35,7 +35,7 @@ from rpcnet._core.membership.members import MemberRecord, Vitals, encode_metadat
 from rpcnet._core.membership.messages import Accusation, Ack, MessageError, Ping, Status, Update
 from rpcnet._core.membership.metadata import Fetch, digest_of
 from rpcnet._core.membership.swim import Effect, FetchMetadata, OpenSync, SwimMachine
-from rpcnet._signals import VitalsHeard
+from rpcnet._core.signals import VitalsHeard
 from rpcnet.events import NodeFailed, NodeJoined, NodeLeft, NodeReaped, NodeState, NodeSuspected, NodeUpdated
 
 # --- exchanges

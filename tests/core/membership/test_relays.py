@@ -33,7 +33,7 @@ from rpcnet._core.membership.messages import (
 )
 from rpcnet._core.membership.probe_responder import Relay, RelayTable
 from rpcnet._core.membership.swim import SendDatagram, SwimMachine
-from rpcnet._signals import ProbeAnswered, ProbeDue
+from rpcnet._core.signals import ProbeAnswered, ProbeDue
 from rpcnet.events import NodeRecovered
 
 

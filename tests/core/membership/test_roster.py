@@ -28,7 +28,7 @@ from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import MAX_AGE
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.messages import Accusation
-from rpcnet._signals import Accused, Suspicion, Verdict
+from rpcnet._core.signals import Accused, Suspicion, Verdict
 from rpcnet.events import (
     ClusterEvent,
     NodeFailed,

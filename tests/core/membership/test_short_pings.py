@@ -28,7 +28,7 @@ from rpcnet._core.membership.exchanges import ReceivedRecord
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, Vitals
 from rpcnet._core.membership.messages import Ack, Ping, ShortAck, ShortPing, Status
 from rpcnet._core.membership.swim import Effect, SwimMachine
-from rpcnet._signals import OwnVitals, ProbeAnswered, ProbeDue
+from rpcnet._core.signals import OwnVitals, ProbeAnswered, ProbeDue
 from rpcnet.events import NodeState
 
 

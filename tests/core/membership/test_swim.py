@@ -35,7 +35,7 @@ from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.message_codec import MAX_PAYLOAD_BYTES, decode_datagram
 from rpcnet._core.membership.messages import Datagram, MessageError, Update
 from rpcnet._core.membership.swim import Effect, OpenSync, SendDatagram
-from rpcnet._signals import LeaseExpired, NewsAgeMeasured, PeerHeard, VitalsHeard
+from rpcnet._core.signals import LeaseExpired, NewsAgeMeasured, PeerHeard, VitalsHeard
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeJoined, NodeReaped
 

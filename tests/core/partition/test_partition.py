@@ -7,7 +7,7 @@ import pytest
 from _partition_bench import Watcher, cluster, info, names, split
 
 from rpcnet._core.partition.partition import stable_time
-from rpcnet._signals import DeathConfirmed
+from rpcnet._core.signals import DeathConfirmed
 from rpcnet.config import PartitionConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeUpdated, PartitionDetected, PartitionStatus, PartitionSuspected, SelfIsolated

@@ -25,7 +25,7 @@ from rpcnet._core.membership.message_codec import (
     encode_update,
 )
 from rpcnet._core.membership.messages import MessageError, Refresh
-from rpcnet._signals import OwnVitals
+from rpcnet._core.signals import OwnVitals
 from rpcnet.config import PartitionConfig
 from rpcnet.events import NodeUpdated
 from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum

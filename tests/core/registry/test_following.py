@@ -18,7 +18,7 @@ from rpcnet._core.registry.following import (
     full_report,
     load_reports,
 )
-from rpcnet._signals import LoadReported
+from rpcnet._core.signals import LoadReported
 from rpcnet.events import NodeEvent, NodeInfo, NodeState
 
 ALIVE, SUSPECT, FAILED, LEFT = NodeState.ALIVE, NodeState.SUSPECT, NodeState.FAILED, NodeState.LEFT

@@ -22,14 +22,14 @@ from aioquic.quic.recovery import QuicPacketRecovery
 from aioquic.quic.stream import QuicStream, QuicStreamReceiver, QuicStreamSender
 from aioquic.tls import Epoch
 
-import rpcnet._net.quic.fast
-from rpcnet._net.quic.engine import Engine
-from rpcnet._net.quic.fast_packets import PacketKeys, RenewableKeys
-from rpcnet._net.quic.fast_recovery import Recovery
-from rpcnet._net.quic.fast_streams import GRANTS_BY_DELIVERY, StreamReceiver, StreamSender
+import rpcnet._net.quic.python_engine.fast
+from rpcnet._net.quic.python_engine.engine import Engine
+from rpcnet._net.quic.python_engine.fast_packets import PacketKeys, RenewableKeys
+from rpcnet._net.quic.python_engine.fast_recovery import Recovery
+from rpcnet._net.quic.python_engine.fast_streams import GRANTS_BY_DELIVERY, StreamReceiver, StreamSender
 
 MEGABYTE = 1 << 20
-_FOLDER = Path(rpcnet._net.quic.fast.__file__).parent
+_FOLDER = Path(rpcnet._net.quic.python_engine.fast.__file__).parent
 SOURCES = [*sorted(_FOLDER.glob("fast*.py")), _FOLDER / "engine.py", _FOLDER / "first.py"]
 
 

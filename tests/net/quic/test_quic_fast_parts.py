@@ -18,8 +18,8 @@ from aioquic.tls import CipherSuite
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._net.quic.fast_packets import PacketKeys, read_varint, write_varint
-from rpcnet._net.quic.fast_recovery import (
+from rpcnet._net.quic.python_engine.fast_packets import PacketKeys, read_varint, write_varint
+from rpcnet._net.quic.python_engine.fast_recovery import (
     PacketRanges,
     Recovery,
     SentPacket,

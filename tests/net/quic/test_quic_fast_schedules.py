@@ -12,7 +12,7 @@ from aioquic.tls import Epoch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._net.quic.engine import Engine
+from rpcnet._net.quic.python_engine.engine import Engine
 
 SIZES = st.sampled_from([0, 1, 63, 700, 1200, 5_000, 40_000])
 

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from rpcnet._net.quic.endpoint import CLOSE_UNAUTHENTICATED, CloseKind
-from rpcnet._net.quic.fast_streams import GRANTS_BY_DELIVERY
+from rpcnet._net.quic.python_engine.fast_streams import GRANTS_BY_DELIVERY
 from rpcnet._net.security.identity import Credentials
 from rpcnet.config import RpcConfig
 

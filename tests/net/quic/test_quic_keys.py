@@ -10,8 +10,8 @@ import pytest
 from _engine_wire import LATENCY, Wire, engines, send
 from aioquic.tls import Epoch
 
-from rpcnet._net.quic.engine import Engine
-from rpcnet._net.quic.fast_packets import PacketKeys
+from rpcnet._net.quic.python_engine.engine import Engine
+from rpcnet._net.quic.python_engine.fast_packets import PacketKeys
 
 
 @pytest.mark.parametrize("ours", ["both", "client", "server"])

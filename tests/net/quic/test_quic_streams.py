@@ -11,7 +11,7 @@ from _quic_pair import CLIENT, LATENCY, Pair, TrustingSecurity, security
 from aioquic.quic.packet import QuicErrorCode
 
 from rpcnet._net.quic.endpoint import CloseKind, QuicLink, StreamsExhausted
-from rpcnet._net.quic.engine import Engine
+from rpcnet._net.quic.python_engine.engine import Engine
 from rpcnet.config import RpcConfig
 
 FIRST = 128

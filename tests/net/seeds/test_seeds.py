@@ -17,12 +17,12 @@ from trio.testing import MockClock, assert_no_checkpoints
 
 import rpcnet
 from _open_files import open_files
+from rpcnet._core.signals import SeedsResolved
 from rpcnet._net.ports import ServiceRecord
 from rpcnet._net.seeds.seed_sources import in_order
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult, check_seed
 from rpcnet._net.udp.files import read_head_now
 from rpcnet._net.udp.udp import RealEnvironment
-from rpcnet._signals import SeedsResolved
 from rpcnet._simulator.net.memory import MemoryNetwork, SimulatedEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.joining import SeedTask

@@ -1,0 +1,299 @@
+"""Cluster events between the tasks of one node, which never reach the application's subscriptions.
+
+The table in ``docs/architecture.md`` lists senders and receivers; the bus routes by class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
+
+import attrs
+
+from rpcnet.events import ClusterEvent, QueryReceived
+
+T = TypeVar("T")
+
+Coordinates = tuple[float, float, float, float]
+"""A Vivaldi coordinate in seconds: x, y, height, and the relative error of the estimate (1 at first)."""
+
+
+@attrs.frozen
+class Signal(ClusterEvent):
+    """An event that stays inside the node."""
+
+
+# --- from the failure detector to membership
+
+
+@attrs.frozen
+class ProbeDue(Signal):
+    """Send a PING to ``node_id`` now and, if ``helpers`` is not empty, ask each of them to ping it too."""
+
+    node_id: str
+    boot_id: int
+    seq: int
+    """Repeated in :class:`ProbeAnswered`; unique for each attempt."""
+    helpers: tuple[str, ...] = ()
+    """Ids of the nodes that are asked to ping it for this node (SWIM, section 3.1)."""
+    remaining: float = 0.0
+    """Seconds until the probe cycle ends, for the helpers."""
+    fallback: bool = False
+    """Whether to probe over a QUIC connection too, which may be opened for that; an answer is a :class:`PeerHeard`."""
+    is_first: bool = False
+    """Whether this is the first attempt of a probe, which nearly always gets an answer."""
+
+
+@attrs.frozen
+class Suspicion(Signal):
+    """This node's own probes of ``node_id`` failed; also sent when it confirms another node's suspicion."""
+
+    node_id: str
+    boot_id: int
+    incarnation: int
+    phi: float
+    refused: bool = False
+    """Whether its host reported that the port is closed, which a paused process would keep open."""
+
+
+@attrs.frozen
+class Verdict(Signal):
+    """The suspicion of ``node_id`` was not refuted in time: declare it failed."""
+
+    node_id: str
+    boot_id: int
+    incarnation: int
+    reason: str
+    is_local: bool = False
+    """Whether this isolated node gives up the other one only for itself, whatever its current incarnation."""
+
+
+@attrs.frozen
+class OwnVitals(Signal):
+    """The state of this node: its network coordinates, the stalls of its event loop, and its packet loss."""
+
+    coordinates: Coordinates
+    stall: float
+    loss: float = 0.0
+    """The measured probability that a datagram is lost; only used here, to decide how often news is repeated."""
+
+
+# --- from membership to the failure detector
+
+
+@attrs.frozen
+class ProbeAnswered(Signal):
+    """An ACK arrived for probe ``seq``."""
+
+    node_id: str
+    seq: int
+    via: str | None = None
+    """The id of the helper that relayed it; None for a direct answer."""
+    coordinates: Coordinates | None = None
+    """The coordinates that the answering node reports; None if it has none or a helper relayed the answer."""
+
+
+@attrs.frozen
+class ProbeNacked(Signal):
+    """A helper got no answer either, which also shows that the helper itself is alive and reachable."""
+
+    node_id: str
+    seq: int
+    helper: str
+    refused: bool
+    """Whether the helper was informed that the port is closed."""
+
+
+@attrs.frozen
+class ProbeRefused(Signal):
+    """The host of ``node_id`` reports that its port is closed (ICMP port unreachable)."""
+
+    node_id: str
+
+
+@attrs.frozen
+class DeathConfirmed(Signal):
+    """The process of a failed node has ended: its host reports a closed port, or another node uses the port."""
+
+    node_id: str
+
+
+@attrs.frozen
+class AddressRefused(Signal):
+    """Another node found the port at this node's address closed, although it hears this node."""
+
+
+@attrs.frozen
+class NewsAgeMeasured(Signal):
+    """An urgent update that was news to this node was ``age`` seconds old: a sample of how fast news spreads."""
+
+    age: float
+
+
+@attrs.frozen
+class VitalsHeard(Signal):
+    """What a node reports about itself reached this one through others."""
+
+    node_id: str
+    coordinates: Coordinates | None
+    stall: float
+
+
+@attrs.frozen
+class LeaseExpired(Signal):
+    """A member has been silent for so long that it should be probed now."""
+
+    node_id: str
+
+
+@attrs.frozen
+class Accused(Signal):
+    """A node (``accuser``, possibly this one) suspects ``node_id``; sent once per accuser and accusation."""
+
+    node_id: str
+    boot_id: int
+    incarnation: int
+    accuser: str
+    phi: float
+    refused: bool = False
+    """Whether the accuser was informed that the port is closed."""
+
+
+@attrs.frozen
+class LoadReported(Signal):
+    """A node reported its load; for the registry, and for clients that follow the cluster through this node."""
+
+    node_id: str
+    load: int
+    """Calls in flight, in steps; see ``_core/membership/load_gossip.py``."""
+    until: float
+    """Trio time at which the report expires."""
+
+
+# --- from the RPC server
+
+
+@attrs.frozen
+class LoadChanged(Signal):
+    """The load of this node differs from what it last reported."""
+
+    load: int
+    """Calls in flight, in steps; see ``_core/membership/load_gossip.py``."""
+
+
+@attrs.frozen
+class PeerHeard(Signal):
+    """An authenticated packet of ``node_id`` arrived on a connection, which proves directly that it is alive."""
+
+    node_id: str
+
+
+@attrs.frozen
+class PeerUnreachable(Signal):
+    """Calls to ``node_id`` fail because no connection can be opened, even if its datagrams arrive."""
+
+    node_id: str
+    reason: str
+
+
+@attrs.frozen
+class Stalled(Signal):
+    """The event loop was blocked for ``seconds``, by ``handler`` if that is known."""
+
+    seconds: float
+    handler: str | None = None
+
+
+# --- from the node
+
+
+@attrs.frozen
+class SeedsResolved(Signal):
+    """The current addresses of the seeds; they are tried periodically while nodes are missing."""
+
+    addresses: tuple[str, ...]
+
+
+@attrs.frozen
+class QueryCancelled(Signal):
+    """The application no longer waits for the answers to its query ``number``."""
+
+    number: int
+
+
+# --- commands from the node to membership, and their results; see ``_tasks/commands.py``
+
+
+@attrs.frozen
+class Result(Signal, Generic[T]):
+    """The reply to a command: its value, or the error that the caller gets."""
+
+    value: T | None = None
+    error: Exception | None = None
+
+
+def _ignore(_: object) -> None:
+    """Drop the result of a command that nobody waits for."""
+
+
+@attrs.frozen
+class Command(Signal, Generic[T]):
+    """A request of the application, which gets exactly one :class:`Result`."""
+
+    reply: Callable[[Result[T]], None] = attrs.field(default=_ignore, kw_only=True, eq=False, repr=False)
+    """Takes the result; never blocks or fails."""
+
+
+@attrs.frozen
+class UpdateRecord(Command[None]):
+    """Change what this node publishes about itself; None leaves a value unchanged."""
+
+    tags: Mapping[str, str] | None = None
+    services: tuple[str, ...] | None = None
+
+
+@attrs.frozen
+class Leave(Command[None]):
+    """Announce to the cluster that this node leaves."""
+
+
+@attrs.frozen
+class Publish(Command[None]):
+    """Send an event of the application to every node."""
+
+    name: str
+    payload: bytes
+
+
+@attrs.frozen
+class QueryOutcome:
+    """The replies to a query."""
+
+    expected: tuple[str, ...]
+    """The ids of the nodes that should have answered."""
+    receipts: tuple[str, ...]
+    """The ids of the nodes that have confirmed the query."""
+    answers: Mapping[str, bytes]
+    """The answers by node id."""
+
+
+@attrs.frozen
+class Ask(Command[QueryOutcome]):
+    """Send a query of the application to every node whose tags match. The result follows when the query ends."""
+
+    number: int
+    """The number of the query on this node, from 1; increases."""
+    name: str
+    payload: bytes
+    where: str
+    """A selector over tags, as text."""
+    deadline: float
+    """Trio time after which answers are ignored."""
+
+
+@attrs.frozen
+class Respond(Command[None]):
+    """Answer a query of another node, or of this one."""
+
+    query: QueryReceived
+    payload: bytes

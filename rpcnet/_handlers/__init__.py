@@ -1,0 +1,1 @@
+"""Runs the handlers of services: dispatch, threads, asyncio and load shedding."""

@@ -1,0 +1,197 @@
+"""The methods that a node serves: maps method numbers to bound handlers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+import attrs
+
+from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
+from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
+from rpcnet._core.contracts.contracts import contract_of
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.middleware import Call, Middleware, check_middleware
+from rpcnet.config import RpcConfig
+from rpcnet.errors import ConfigError
+from rpcnet.service import (
+    BUILTIN_PREFIX,
+    Kind,
+    MethodDefinition,
+    ServiceDefinition,
+    Shape,
+    definition_of,
+    implementation_of,
+)
+
+from .asyncio_handlers import AsyncioRunner, asyncio_runner
+from .handlers import (
+    Handler,
+    Host,
+    RunLimit,
+    direct,
+    encoding_bulky_results,
+    end_of_results,
+    guard_of,
+    in_turn,
+    limited,
+    sending_own_memory,
+    streaming,
+    streaming_in_thread,
+    threaded,
+    with_middleware,
+)
+from .thread_pool import ThreadPool
+
+
+class HandlerTable:
+    """All methods that a node serves, numbered in the order of their services.
+
+    Args:
+        services: the service objects; two with the same name raise :class:`ConfigError`.
+        config: limits for values and threads.
+        host: the node or server, which provides what handlers may know about a call.
+        middleware: runs around every call, the outermost first.
+    """
+
+    def __init__(
+        self, services: Sequence[object], config: RpcConfig, host: Host, middleware: Iterable[Middleware[Any]] = ()
+    ) -> None:
+        self._handlers: dict[int, Handler] = {}
+        self.get: Callable[[int], Handler | None] = self._handlers.get
+        """Returns the handler for a method number; None if there is none."""
+        self.unguarded: dict[int, Handler] = {}
+        """Those without a guard and limits of their own, by method number."""
+        self._entries: list[ServiceEntry] = []
+        self._definitions: list[ServiceDefinition] = []
+        self._config = config
+        self._host = host
+        self._middleware = check_middleware(middleware)
+        self.threads = ThreadPool(config)
+        """The threads of the plain ``def`` handlers."""
+        self._asyncio: AsyncioRunner | None = None
+        self._watchers = RunLimit("what every node serves as a stream", config.max_watchers, "max_watchers")
+        self._limits = {
+            name: RunLimit(name, most, "method_limits") for name, most in (config.method_limits or {}).items()
+        }
+        for service in services:
+            self._add(service)
+        served = {name for entry in self._entries for name in (entry.name, *_names_of(entry))}
+        for name in self._limits:
+            if name not in served:
+                raise ConfigError(
+                    f"RpcConfig.method_limits: {name!r} is not served here: no service or method has this name"
+                )
+
+    def __len__(self) -> int:
+        """Return the number of methods."""
+        return len(self._handlers)
+
+    def _add(self, service: object) -> None:
+        if isinstance(service, type):
+            raise ConfigError(f"services: {service.__name__} is a class; pass an object, {service.__name__}()")
+        definition = definition_of(service)
+        if any(entry.name == definition.name for entry in self._entries):
+            raise ConfigError(f"services: two services are named {definition.name!r}")
+        methods: list[MethodEntry] = []
+        contract = contract_of(definition)
+        codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes)
+        for name, method in definition.methods.items():
+            methods.append(
+                MethodEntry(name, len(self._handlers), method.idempotent, method.shape, contract.hashes[name])
+            )
+            handler = self._handler(service, method, codecs[name])
+            if (other := codecs[name].without_unset()) is not None:
+                guard = handler.guard or (lambda _: None)  # only guarded calls look at their caller
+                handler = attrs.evolve(handler, guard=guard, without_unset=self._handler(service, method, other))
+            self._serve(handler)
+        self._definitions.append(definition)
+        self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
+
+    def _serve(self, handler: Handler) -> None:
+        """Give a handler the next number."""
+        number = len(self._handlers)
+        self._handlers[number] = handler
+        if handler.guard is None and not handler.limits:
+            self.unguarded[number] = handler
+
+    def _handler(self, service: object, method: MethodDefinition, codec: MethodCodec) -> Handler:
+        function = implementation_of(service, method)
+        plain: Callable[..., Any] | None = None
+        window = self._config.stream_window_bytes
+        if method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
+            invoke = streaming_in_thread(method, codec, function, window, self.threads.limiter)
+        elif method.shape is not Shape.UNARY:
+            invoke = streaming(method, codec, function, window)
+        elif method.kind is Kind.THREAD:
+            invoke = threaded(function, self.threads.limiter)
+        elif method.kind is Kind.ASYNCIO:
+            self._asyncio = self._asyncio or asyncio_runner(method.full_name)
+            invoke = self._asyncio.invoking(function)
+        else:
+            plain, invoke = function, direct(function)
+        if method.kind is Kind.THREAD:
+            invoke = in_turn(invoke, method, self.threads)
+        handler = Handler(method, codec, plain, invoke, guard_of(method, self._host))
+        if method.shape.streams_results:
+            handler = attrs.evolve(handler, encode=end_of_results)
+        if self._middleware and not handler.is_builtin:
+            handler = with_middleware(handler, self._middleware, self.call_of)
+        if codec.returns_buffers and not method.shape.streams_results:
+            handler = sending_own_memory(handler)
+        elif codec.returns_containers and not method.shape.streams_results:
+            handler = encoding_bulky_results(handler)
+        limits = self._limits_of(handler)
+        return limited(handler, limits) if limits else handler
+
+    def _limits_of(self, handler: Handler) -> tuple[RunLimit, ...]:
+        method = handler.definition
+        if handler.is_builtin:
+            return (self._watchers,) if method.shape.streams_results else ()
+        return tuple([self._limits[name] for name in (method.service_name, method.full_name) if name in self._limits])
+
+    @property
+    def contexts(self) -> tuple[AbstractAsyncContextManager[None], ...]:
+        """Context managers to enter before calls are served, and to leave after the last one."""
+        return () if self._asyncio is None else (self._asyncio.open(),)
+
+    @property
+    def definitions(self) -> tuple[ServiceDefinition, ...]:
+        """The services as their classes declare them."""
+        return tuple(self._definitions)
+
+    @property
+    def entries(self) -> tuple[ServiceEntry, ...]:
+        """The table as sent in HELLO."""
+        return tuple(self._entries)
+
+    def new_meter(self) -> CallMeter[int]:
+        """Return a new meter for calls of these methods."""
+        return CallMeter(range(len(self)))
+
+    def metered(self, meter: CallMeter[int] | None) -> dict[str, MethodCalls]:
+        """Return the counts of a meter, by method name."""
+        return {} if meter is None else meter.calls(lambda number: self._handlers[number].definition.full_name)
+
+    @property
+    def service_names(self) -> tuple[str, ...]:
+        """The sorted names of the services without the built-in ones, as sent by gossip."""
+        return tuple(sorted(entry.name for entry in self._entries if not entry.name.startswith(BUILTIN_PREFIX)))
+
+    def call_of(self, call: IncomingCall) -> Call:
+        """Return what a handler and middleware see of a call to one of these methods; one object per call.
+
+        Raises:
+            InvalidArgument: its metadata is malformed.
+            ResourceExhausted: its metadata is too large.
+        """
+        seen = call.context
+        if not isinstance(seen, Call):
+            seen = call.context = self._host.call_of(call, self._handlers[call.number])
+        return seen
+
+
+def _names_of(entry: ServiceEntry) -> list[str]:
+    return [f"{entry.name}.{method.name}" for method in entry.methods]

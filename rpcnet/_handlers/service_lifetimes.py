@@ -1,0 +1,134 @@
+"""Service objects that are async context managers: entered before the first call, left after the last one.
+
+The rules of this file:
+
+* All are entered and left in one task, so that they may keep nurseries and cancel scopes open in between. They are
+  entered in the order of the services, and left in reverse.
+* They are left after the node has drained, said goodbye and cancelled the remaining handlers. Then they have a limited
+  time, in which nothing else cancels them.
+* An error while entering is raised as the error of the start, without a group. A later error, from a nursery of a
+  service or while leaving, crashes the node, because the state of its services is unknown.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from typing import Any
+
+import trio
+from trio.lowlevel import current_task, enable_ki_protection
+
+from rpcnet._util.middleware import sole_error
+
+from .abandoning import end_tasks
+
+log = logging.getLogger("rpcnet.node")
+
+
+class ServiceLifetimes:
+    """Enters and leaves service objects.
+
+    Args:
+        services: the service objects; those that are not async context managers are ignored.
+        around: entered before them and left after them.
+    """
+
+    def __init__(self, services: Sequence[object], around: Sequence[AbstractAsyncContextManager[Any]] = ()) -> None:
+        own = [service for service in services if isinstance(service, AbstractAsyncContextManager)]
+        self._managers = [*around, *own]
+        self._leaving, self._left = trio.Event(), trio.Event()
+        self._task: trio.lowlevel.Task | None = None
+
+    @asynccontextmanager
+    async def entered(
+        self,
+        on_crash: Callable[[Exception], None],
+        patience: Callable[[], float],
+        meanwhile: Callable[[], Awaitable[None]],
+    ) -> AsyncGenerator[None, None]:
+        """Enter all for the duration of a block. Not a checkpoint if there is nothing to enter.
+
+        Args:
+            on_crash: called with later errors.
+            patience: called at the end of the block; returns the seconds that they have for leaving.
+            meanwhile: runs while they are entered, and is then cancelled.
+
+        Raises:
+            Exception: one of them failed while it was entered; those before it have been left.
+        """
+        if not self._managers:
+            yield
+            return
+        outcome: BaseException | None = None
+        async with trio.open_nursery() as nursery:
+            async with trio.open_nursery() as beside:
+                beside.start_soon(meanwhile)
+                outcome = await nursery.start(self._live, on_crash, patience)
+                beside.cancel_scope.shield = True  # once they are entered, a cancellation has to leave them too
+                beside.cancel_scope.cancel()
+            if outcome is None:
+                try:
+                    yield
+                except BaseException as error:  # noqa: BLE001 - raised again below, ungrouped, once all have been left
+                    outcome = error
+                self._leaving.set()
+                with trio.CancelScope(shield=True):
+                    await self._wait_left(patience())
+            nursery.cancel_scope.shield = True
+        if outcome is not None:
+            raise outcome
+
+    async def _wait_left(self, patience: float) -> None:
+        """Wait until all have been left, and cancel those that take longer."""
+        with trio.move_on_after(patience):
+            await self._left.wait()
+        if not self._left.is_set() and self._task is not None:
+            await end_tasks({self._task: "leaving the service objects"}.copy, self._left)
+
+    @enable_ki_protection
+    async def _live(
+        self,
+        on_crash: Callable[[Exception], None],
+        patience: Callable[[], float],
+        *,
+        task_status: trio.TaskStatus[Exception | None],
+    ) -> None:
+        self._task = current_task()
+        failure: Exception | None = None
+        are_entered = False
+        scope = trio.CancelScope()
+        try:
+            with scope:
+                async with AsyncExitStack() as stack:
+                    try:
+                        for manager in self._managers:
+                            await stack.enter_async_context(manager)
+                        are_entered = scope.shield = True
+                        task_status.started(None)
+                        await self._leaving.wait()
+                    except Exception as error:
+                        failure = error
+                        raise
+                    finally:
+                        scope.shield = True
+                        scope.deadline = trio.current_time() + patience()
+        except Exception as error:  # noqa: BLE001 - reported through the callback
+            failure = failure or error
+        self._left.set()
+        if scope.cancelled_caught and patience():
+            log.warning("leaving the service objects took longer than %s s, and was cancelled", patience())
+        if failure is None:
+            return
+        if are_entered:
+            log.error("a service object has failed", exc_info=failure)
+            on_crash(_as_exception(failure))
+        else:
+            task_status.started(failure)
+
+
+def _as_exception(error: Exception) -> Exception:
+    """Return the error without the group that a service's nursery added."""
+    found = sole_error(error)
+    return found if isinstance(found, Exception) else error

@@ -1,0 +1,193 @@
+"""Load shedding on the called node: which calls may wait for the event loop or a handler slot, and for how long.
+
+The rules of this file:
+
+* ``max_waiting_calls`` and ``queue_timeout`` only apply while the maximum number of handlers is suspended. A burst that
+  the node can start immediately is not an overload, whatever its length.
+* Calls that would miss their deadline are refused, whether they wait for a slot, for the event loop (``QueuePolicy``),
+  or would wait inside their handler (``ConcurrencyLimit``). ``thread_pool.py`` does the same for threads.
+* Nothing is measured until a call with a deadline arrives.
+* Built-in services do not wait: health checks and clients that look for other nodes need an answer from a full node.
+* A rejected call never ran, and its caller is notified immediately, so that it can use another node in time.
+* If too many calls wait, the newest is rejected, because the others have already waited. Before that, calls at the head
+  of the queue are dropped if their callers have cancelled them.
+"""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable, Iterable
+
+import trio
+from trio.lowlevel import enable_ki_protection
+
+from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
+from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.definitions import MethodDefinition
+from rpcnet.errors import ResourceExhausted
+
+DEFAULT_QUEUE_TIMEOUT = 30.0
+
+
+class Overloaded(ResourceExhausted):
+    """Refuses a call that is already on its way through middleware; unlike a handler's error, it says "never ran"."""
+
+    def __init__(self, message: str, call: IncomingCall) -> None:
+        super().__init__(message, never_ran=True)
+        self.call = call
+
+
+def too_late(resource: str, wait: float, time_left: float) -> str:
+    """Return the message for a call that would wait too long."""
+    return f"the node is overloaded: the call would wait {wait:.2f} s for {resource}, and has {time_left:.2f} s left"
+
+
+def too_slow(method: str, running: int, expected: float, time_left: float) -> str:
+    """Return the message for a call that would be slowed down too much by the others of its method."""
+    return (
+        f"the node is overloaded: beside {running} running calls of {method}, the call would take {expected:.2f} s, "
+        f"and has {time_left:.2f} s left"
+    )
+
+
+class Shedder:
+    """Keeps the queue of a node short.
+
+    Args:
+        nursery: runs the timeout for waiting calls.
+        queue: the waiting calls.
+        max_waiting: calls that may wait.
+        timeout: seconds that each of them may wait.
+        refuse: answers a call with an error.
+        drop: ends a call that its caller has cancelled.
+        may_pass: returns whether a call need not wait for a handler to end.
+        let_pass: runs such a call.
+        max_running: handlers that may be suspended at once.
+        running: returns the method number and the start of each suspended handler.
+        refuses_late: whether calls that would miss their deadline are refused.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        queue: CallQueue,
+        *,
+        max_waiting: int,
+        timeout: float,
+        refuse: Callable[[IncomingCall, ResourceExhausted], None],
+        drop: Callable[[IncomingCall], None],
+        may_pass: Callable[[IncomingCall], bool],
+        let_pass: Callable[[IncomingCall], None],
+        max_running: int,
+        running: Callable[[], Iterable[tuple[int, float]]],
+        refuses_late: bool,
+    ) -> None:
+        self._nursery = nursery
+        self._queue = queue
+        self._max_waiting = max_waiting
+        self._timeout = timeout
+        self._refuse = refuse
+        self._drop = drop
+        self._may_pass = may_pass
+        self._let_pass = let_pass
+        self._is_watching = False
+        self._running, self._max_running = running, max_running
+        self._refuses_late = refuses_late
+        self.loop = QueuePolicy(1)
+        """Knows for how long methods occupy the event loop."""
+        self.slots = QueuePolicy(max_running)
+        """Knows for how long they stay suspended."""
+        self.limits: dict[int, ConcurrencyLimit] = {}
+        """The limits of the unary ``async def`` methods that have had a call with a deadline, by number."""
+        self.has_seen_deadline = False
+        self.is_behind = False
+        """Whether calls have had to wait for the event loop since the queue was last empty."""
+
+    def check_limit(self, call: IncomingCall, method: MethodDefinition, now: float) -> None:
+        """Check that a unary call of an ``async def`` would not wait too long inside its handler.
+
+        Raises:
+            ResourceExhausted: it would.
+        """
+        limit = self.limits.get(call.number)
+        if limit is None:
+            if self._refuses_late:
+                self.limits[call.number] = ConcurrencyLimit()
+        elif limit.running and (expected := limit.refusal(call.deadline - now, now)) is not None:
+            self._queue.shed += 1
+            raise ResourceExhausted(too_slow(method.full_name, limit.running, expected, call.deadline - now))
+
+    def on_behind(self, now: float) -> None:
+        """Check the queue; called while calls wait for the event loop."""
+        self._note_new(now)
+        self._review(self.loop, (), "the event loop", now)
+
+    def on_empty(self, now: float) -> None:
+        """Record that no call waits."""
+        self.is_behind = False
+        self.loop.on_empty(now)
+        self.slots.on_empty(now, self._max_running)
+
+    def _review(self, policy: QueuePolicy, running: Iterable[tuple[int, float]], resource: str, now: float) -> None:
+        waiting = self._queue.waiting
+        late = policy.review([call for call in waiting if call.deadline > now and not call.is_cancelled], running, now)
+        if late and self._refuses_late:
+            kept = [call for call in waiting if call not in late]
+            waiting.clear()
+            waiting.extend(kept)
+            for call, wait in late.items():
+                self._turn_away(call, too_late(resource, wait, call.deadline - now))
+
+    def on_full(self) -> None:
+        """Check the queue; called while no handler can be started."""
+        waiting, now = self._queue.waiting, trio.current_time()
+        self._note_new(now)
+        self.is_behind = True
+        if self.has_seen_deadline and now >= self.slots.review_at:
+            self._review(self.slots, self._running(), "a handler to end (max_running_handlers)", now)
+        while len(waiting) > self._max_waiting and waiting[0].is_cancelled:
+            self._drop(waiting.popleft())
+        while len(waiting) > self._max_waiting:
+            self._turn_away(
+                waiting.pop(), f"the node is full: {self._max_waiting} calls wait already (max_waiting_calls)"
+            )
+        if waiting and not self._is_watching:
+            self._is_watching = True
+            contextvars.Context().run(self._nursery.start_soon, self._watch)
+
+    def _note_new(self, now: float) -> None:
+        """Run those of the new calls that need not wait, and record when the others started to wait."""
+        waiting, new = self._queue.waiting, list[IncomingCall]()
+        while waiting and waiting[-1].waits_since is None:
+            new.append(waiting.pop())
+        for call in reversed(new):
+            if self._may_pass(call):
+                self._let_pass(call)
+            else:
+                call.waits_since = now
+                waiting.append(call)
+
+    def _turn_away(self, call: IncomingCall, why: str) -> None:
+        if call.is_cancelled:
+            self._drop(call)
+            return
+        self._queue.shed += 1
+        self._refuse(call, ResourceExhausted(why, never_ran=True))
+
+    @enable_ki_protection
+    async def _watch(self) -> None:
+        """Reject calls that have waited too long, as long as any are waiting."""
+        waiting = self._queue.waiting
+        try:
+            while waiting:
+                since = waiting[0].waits_since
+                left = self._timeout if since is None else since + self._timeout - trio.current_time()
+                if left > 0:
+                    await trio.sleep(left)
+                else:
+                    why = f"the node is full: no handler ended within {self._timeout:g} s (queue_timeout)"
+                    self._turn_away(waiting.popleft(), why)
+        finally:
+            self._is_watching = False

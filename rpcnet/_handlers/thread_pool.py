@@ -1,0 +1,188 @@
+"""The threads of a node's plain ``def`` handlers, and the calls that wait for one.
+
+The rules of this file:
+
+* Calls get threads in the order of their arrival. ``QueuePolicy`` refuses those that would get one too late, and a
+  ``ConcurrencyLimit`` those that would only slow down the running calls of their method.
+* The queue has no task of its own: it is reviewed when a thread becomes free, and by the calls that wait.
+* A unary handler ends at some time, but a stream may hold its thread forever. So without a ``queue_timeout``, a call
+  only gives up while streams hold all threads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, defaultdict
+
+import attrs
+import trio
+from trio.lowlevel import ParkingLot
+
+from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
+from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet.config import RpcConfig
+
+from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, too_late, too_slow
+
+_LEAST_WAIT = 0.01
+
+
+@attrs.define(eq=False)
+class ThreadUse:
+    """A call that waits for a thread, or has one."""
+
+    number: int
+    method: str
+    deadline: float
+    is_stream: bool
+    waits_since: float | None
+    ahead: int = 0
+    """The calls of its method that were running when it began."""
+    refusal: str | None = None
+    lot: ParkingLot | None = None
+
+
+class ThreadPool:
+    """Decides which calls get one of the ``max_threads`` threads."""
+
+    def __init__(self, config: RpcConfig) -> None:
+        self.limiter = trio.CapacityLimiter(config.max_threads)
+        """Counts the real threads."""
+        self._config = config
+        self._policy = QueuePolicy(config.max_threads)
+        self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
+        self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
+        self._running: dict[ThreadUse, float] = {}
+        self._streams = self._with_deadline = 0
+        self._released_at = self._full_at = -math.inf
+        self._last_ended: dict[str, float] = {}
+
+    @property
+    def waiting(self) -> int:
+        """The number of calls that wait for a thread."""
+        return len(self._waiting)
+
+    def methods_since(self, at: float) -> list[str]:
+        """Return the sorted names of the methods that have had a thread at some moment since a time."""
+        ended = {method for method, end in self._last_ended.items() if end >= at}
+        return sorted(ended | {use.method for use in self._running})
+
+    async def acquire(self, call: IncomingCall, method: str, *, is_stream: bool) -> ThreadUse:
+        """Wait for a thread, which :meth:`release` gives back. A checkpoint only if it waits.
+
+        Raises:
+            Overloaded: the call gets none.
+        """
+        now = trio.current_time()
+        use = ThreadUse(call.number, method, call.deadline, is_stream, now)
+        if len(self._running) < self._config.max_threads:
+            self._begin(use, now)
+            self._note_free(now)
+        else:
+            try:
+                await self._wait(use, now)
+            except BaseException:
+                self.release(use)
+                raise
+        if use.refusal is not None:
+            raise Overloaded(use.refusal, call)
+        return use
+
+    def release(self, use: ThreadUse) -> None:
+        """Give back a thread, or a place in the queue."""
+        now = trio.current_time()
+        if use in self._waiting:
+            self._leave_queue(use, now)
+        begun = self._running.pop(use, None)
+        if begun is None:
+            return
+        if len(self._running) + 1 == self._config.max_threads:
+            self._full_at = now
+        self._released_at = self._last_ended[use.method] = now
+        self._policy.record(use.number, now - begun, now)
+        if use.is_stream:
+            self._streams -= 1
+        else:
+            limit = self._limits[use.number]
+            limit.running -= 1
+            seconds, is_late = now - begun, now > use.deadline
+            limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
+        self._review(now)
+        while self._waiting and len(self._running) < self._config.max_threads:
+            first = next(iter(self._waiting))
+            self._leave_queue(first, now)
+            self._begin(first, now)
+        self._note_free(now)
+
+    def _note_free(self, now: float) -> None:
+        if not self._waiting:
+            self._policy.on_empty(now, self._config.max_threads - len(self._running))
+
+    def _begin(self, use: ThreadUse, now: float) -> None:
+        if use.is_stream:
+            self._streams += 1
+        else:
+            limit = self._limits[use.number]
+            expected = limit.refusal(use.deadline - now, now) if self._config.refuse_late_calls else None
+            if expected is not None:
+                use.refusal = too_slow(use.method, limit.running, expected, use.deadline - now)
+                return
+            use.ahead = limit.running
+            limit.running += 1
+        self._running[use] = now
+
+    async def _wait(self, use: ThreadUse, since: float) -> None:
+        use.lot = lot = ParkingLot()
+        self._waiting[use] = None
+        self._with_deadline += use.deadline != math.inf
+        now, is_reviewed = since, False
+        while True:
+            is_reviewed = self._review(now) or is_reviewed
+            if use not in self._waiting:
+                return
+            timeout_at = self._check_timeout(use, since, now)
+            # Nothing else may happen before its deadline, so the call asks for reviews itself.
+            review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
+            if use.deadline != math.inf and self._config.refuse_late_calls:
+                grace_ends = since + GRACE * (use.deadline - since)
+                if not is_reviewed:
+                    review_at = self._policy.review_at
+                elif now < grace_ends:
+                    review_at = grace_ends
+            if use in self._waiting:
+                with trio.move_on_at(min(timeout_at, review_at)):
+                    await lot.park()
+            now, is_reviewed = trio.current_time(), True
+
+    def _check_timeout(self, use: ThreadUse, since: float, now: float) -> float:
+        """Refuse a call that has waited too long; return when to check again."""
+        timeout = self._config.queue_timeout
+        if timeout is None:
+            timeout = DEFAULT_QUEUE_TIMEOUT
+            since = max(since, self._released_at) if self._streams == self._config.max_threads else now
+        if now >= since + timeout:
+            use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
+            self._leave_queue(use, now)
+        return since + timeout
+
+    def _review(self, now: float) -> bool:
+        """Refuse the calls that would be late, if it is time for that; return whether it was."""
+        if not (self._with_deadline and self._config.refuse_late_calls) or now < self._policy.review_at:
+            return False
+        running = [(use.number, begun) for use, begun in self._running.items()]
+        for use, wait in self._policy.review(self._waiting, running, now).items():
+            use.refusal = f"{too_late('a thread', wait, use.deadline - now)}; {self}"
+            self._leave_queue(use, now)
+        return True
+
+    def _leave_queue(self, use: ThreadUse, now: float) -> None:
+        del self._waiting[use]
+        self._with_deadline -= use.deadline != math.inf
+        if use.lot is not None:
+            use.lot.unpark()
+
+    def __str__(self) -> str:
+        """Return what occupies the threads, for errors."""
+        streams = f", and open streams hold {self._streams} of them" if self._streams else ""
+        return f"RpcConfig.max_threads allows {self._config.max_threads} threads{streams}"

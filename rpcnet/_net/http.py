@@ -1,0 +1,158 @@
+"""Serve an ASGI application over HTTP/1.1, for the dashboard and for Prometheus.
+
+The rules of this file:
+
+* Both only answer requests without a body, so a connection ends after a request that has one. h11 does the protocol.
+* The number of connections is bounded. One is closed when the other end sends no request, or accepts no data, for a
+  while.
+* When serving is cancelled, all connections are closed immediately, whatever they are sending.
+* An error in the application only causes a line in the log.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from email.utils import formatdate
+from typing import TYPE_CHECKING, Self
+from urllib.parse import unquote
+
+import attrs
+import h11
+import trio
+
+from rpcnet._core.addresses import check_setting, format_address, parse_address
+from rpcnet.errors import ConfigError
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Message
+
+_MOST_CONNECTIONS = 64
+_PATIENCE = 10.0
+"""Seconds that the other end may accept no data."""
+_IDLE_SECONDS = 30.0
+"""Seconds that a connection may be open without a complete request."""
+_BUFFER_BYTES = 1 << 18
+"""The kernel's send buffer for one connection."""
+_CHUNK = 1 << 14
+
+log = logging.getLogger("rpcnet.http")
+
+
+@attrs.frozen(eq=False)
+class HttpListener:
+    """A TCP address that accepts connections already."""
+
+    url: str
+    """Where browsers find it, with a final slash."""
+    sockets: list[trio.SocketListener]
+
+    @classmethod
+    async def open(cls, setting: str, bind: str) -> Self:
+        """Listen at an address.
+
+        Args:
+            setting: the name of the address in errors.
+            bind: ``"host:port"``; port 0 picks a free one.
+
+        Raises:
+            ConfigError: the address is invalid, or cannot be bound.
+        """
+        check_setting(setting, bind, is_dialled=False)
+        host, port = parse_address(bind)
+        try:
+            sockets = await trio.open_tcp_listeners(port, host=host)
+        except OSError as error:
+            raise ConfigError(f"{setting} = {bind!r}: {error.strerror or error}") from error
+        return cls(f"http://{format_address((host, sockets[0].socket.getsockname()[1]))}/", sockets)
+
+    async def serve(self, app: ASGIApp) -> None:
+        """Serve an application until cancelled."""
+        places = trio.Semaphore(_MOST_CONNECTIONS)
+
+        async def serve_one(stream: trio.SocketStream) -> None:
+            if places.value:
+                async with places:
+                    stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+                    await _Connection(app, stream).run()
+
+        await trio.serve_listeners(serve_one, self.sockets)
+
+    def close(self) -> None:
+        for listener in self.sockets:
+            listener.socket.close()
+
+
+@attrs.frozen(eq=False)
+class _Connection:
+    """One connection, which carries one request after the other."""
+
+    app: ASGIApp
+    stream: trio.SocketStream
+    http: h11.Connection = attrs.field(factory=lambda: h11.Connection(h11.SERVER))
+
+    async def run(self) -> None:
+        """Answer requests until the connection ends."""
+        try:
+            while isinstance(request := await self._next_request(), h11.Request):
+                await self._answer(request)
+                if not self.http.our_state is self.http.their_state is h11.DONE:
+                    return
+                self.http.start_next_cycle()
+        except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+            pass  # the other end has gone, or is too slow
+        except* Exception:
+            log.exception("a request has failed")
+
+    async def _next_request(self) -> object:
+        try:
+            with trio.fail_after(_IDLE_SECONDS):
+                while (event := self.http.next_event()) is h11.NEED_DATA:
+                    self.http.receive_data(await self.stream.receive_some(_CHUNK))
+        except h11.RemoteProtocolError as error:
+            await self._write(h11.Response(status_code=error.error_status_hint, headers=[("connection", "close")]))
+            return None
+        return event
+
+    async def _write(self, event: h11.Event) -> None:
+        with trio.fail_after(_PATIENCE):
+            await self.stream.send_all(self.http.send(event) or b"")
+
+    async def _answer(self, request: h11.Request) -> None:
+        """Let the application answer a request."""
+        path, _, query = request.target.partition(b"?")
+        scope = {
+            "type": "http",
+            "asgi": {"version": "3.0"},
+            "http_version": request.http_version.decode(),
+            "method": request.method.decode(),
+            "scheme": "http",
+            "path": unquote(path.decode()),
+            "raw_path": path,
+            "query_string": query,
+            "root_path": "",
+            "headers": list(request.headers),
+        }
+        self.http.next_event()  # the end of the request, unless it has a body
+        messages = iter([{"type": "http.request", "body": b"", "more_body": False}])
+
+        async def receive() -> Message:
+            """Return the request, and then wait until the other end has gone."""
+            for message in messages:
+                return message
+            if data := await self.stream.receive_some(_CHUNK):  # the next request
+                self.http.receive_data(data)
+                await trio.sleep_forever()
+            return {"type": "http.disconnect"}
+
+        async def send(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = [*message["headers"], (b"date", formatdate(usegmt=True).encode())]
+                await self._write(h11.Response(status_code=message["status"], headers=headers))
+                return
+            if message.get("body") and request.method != b"HEAD":
+                await self._write(h11.Data(message["body"]))
+            if not message.get("more_body", False):
+                await self._write(h11.EndOfMessage())
+
+        await self.app(scope, receive, send)

@@ -1,0 +1,1 @@
+"""The QUIC engine in Python: everything that knows aioquic."""

@@ -1,0 +1,216 @@
+"""The endpoint on aioquic: finds the connection of each datagram, and admits new ones.
+
+The rules of this file:
+
+* Invalid datagrams are counted and cost no memory: a connection is created only after an authentic first packet.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from rpcnet._net.addresses import Address
+from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
+from rpcnet._net.quic.admission import Verdict
+from rpcnet._net.quic.endpoint import SOON, QuicEndpoint
+from rpcnet._net.quic.first import RetryTokens, packet_number, version_negotiation
+from rpcnet._net.quic.link import LinkHandler, QuicLink
+from rpcnet._net.quic.resets import TOKEN_BYTES
+from rpcnet._net.quic.tickets import Ticket
+
+from .engine import (
+    CID_BYTES,
+    VERSION,
+    ConnectionIdRetired,
+    Engine,
+    HandshakeCompleted,
+    StopSendingReceived,
+    StreamDataReceived,
+    StreamReset,
+    with_ticket,
+)
+from .engine import SessionTicket as EngineTicket
+
+_FIRST_CID_BYTES = range(8, 21)  # RFC 9000, 7.2 and 17.2
+_MAX_CID_BYTES = 20
+
+
+class AioquicEndpoint(QuicEndpoint):
+    """All QUIC connections of one port, driven by aioquic."""
+
+    engine = "aioquic"
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._tokens = RetryTokens()
+
+    def _connect(
+        self, link: QuicLink, configuration: Any, address: Address, ticket: Ticket | None, *, early: bool, now: float
+    ) -> Engine:
+        if ticket is not None:
+            configuration = with_ticket(configuration, cast(EngineTicket, ticket.session), early=early)
+        engine = Engine(
+            configuration, self._route_to(link), keep_ticket=self._identity.keeper(link), resets=self._resets
+        )
+        engine.connect(address, now)
+        return engine
+
+    def receive(self, data: bytes, source: Address, now: float) -> None:
+        first = data[0] & 0xC0 if data else 0
+        if first == 0x40:  # short header
+            link = self._routes.get(data[1 : 1 + CID_BYTES])
+            if link is None:
+                self._receive_unknown(data, source, now)
+                return
+        elif first == 0xC0 and len(data) > 6:  # long header
+            link = self._routes.get(data[6 : 6 + data[5]])
+            if link is None:
+                self._admit(data, source, now)
+                return
+        else:
+            self._count.garbage += 1
+            return
+        self._feed(link, data, source, now)
+
+    def _receive_unknown(self, data: bytes, source: Address, now: float) -> None:
+        """Handle a datagram with a short header and an unknown id, which may be a stateless reset."""
+        token = data[1:][-TOKEN_BYTES:]
+        link = self._routes.get(token)
+        if link is not None and link.closed is None and link.address == source:
+            engine = cast(Engine, link.engine)
+            if engine.reset_token == token:
+                engine.end_by_reset()
+                self._touch(link)
+                return
+        self._answer_unknown(data[1 : 1 + CID_BYTES], self._resets.answer(data), source, now)
+
+    def awaits(self, data: bytes) -> bool:
+        is_long = data[0] & 0x80 and len(data) > 6
+        link = self._routes.get(data[6 : 6 + data[5]] if is_long else data[1 : 1 + CID_BYTES])
+        if link is None or link.proof is not None or link.closed is not None:
+            return False
+        return link.place is None or self._admission.has_room(link.place, data)
+
+    def _feed(self, link: QuicLink, data: bytes, source: Address, now: float) -> None:
+        if link.closed is not None:
+            self._count.datagrams += 1
+            self._repeat_goodbye(link)
+            return
+        if link.proof is None and link.place is not None and not self._admission.take(link.place, data):
+            self._count.refused += 1
+            return
+        self._count.datagrams += 1
+        try:
+            cast(Engine, link.engine).receive_datagram(data, source, now)
+        except Exception:  # noqa: BLE001 - errors that a peer provokes in the engine affect only its own link
+            self._break(link)
+        link.acked = True
+        self._touch(link)
+
+    def _admit(self, data: bytes, source: Address, now: float) -> None:
+        """Process the first packet of a connection that another node opens."""
+        cid = data[6 : 6 + data[5]]
+        version = int.from_bytes(data[1:5], "big")
+        if len(data) < SAFE_DATAGRAM_BYTES or version == 0 or len(cid) not in _FIRST_CID_BYTES:
+            self._count.garbage += 1
+        elif version != VERSION:
+            self._answer_version(data, cid, source)
+        elif data[0] & 0x30:  # not an Initial packet
+            self._count.unknown_connection += 1
+        elif self._is_closed:
+            self._count.refused += 1
+        else:
+            self._judge(cid, data, source, now)
+
+    def _judge(self, cid: bytes, data: bytes, source: Address, now: float) -> None:
+        original = self._tokens.original_destination(data, source, now)
+        is_proved = original is not None
+        verdict = self._admission.judge(source, now, is_proved=is_proved)
+        if verdict is Verdict.ADMIT:
+            if packet_number(data) is not None:
+                self._begin(cid, data, source, now, original)
+            else:
+                self._count.garbage += 1
+        elif verdict is Verdict.RETRY:
+            answer = self._tokens.retry(data, source, now)
+            if answer is None:
+                self._count.garbage += 1
+            else:
+                self._count.retried += 1
+                self._port.send([(answer, source)])
+        else:
+            self._count.refused += 1
+            self._turn_away(data, source, now, is_patient=verdict is Verdict.DELAY)
+
+    def _begin(self, cid: bytes, data: bytes, source: Address, now: float, original: bytes | None) -> None:
+        max_bytes = self._port.max_datagram_bytes(source[0])
+        configuration = self._identity.configuration(is_client=False, max_datagram_bytes=max_bytes)
+        link = self._add_accepted(
+            lambda link: Engine(
+                configuration,
+                self._route_to(link),
+                original_destination=original or cid,
+                retry_source=None if original is None else cid,
+                find_ticket=lambda name: cast("EngineTicket | None", self._identity.find(link, name)),
+                keep_ticket=self._identity.keeper(link),
+                takes_early=self._config.early_data,
+                resets=self._resets,
+            ),
+            source,
+            now,
+            is_proved=original is not None,
+        )
+        self._route_to(link)(cid)
+        self._feed(link, data, source, now)
+
+    def _answer_version(self, data: bytes, cid: bytes, source: Address) -> None:
+        end = 7 + len(cid)
+        size = data[end - 1]
+        if size > _MAX_CID_BYTES:
+            self._count.garbage += 1
+            return
+        self._count.unknown_version += 1
+        self._port.send([(version_negotiation(cid, data[end : end + size]), source)])
+
+    def _settle(self, link: QuicLink, now: float) -> None:
+        engine = cast(Engine, link.engine)
+        self._hand_on_events(link, engine)
+        if engine.ended is not None:
+            self._finish(link, engine.ended)
+            return
+        if link.acked and link.buffered_at_most:
+            link.count(engine.unacknowledged_bytes)
+        if link.has_shrunk or engine.allows_streams:
+            link.report_progress()
+        if link.closed is not None or link.dirty:
+            return
+        if link.closing is not None or engine.has_output or engine.owes_acknowledgement(now):
+            self._flush_soon(link, now)
+        elif link.wake_at > now + SOON:
+            # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires.
+            self._arm(link, now)
+
+    def _hand_on_events(self, link: QuicLink, engine: Engine) -> None:
+        next_event = engine.next_event
+        while (event := next_event()) is not None:
+            if isinstance(event, StreamDataReceived) and link.handler is not None and link.carries_data:
+                link.handler.link_data(link, event.stream_id, event.data, event.end_stream)
+            elif isinstance(event, HandshakeCompleted):
+                if link.closing is None:  # it may have been cancelled just before
+                    self._authenticate(link)
+                if engine.reset_token:  # only a client has one by now
+                    self._route_to(link)(engine.reset_token)
+            elif isinstance(event, ConnectionIdRetired):
+                self._unroute(link, event.connection_id)
+            elif link.handler is not None and link.carries_data:
+                self._hand_on(link, link.handler, event)
+            elif link.handler is None and engine.takes_early and link.closing is None:
+                self._begin_early(link, event)
+
+    def _hand_on(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
+        if isinstance(event, StreamDataReceived):
+            handler.link_data(link, event.stream_id, event.data, event.end_stream)
+        elif isinstance(event, StreamReset):
+            handler.link_reset(link, event.stream_id, event.error_code)
+        elif isinstance(event, StopSendingReceived):
+            handler.link_stopped(link, event.stream_id, event.error_code)

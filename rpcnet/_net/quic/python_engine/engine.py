@@ -1,0 +1,418 @@
+"""The QUIC engine: aioquic, and the few private parts of it that rpcnet needs.
+
+The rules of this file:
+
+* aioquic, including its private names, is used only here, in the files of the fast paths (``fast*.py``) and in
+  ``first.py``. Their tests fail if one of the private names changes its meaning.
+* A private switch requests client certificates, and the engine only checks that the peer holds their key (RFC 8446,
+  4.4.3). It does not check server certificates either (``CERT_NONE``). So nothing that a connection receives may be
+  used before :attr:`Engine.peer_chain` has been verified.
+* An unverified peer can make a connection buffer 32 KiB of handshake per direction, instead of the engine's 512.
+* With a ticket, the peer presents no certificate: knowing the ticket's secret proves its identity. If a server does not
+  know a ticket, it asks for the certificate as usual.
+* If the server rejects early data, the data is dropped with its streams, as if nothing had been sent (RFC 9001, 4.6.2).
+  It is not sent again here, because it may have been meant for the previous server process.
+
+aioquic 1.7 to 1.9 are supported. Where they differ:
+
+* **Receive windows.** From 1.8 on, credit follows delivered data, and the windows double up to 16 times. rpcnet keeps
+  them at their initial size (``FastConnection._open_windows``): 8 MiB per round trip is more than Python can process on
+  any usual path, and a peer that respects its credit then never exceeds what may wait out of order.
+* **Accepted handshakes** end after 10 seconds from 1.9 on. rpcnet removes that limit: ``connect_timeout`` applies.
+* **Stopped streams.** From 1.9 on, there is no ``StopSendingReceived`` if the stream's end was written before. Nothing
+  needs it then: a call is over for its server once the answer is written.
+* **Tickets** are accepted from 1.8 on with another cipher of the same hash, as RFC 8446, 4.2.11, says. rpcnet allows
+  this: the ticket's secret identifies the peer, whatever the cipher. So the server decides whether to ask for a
+  certificate when the ticket has been accepted or rejected, not when it is found.
+* **Gaps.** From 1.9 on, a stream with more than 64 gaps ends its connection. rpcnet allows 1,024, see
+  ``fast_streams.py``.
+* **Key exchange** could be X25519MLKEM768 from 1.9 on. rpcnet keeps X25519, which every released version supports.
+"""
+
+# ruff: noqa: SLF001 - this file knows the private names of the engine
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import ssl
+from collections.abc import Callable
+
+from aioquic import tls
+from aioquic.buffer import Buffer  # type: ignore[attr-defined]
+from aioquic.quic.configuration import QuicConfiguration
+from aioquic.quic.connection import (
+    NetworkAddress,
+    QuicConnectionError,
+    QuicConnectionId,
+    QuicConnectionState,
+    QuicReceiveContext,
+)
+from aioquic.quic.events import (
+    ConnectionIdRetired,
+    HandshakeCompleted,
+    StopSendingReceived,
+    StreamDataReceived,
+    StreamReset,
+)
+from aioquic.quic.packet import (
+    QuicErrorCode,
+    QuicProtocolVersion,
+)
+from aioquic.quic.recovery import QuicPacketSpace
+from aioquic.tls import SessionTicket
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from rpcnet._net.quic.connection import Ended
+from rpcnet._net.quic.resets import ID_BYTES, StatelessResets
+from rpcnet._net.security.certificates import Credentials
+
+from .fast import FastConnection
+
+__all__ = [
+    "ALPN",
+    "CID_BYTES",
+    "CONNECTION_REFUSED",
+    "IDLE_MESSAGE",
+    "VERSION",
+    "Configuration",
+    "ConnectionIdRetired",
+    "Engine",
+    "HandshakeCompleted",
+    "SessionTicket",
+    "StopSendingReceived",
+    "StreamDataReceived",
+    "StreamReset",
+    "configure",
+    "error_name",
+    "with_ticket",
+]
+
+ALPN = "rpcnet/1"
+CID_BYTES = ID_BYTES
+CONNECTION_REFUSED: int = QuicErrorCode.CONNECTION_REFUSED
+"""QUIC's code for a connection that the server rejects."""
+IDLE_MESSAGE = "Idle timeout"
+"""The engine's message when the idle timeout has expired."""
+VERSION: int = QuicProtocolVersion.VERSION_1
+
+Configuration = QuicConfiguration
+"""The engine's settings, from :func:`configure`."""
+
+_MAX_HANDSHAKE_BYTES = 32 << 10
+_RESET_MESSAGE = "the peer has lost this connection, probably in a restart"
+_CIPHERS = [
+    tls.CipherSuite.AES_128_GCM_SHA256,  # half the cost of AES-256 where the CPU has AES
+    tls.CipherSuite.AES_256_GCM_SHA384,
+    tls.CipherSuite.CHACHA20_POLY1305_SHA256,
+]
+_ERRORS = frozenset(QuicErrorCode)
+_CRYPTO_ERRORS = range(QuicErrorCode.CRYPTO_ERROR, QuicErrorCode.CRYPTO_ERROR + 0x100)
+
+_engine_log = logging.getLogger("quic")
+if _engine_log.level == logging.NOTSET:
+    _engine_log.setLevel(logging.ERROR)  # more verbose levels log a line for every packet
+
+
+class Engine(FastConnection):
+    """One QUIC connection, sans-IO: aioquic's five methods, and those that the rest of rpcnet needs.
+
+    Args:
+        configuration: from :func:`configure`.
+        route: called with every connection id that datagrams to this connection may carry.
+        original_destination: on a server, the connection id that the client chose for its first packet.
+        retry_source: on a server, the connection id that it sent to the client together with a token; None without one.
+        find_ticket: on a server, returns the other half of a ticket that the client presents, if it exists.
+        keep_ticket: called with received tickets, or with the sent one; None to use no tickets.
+        takes_early: on a server, whether the sent tickets allow early data.
+        resets: makes the connection ids and their tokens; None for random ones.
+    """
+
+    def __init__(
+        self,
+        configuration: QuicConfiguration,
+        route: Callable[[bytes], None],
+        *,
+        original_destination: bytes | None = None,
+        retry_source: bytes | None = None,
+        find_ticket: Callable[[bytes], SessionTicket | None] | None = None,
+        keep_ticket: Callable[[SessionTicket], None] | None = None,
+        takes_early: bool = False,
+        resets: StatelessResets | None = None,
+    ) -> None:
+        super().__init__(
+            configuration=configuration,
+            original_destination_connection_id=original_destination,
+            retry_source_connection_id=retry_source,
+            session_ticket_fetcher=find_ticket,
+            session_ticket_handler=keep_ticket,
+        )
+        self._takes_early = takes_early
+        self.ended: Ended | None = None
+        """Set once, when nothing more can be sent or received."""
+        self.allows_streams: bool = False
+        """Set whenever the peer allows more streams; the reader resets it."""
+        self.lost_early: bool = False
+        """Set when the peer has rejected early data."""
+        self._route = route
+        self._resets = resets
+        self._renew_ids(self._host_cids)
+        self.host_cid = self._local_initial_source_connection_id = self._host_cids[0].cid
+        route(self.host_cid)
+
+    # --- for the rest of rpcnet
+
+    @property
+    def peer_chain(self) -> list[bytes]:
+        """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified."""
+        certificate, chain = self.tls._peer_certificate, self.tls._peer_certificate_chain
+        return [] if certificate is None else [one.public_bytes(Encoding.DER) for one in (certificate, *chain)]
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether a ticket replaced the certificates."""
+        return self.tls.session_resumed
+
+    @property
+    def can_send_early(self) -> bool:
+        """Whether a client may send early data."""
+        return self._cryptos[tls.Epoch.ZERO_RTT].send.is_valid()
+
+    @property
+    def takes_early(self) -> bool:
+        """Whether a server accepts the client's early data."""
+        return self._state is not QuicConnectionState.FIRSTFLIGHT and self.tls.early_data_accepted
+
+    @property
+    def connection_ids(self) -> list[bytes]:
+        """Every connection id that datagrams to this connection may carry now, except the client's first."""
+        return [issued.cid for issued in self._host_cids]
+
+    @property
+    def reset_token(self) -> bytes:
+        """The end of a datagram with which the peer can say that it has lost this connection; empty if it cannot."""
+        return self._peer_cid.stateless_reset_token or b""
+
+    def end_by_reset(self) -> None:
+        """End the connection, because the peer has sent :attr:`reset_token`."""
+        if self.ended is None:
+            code = QuicErrorCode.INTERNAL_ERROR
+            self.ended = Ended(code, is_application=False, message=_RESET_MESSAGE, by_peer=True, is_silent=True)
+
+    @property
+    def paced_until(self) -> float | None:
+        """The time of the pacer's next packet; None if it delays nothing."""
+        return self._pacing_at
+
+    @property
+    def smoothed_rtt(self) -> float:
+        """Round-trip time in seconds; 0.0 before the first measurement."""
+        return self._loss._rtt_smoothed
+
+    @property
+    def congestion_window(self) -> int:
+        """Bytes that may be in flight."""
+        return self._loss.congestion_window
+
+    @property
+    def bytes_in_flight(self) -> int:
+        return self._loss.bytes_in_flight
+
+    @property
+    def unacknowledged_bytes(self) -> int:
+        """Stream bytes that are not acknowledged, whether sent or not."""
+        return self._table.unacknowledged
+
+    @property
+    def open_streams(self) -> int:
+        """Streams, of both sides, that have not ended in both directions."""
+        return len(self._streams)
+
+    def open_stream(self, *, unidirectional: bool) -> int | None:
+        """Open a stream and return its id; None if the peer allows no more at the moment."""
+        stream_id = self.get_next_available_stream_id(is_unidirectional=unidirectional)
+        limit = self._remote_max_streams_uni if unidirectional else self._remote_max_streams_bidi
+        if stream_id // 4 >= limit:
+            return None
+        self.send_stream_data(stream_id, b"")
+        return stream_id
+
+    def allow_more_streams(self, count: int) -> None:
+        """Allow the peer that many more open streams per direction, in addition to the initial 128.
+
+        When streams end, the engine allows others in their place (RFC 9000, 4.6).
+        """
+        for limit in (self._local_max_streams_bidi, self._local_max_streams_uni):
+            limit.value += count
+
+    def write(self, stream_id: int, data: bytes, *, end: bool) -> bool:
+        """Write to a stream; return False and do nothing if it was reset, stopped or finished."""
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.sender._reset_error_code is not None or stream.sender._buffer_fin is not None:
+            return False
+        stream.sender.write(data, end)
+        return True
+
+    def abandon(self, stream_id: int, code: int) -> None:
+        """Reset the sending half of a stream, if it is open, and free its buffer."""
+        stream = self._streams.get(stream_id)
+        if stream is not None and self._stream_can_send(stream_id):
+            stream.sender.reset(error_code=code)
+
+    def refuse(self, stream_id: int, code: int) -> None:
+        """Ask the peer to stop sending on a stream, if it still may send."""
+        stream = self._streams.get(stream_id)
+        if stream is not None and not stream.receiver.is_finished and self._stream_can_receive(stream_id):
+            stream.receiver.stop(code)
+
+    @property
+    def has_output(self) -> bool:
+        """Whether a flush could send more than an acknowledgement."""
+        return self._table.has_data or self.has_other_output
+
+    # --- changes to the engine's behaviour
+
+    def _initialize(self, peer_cid: bytes) -> None:
+        for space in self._spaces.values():  # a client starts again when a server asks for a token
+            self._lose(space)
+        super()._initialize(peer_cid)
+        self._handshake_deadline = None
+        self.tls._request_client_certificate = not self._is_client
+        self.tls._supported_groups = [tls.Group.X25519]  # otherwise, every dial generates four key pairs
+        if not self._takes_early:
+            self.tls._max_early_data = None
+
+    def _lose(self, space: QuicPacketSpace) -> None:
+        sent = tuple(space.sent_packets.values())
+        self._loss._on_packets_lost(congestion_event=False, now=0.0, packets=sent, space=space)
+
+    def _update_traffic_key(
+        self, direction: tls.Direction, epoch: tls.Epoch, cipher_suite: tls.CipherSuite, secret: bytes
+    ) -> None:
+        if self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.ONE_RTT:
+            self.lost_early = self.can_send_early and not self.tls.early_data_accepted
+            if self.lost_early:
+                self._forget_streams()
+        elif not self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.HANDSHAKE:
+            # Now the ticket is either accepted or rejected; a resumed handshake has no certificate.
+            self.tls._request_client_certificate = not self.tls.session_resumed
+        super()._update_traffic_key(direction, epoch, cipher_suite, secret)
+
+    def _forget_streams(self) -> None:
+        self._lose(self._spaces[tls.Epoch.ONE_RTT])
+        self._renew_streams()
+        self._streams_blocked_bidi.clear()
+        self._streams_blocked_uni.clear()
+        self._streams_blocked_pending = False
+        self._local_next_stream_id_bidi, self._local_next_stream_id_uni = 0, 2
+        self._remote_max_data_used = 0
+
+    def _unblock_streams(self, is_unidirectional: bool) -> None:  # noqa: FBT001 - aioquic's signature
+        super()._unblock_streams(is_unidirectional)
+        self.allows_streams = True
+
+    def _replenish_connection_ids(self) -> None:
+        before = len(self._host_cids)
+        super()._replenish_connection_ids()
+        self._renew_ids(self._host_cids[before:])
+        for connection_id in self.connection_ids:
+            self._route(connection_id)
+
+    def _renew_ids(self, unsent: list[QuicConnectionId]) -> None:
+        """Replace random ids and tokens by those that a later process recognizes."""
+        if self._resets is not None:
+            for issued in unsent:
+                issued.cid = self._resets.new_id()
+                if issued.stateless_reset_token is not None:  # the first id of a client has none
+                    issued.stateless_reset_token = self._resets.token_of(issued.cid)
+
+    def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
+        start = buf.tell()
+        end = buf.pull_uint_var() + buf.pull_uint_var()
+        if end > _MAX_HANDSHAKE_BYTES:
+            raise QuicConnectionError(QuicErrorCode.CRYPTO_BUFFER_EXCEEDED, frame_type, "the handshake is too long")
+        buf.seek(start)
+        super()._handle_crypto_frame(context, frame_type, buf)
+
+    def _close_begin(self, is_initiator: bool, now: float) -> None:  # noqa: FBT001 - aioquic's signature
+        super()._close_begin(is_initiator, now)
+        self._end(by_peer=not is_initiator, is_silent=False)
+
+    def _close_end(self) -> None:
+        super()._close_end()
+        self._end(by_peer=False, is_silent=True)
+
+    def patience(self, now: float) -> tuple[float, float]:
+        """Return how many seconds the connection lasts if the peer stays silent, and the idle timeout."""
+        return (self._close_at or now) - now, self._idle_timeout()
+
+    def is_idle(self, now: float) -> bool:
+        """Return whether the idle timeout has expired on a connection that neither side has closed."""
+        return self._close_event is None and self._close_at is not None and now >= self._close_at
+
+    def end_idle(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
+        """End an idle connection silently; return the datagrams for a peer that still sends."""
+        self.close(reason_phrase=IDLE_MESSAGE)
+        words = self.datagrams_to_send(now)
+        self.ended = Ended(
+            QuicErrorCode.INTERNAL_ERROR, is_application=False, message=IDLE_MESSAGE, by_peer=False, is_silent=True
+        )
+        return words
+
+    def _end(self, *, by_peer: bool, is_silent: bool) -> None:
+        event = self._close_event
+        if self.ended is None and event is not None:
+            is_application = event.frame_type is None
+            self.ended = Ended(event.error_code, is_application, event.reason_phrase, by_peer, is_silent)
+
+
+def configure(
+    credentials: Credentials, *, is_client: bool, max_datagram_bytes: int, window_bytes: int, idle_timeout: float
+) -> QuicConfiguration:
+    """Return the engine's settings for new connections.
+
+    Args:
+        credentials: this side's certificate and key.
+        is_client: whether this side dials.
+        max_datagram_bytes: the largest datagram it sends.
+        window_bytes: bytes that the peer may send before it needs more credit, per stream and in total.
+        idle_timeout: seconds of silence after which the connection ends.
+    """
+    return QuicConfiguration(
+        alpn_protocols=[ALPN],
+        certificate=credentials.certificate,
+        certificate_chain=list(credentials.chain),
+        cipher_suites=_CIPHERS,
+        connection_id_length=CID_BYTES,
+        idle_timeout=idle_timeout,
+        is_client=is_client,
+        max_data=window_bytes,
+        max_datagram_size=max_datagram_bytes,
+        max_stream_data=window_bytes,
+        private_key=credentials.private_key,
+        supported_versions=[VERSION],
+        verify_mode=ssl.CERT_NONE,
+    )
+
+
+def with_ticket(configuration: QuicConfiguration, ticket: SessionTicket, *, early: bool) -> QuicConfiguration:
+    """Return the settings of a client that presents a ticket.
+
+    Args:
+        configuration: from :func:`configure`.
+        ticket: from an earlier connection.
+        early: whether to ask for early data, if the ticket allows it.
+    """
+    shown = ticket if early else dataclasses.replace(ticket, max_early_data_size=None)
+    return dataclasses.replace(configuration, session_ticket=shown)
+
+
+def error_name(code: int) -> str | None:
+    """Return the name of a QUIC error code, or of the TLS alert in it; None if it is unknown."""
+    if code not in _CRYPTO_ERRORS:
+        return QuicErrorCode(code).name.lower() if code in _ERRORS else None
+    alert = code - QuicErrorCode.CRYPTO_ERROR
+    try:
+        return tls.AlertDescription(alert).name
+    except ValueError:
+        return f"alert_{alert}"

@@ -1,0 +1,335 @@
+"""The receiving fast path: handles packets of an established connection without the steps for handshakes.
+
+The rules of this file:
+
+* The fast path is for datagrams with a short header, for the current connection id, on the current, validated path. For
+  any other datagram it stops before anything has changed, and the inherited code starts from the beginning.
+* ACK, STREAM, PING and PADDING frames are read here. The first frame that is of another kind or invalid, or needs more
+  than appending bytes to a stream, goes to the inherited code with the rest of the packet.
+* Packets are recorded in the same way and order as in the inherited code.
+* An acknowledgement waits briefly for data to go out with. A packet out of order is acknowledged immediately, so that
+  the sender learns of a loss early (RFC 9000, 13.2.1), and so is every eighth packet, so that a peer that only sends is
+  not held back (RFC 9000, 13.2.2).
+"""
+
+# ruff: noqa: SLF001 - this file knows the private names of the engine
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+from aioquic import tls
+from aioquic.buffer import Buffer  # type: ignore[attr-defined]
+from aioquic.quic.configuration import QuicConfiguration
+from aioquic.quic.connection import (
+    NetworkAddress,
+    QuicConnection,
+    QuicConnectionError,
+    QuicConnectionState,
+    QuicNetworkPath,
+    QuicReceiveContext,
+)
+from aioquic.quic.events import StreamDataReceived
+from aioquic.quic.recovery import MAX_ACK_RANGES, QuicPacketSpace
+from aioquic.quic.stream import StreamFinishedError
+
+from .fast_packets import PacketKeys, RenewableKeys, read_varint
+from .fast_recovery import PacketRanges, Recovery, read_acknowledgement
+from .fast_streams import GRANTS_BY_DELIVERY, Stream, StreamReceiver, StreamTable
+
+_ONE_RTT = tls.Epoch.ONE_RTT
+_PADDING, _PING, _ACK = 0x00, 0x01, 0x02
+_FIRST_STREAM, _LAST_STREAM = 0x08, 0x0F
+_FIN, _LENGTH, _OFFSET = 0x01, 0x02, 0x04
+_ACK_DELAY = 0.008
+"""Seconds that an acknowledgement waits for data; the peer allows for 25 ms (RFC 9000, 18.2)."""
+_OUT_OF_ORDER_BYTES = 32 << 20
+"""Bytes that may wait for missing ones, or four windows if that is more; above what a peer ever has in flight."""
+_MAX_UNANSWERED = 8
+"""Packets after which the acknowledgement waits no longer."""
+_LEAST_SEALED = 4 + 16  # the longest packet number and the sample after it
+
+
+@attrs.define(eq=False)
+class Established:
+    """What the fast paths need from an established connection."""
+
+    space: QuicPacketSpace
+    """The packet number space of application data."""
+    keys: PacketKeys
+    tickets: Any
+    """Sends TLS messages after the handshake."""
+    loss: Recovery
+    """Tracks packets in flight."""
+    received: PacketRanges
+    """The packets to acknowledge."""
+    idle_timeout: float
+    """The shorter idle timeout of both sides, in seconds."""
+    unanswered: int = 0
+    """Packets since the last acknowledgement."""
+
+
+class ReceivingConnection(QuicConnection):
+    """A connection with a fast path for receiving packets of the common case."""
+
+    _local_max_data_consumed: int  # both exist from aioquic 1.8 on
+    _local_max_data_window: int
+
+    def __init__(
+        self, *, configuration: QuicConfiguration, original_destination_connection_id: bytes | None, **rest: Any
+    ) -> None:
+        self._established: Established | None = None
+        super().__init__(
+            configuration=configuration,
+            original_destination_connection_id=original_destination_connection_id,
+            **rest,
+        )
+        self._ack_delay = _ACK_DELAY
+        self._loss.__class__ = Recovery
+        self._renew_streams()
+
+    def _initialize(self, peer_cid: bytes) -> None:
+        super()._initialize(peer_cid)
+        self._spaces[_ONE_RTT].ack_queue = PacketRanges()
+        keys = self._cryptos[_ONE_RTT]
+        keys.__class__ = RenewableKeys
+        assert isinstance(keys, RenewableKeys)  # noqa: S101 - for the type checker
+        keys.on_change = self._on_keys
+        self._keys = keys
+
+    def _on_keys(self) -> None:
+        """Handle new keys, or a request to use them for the next packet."""
+
+    def _renew_streams(self) -> None:
+        """Start without any streams."""
+        self._streams = self._table = StreamTable(max(_OUT_OF_ORDER_BYTES, 4 * self._configuration.max_data))
+        self._streams_queue.clear()
+
+    def receive_datagram(self, data: bytes, addr: NetworkAddress, now: float) -> None:
+        established = self._established
+        if established is None or not self._receive_fast(established, data, addr, now):
+            super().receive_datagram(data, addr, now)
+            if established is None:
+                self._established = self._establish()
+        if self._table.finished:
+            self._discard_finished()
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether neither side has closed the connection."""
+        return self._state is QuicConnectionState.CONNECTED and not self._close_pending
+
+    def _establish(self) -> Established | None:
+        """Return the data for the fast paths, when the handshake is completely finished."""
+        if not self._handshake_confirmed or self._quic_logger is not None:
+            return None
+        pair = self._cryptos[_ONE_RTT]
+        zero_rtt = self._cryptos[tls.Epoch.ZERO_RTT]
+        early = self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE]
+        for keys in (zero_rtt.recv, zero_rtt.send):
+            if keys.is_valid() and self._spin_highest_pn:  # a 1-RTT packet has come; aioquic 1.7.0 keeps these keys
+                keys.teardown()
+        if (
+            not all(space.discarded for space in early)
+            or not (pair.recv.is_valid() and pair.send.is_valid())
+            or zero_rtt.recv.is_valid()
+            or zero_rtt.send.is_valid()
+        ):
+            return None
+        space = self._spaces[_ONE_RTT]
+        loss, received = self._loss, space.ack_queue
+        assert isinstance(loss, Recovery)  # noqa: S101 - for the type checker
+        assert isinstance(received, PacketRanges)  # noqa: S101 - as above
+        patience = self._configuration.idle_timeout
+        if self._remote_max_idle_timeout is not None:
+            patience = min(patience, self._remote_max_idle_timeout)
+        tickets = self._crypto_streams[_ONE_RTT].sender
+        return Established(space, PacketKeys(pair), tickets, loss, received, patience)
+
+    def _discard_finished(self) -> None:
+        """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
+        for stream_id in self._table.put_away():
+            if (stream_id & 1) == self._is_client:
+                self._stream_limit(stream_id).value += 1
+
+    # --- packets
+
+    def _receive_fast(self, established: Established, data: bytes, addr: NetworkAddress, now: float) -> bool:
+        """Process a datagram of the common case; return False, without any changes, if it is another one."""
+        host_cid = self.host_cid
+        offset = 1 + len(host_cid)
+        path = self._network_paths[0]
+        if (
+            len(data) < offset + _LEAST_SEALED
+            or data[0] & 0xC0 != 0x40
+            or data[1:offset] != host_cid
+            or path.addr != addr
+            or not path.is_validated
+            or not self._is_open
+        ):
+            return False
+        space = established.space
+        opened = established.keys.open(data, offset, space.expected_packet_number)
+        if opened is None:
+            return False
+        first, number, frames = opened
+        largest = space.largest_received_packet
+        if number <= largest and number in space.received_packets:
+            return True  # a duplicate (RFC 9000, 12.3)
+        if number > space.expected_packet_number:
+            space.expected_packet_number = number + 1
+        if number > self._spin_highest_pn:
+            self._spin_bit = bool(first & 0x20) != self._is_client
+            self._spin_highest_pn = number
+        is_eliciting = self._take_payload(established, frames, path, now)
+        if self._is_open:
+            self._record(established, number, now, is_eliciting=is_eliciting)
+        return True
+
+    def _record(self, established: Established, number: int, now: float, *, is_eliciting: bool) -> None:
+        """Record a received packet, to be acknowledged."""
+        space, queue = established.space, established.received
+        self._close_at = now + self._idle_timeout()
+        self._ack_eliciting_sent_since_receipt = False
+        largest = space.largest_received_packet
+        if number > largest:
+            space.largest_received_packet = number
+            space.largest_received_time = now
+        queue.add(number)
+        if len(queue.ranges) > MAX_ACK_RANGES:
+            queue.shift()
+        space.received_packets.add(number)
+        if is_eliciting:
+            established.unanswered += 1
+            if number != largest + 1 or established.unanswered >= _MAX_UNANSWERED:
+                space.ack_at = now
+            elif space.ack_at is None:
+                space.ack_at = now + self._ack_delay
+
+    def _idle_timeout(self) -> float:
+        established = self._established
+        if established is None:
+            return super()._idle_timeout()
+        return max(established.idle_timeout, 3 * established.loss.get_probe_timeout())
+
+    def _take_payload(self, established: Established, frames: bytes, path: QuicNetworkPath, now: float) -> bool:
+        """Process a packet's frames; return whether to acknowledge it. Close the connection if they are invalid."""
+        try:
+            return self._take_frames(established, frames, path, now)
+        except QuicConnectionError as error:
+            self._logger.warning(error)
+            self.close(error_code=error.error_code, frame_type=error.frame_type, reason_phrase=error.reason_phrase)
+            return False
+
+    # --- frames
+
+    def _handle_ack_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
+        if context.epoch is _ONE_RTT:
+            space: Any = self._spaces[_ONE_RTT]
+            space.largest_sent_packet = self._packet_number - 1  # checked from aioquic 1.9 on
+        super()._handle_ack_frame(context, frame_type, buf)
+
+    def _take_frames(self, established: Established, frames: bytes, path: QuicNetworkPath, now: float) -> bool:
+        position, end = 0, len(frames)
+        is_eliciting = False
+        while position < end:
+            kind = frames[position]
+            if _FIRST_STREAM <= kind <= _LAST_STREAM:
+                after = self._take_stream_frame(frames, position, kind)
+                is_eliciting = True
+            elif kind == _ACK:
+                after = self._take_acknowledgement(established, frames, position, now)
+            elif kind == _PADDING:
+                after = end - len(frames[position:].lstrip(b"\0"))
+            elif kind == _PING:
+                after = position + 1
+                is_eliciting = True
+            else:
+                after = None
+            if after is None:
+                break
+            position = after
+        if position < end or not end:
+            context = QuicReceiveContext(_ONE_RTT, self.host_cid, path, None, now, None)
+            is_eliciting |= self._payload_received(context, frames[position:])[0]
+        return is_eliciting
+
+    def _take_acknowledgement(self, established: Established, frames: bytes, position: int, now: float) -> int | None:
+        """Process an ACK frame and return its end; return None, without any changes, if it is invalid."""
+        try:
+            acknowledgement = read_acknowledgement(frames, position)
+        except IndexError:
+            return None
+        if acknowledgement is None or acknowledgement[0][-1].stop > self._packet_number:
+            return None
+        ranges, delay, after = acknowledgement
+        delay <<= self._remote_ack_delay_exponent
+        established.loss.acknowledge(ranges, delay / 1_000_000, now, established.space)
+        return after
+
+    def _take_stream_frame(self, frames: bytes, position: int, kind: int) -> int | None:
+        """Process a STREAM frame that continues its stream and return its end; return None for any other."""
+        try:
+            stream_id, position = read_varint(frames, position + 1)
+            start = 0
+            if kind & _OFFSET:
+                start, position = read_varint(frames, position)
+            after = len(frames)
+            if kind & _LENGTH:
+                length, position = read_varint(frames, position)
+                after = position + length
+        except IndexError:
+            return None
+        if after > len(frames) or position == after:
+            return None
+        stream = self._stream_of(stream_id, kind)
+        if stream is None:
+            return None
+        receiver = stream.receiver
+        stop = start + after - position
+        grown = stop - receiver.highest_offset
+        limit = self._local_max_data
+        if (
+            receiver.is_finished
+            or receiver._final_size is not None
+            or start != receiver._buffer_start
+            or receiver._buffer
+            or grown != after - position
+            or stop > stream.max_stream_data_local
+            or limit.used + grown > limit.value
+        ):
+            return None
+        limit.used += grown
+        if GRANTS_BY_DELIVERY:
+            self._local_max_data_consumed += grown
+        self._append(stream, receiver, frames[position:after], stop, ends=bool(kind & _FIN))
+        return after
+
+    def _append(self, stream: Stream, receiver: StreamReceiver, data: bytes, stop: int, *, ends: bool) -> None:
+        """Take the next bytes of a stream, which end at ``stop``."""
+        receiver._buffer_start = receiver.highest_offset = stop
+        self._events.append(StreamDataReceived(data, ends, stream.stream_id or 0))
+        if ends:
+            receiver._final_size = stop
+            receiver.is_finished = True
+            if stream.sender.is_finished:
+                self._table.finished.append(stream)
+        elif (
+            (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
+            if GRANTS_BY_DELIVERY
+            else stop * 2 > stream.max_stream_data_local
+        ):
+            self._table.has_received(stream)
+
+    def _stream_of(self, stream_id: int, kind: int) -> Stream | None:
+        """Return the stream of a frame, opening it if allowed; None if the inherited code has to report an error."""
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            if (stream_id & 1) != self._is_client:
+                return None
+            try:
+                stream = self._get_or_create_stream(kind, stream_id)
+            except StreamFinishedError:
+                return None
+        return stream if isinstance(stream, Stream) else None

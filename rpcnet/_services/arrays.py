@@ -1,0 +1,238 @@
+"""Arrays of numbers: ``numpy.ndarray``, and ``array.array`` from the standard library.
+
+The rules of this file:
+
+* numpy is no dependency, and nothing here imports it: an annotation can only name its classes if the program has
+  imported it, and no peer can cause an import.
+* A packed array refers to the memory of the original, unless that is not contiguous.
+* An array that arrives uses the memory in which it was received, if that can be modified.
+* Elements keep their type and byte order. Types without numbers, such as text and objects, are rejected.
+"""
+
+from __future__ import annotations
+
+import array
+import sys
+import types
+import typing
+from collections.abc import Iterator
+from typing import Any
+
+import attrs
+
+from .aliases import MAX_NESTING, without_alias
+from .fields import Unsupported
+
+ELEMENTS = {
+    **{f"uint{8 * size}": f"u{size}" for size in (1, 2, 4, 8)},
+    **{f"int{8 * size}": f"i{size}" for size in (1, 2, 4, 8)},
+    **{f"float{8 * size}": f"f{size}" for size in (2, 4, 8)},
+    "bool": "u1",
+    "complex64": "f4",
+    "complex128": "f8",
+    "datetime64": "i8",
+    "timedelta64": "i8",
+}
+"""For each type of element: the kind and size of the numbers that are sent for it."""
+
+_IS_LITTLE = sys.byteorder == "little"
+
+
+def _element_of(typecode: str) -> str:
+    """Return the type of the elements of an ``array.array``."""
+    kind = "float" if typecode in "fd" else "int" if typecode.islower() else "uint"
+    return f"{kind}{8 * array.array(typecode).itemsize}"
+
+
+_TYPECODES = {_element_of(code): code for code in "QqLlIiHhBbfd"}
+"""The type code of ``array.array`` for each type of element that it supports."""
+_ADVICE = "; only numbers, bool, datetime64 and timedelta64 can be sent"
+
+
+@attrs.frozen
+class TypedArray:
+    """An array as it is sent."""
+
+    element: str
+    """One of ``ELEMENTS``; datetime64 and timedelta64 with their unit, as in ``datetime64[ns]``."""
+    data: bytes | bytearray | memoryview = attrs.field(eq=False, repr=False)
+    """The memory of the elements."""
+    shape: tuple[int, ...]
+    by_column: bool = False
+    """Whether the first index changes fastest in memory, as in Fortran."""
+    is_little: bool = True
+    """Whether numbers begin with their lowest byte."""
+
+
+@attrs.frozen
+class ArrayType:
+    """What an annotation demands of an array."""
+
+    elements: tuple[str, ...] = ()
+    """The accepted types of elements; empty if all are."""
+    shape: tuple[int | None, ...] | None = None
+    """The size of each dimension, None for any size; None if the annotation does not specify the dimensions."""
+
+    def check(self, element: str, shape: tuple[int, ...]) -> None:
+        """Check an array.
+
+        Raises:
+            ValueError: it does not match; the message says what was expected.
+        """
+        if self.elements and element.partition("[")[0] not in self.elements:
+            advice = f"; pass value.astype('{self.elements[0]}')" if len(self.elements) == 1 else ""
+            raise ValueError(f"expected an array of {' or '.join(self.elements)}, got one of {element}{advice}")
+        if self.shape is None:
+            return
+        pairs = zip(self.shape, shape, strict=False)
+        if len(shape) != len(self.shape) or any(size not in (None, other) for size, other in pairs):
+            raise ValueError(f"expected an array of shape {show_shape(self.shape)}, got one of {show_shape(shape)}")
+
+
+def show_shape(shape: tuple[int | None, ...]) -> str:
+    """Return a shape as text, with ``*`` for any size."""
+    return f"({', '.join('*' if size is None else str(size) for size in shape)})"
+
+
+# --- annotations
+
+
+def read_array_type(annotation: Any) -> tuple[type, ArrayType] | None:
+    """Return the class of an annotation and its details; None if it is not an array.
+
+    Raises:
+        Unsupported: such arrays cannot be sent.
+    """
+    origin, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if origin is array.array:
+        return array.array, ArrayType(_plain_elements(*arguments), (None,))
+    numpy = sys.modules.get("numpy")
+    if numpy is None or origin is not numpy.ndarray:
+        return None
+    shape, dtype = map(without_alias, (*arguments, Any, Any)[:2])
+    return numpy.ndarray, ArrayType(_elements_of(numpy, dtype), _shape_of(shape))
+
+
+def _plain_elements(kind: Any = Any) -> tuple[str, ...]:
+    """Return the types of elements that an ``array.array`` can have."""
+    if kind not in (Any, int, float):
+        raise Unsupported("an array can only contain int or float")
+    return tuple(
+        name for name in ELEMENTS if name in _TYPECODES and (kind is Any or name.startswith("float") is (kind is float))
+    )
+
+
+def _shape_of(annotation: Any) -> tuple[int | None, ...] | None:
+    sizes = typing.get_args(annotation)
+    if typing.get_origin(annotation) is not tuple or Ellipsis in sizes:
+        return None
+    return tuple(_size_of(without_alias(size)) for size in sizes)
+
+
+def _size_of(annotation: Any) -> int | None:
+    if typing.get_origin(annotation) is not typing.Literal:
+        return None
+    values = typing.get_args(annotation)
+    if len(values) != 1 or type(values[0]) is not int:
+        raise Unsupported("the size of a dimension must be int, or a Literal with one number")
+    return values[0]
+
+
+def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
+    """Return the types of elements that ``numpy.dtype[...]`` accepts; empty for all."""
+    (scalar,) = typing.get_args(dtype) or (Any,)
+    found: dict[str, None] = {}
+    for kind in _kinds_of(scalar):
+        cls = typing.get_origin(kind) or kind
+        if not isinstance(cls, type) or cls in (Any, numpy.generic):
+            return ()
+        names = list(_names_of(numpy, cls))
+        if not names:
+            raise Unsupported(f"arrays of {cls.__name__} cannot be sent{_ADVICE}")
+        found |= dict.fromkeys(names)
+    return tuple(name for name in ELEMENTS if name in found)
+
+
+def _kinds_of(scalar: Any, depth: int = MAX_NESTING) -> list[Any]:
+    """Return the members of a union, or the annotation alone."""
+    scalar = without_alias(scalar)
+    if typing.get_origin(scalar) not in (typing.Union, types.UnionType):
+        return [scalar]
+    if not depth:
+        raise Unsupported("the type of its elements contains itself")
+    return [kind for member in typing.get_args(scalar) for kind in _kinds_of(member, depth - 1)]
+
+
+def _names_of(numpy: Any, cls: type) -> Iterator[str]:
+    for name in ELEMENTS:
+        if issubclass(numpy.dtype(name).type, cls):
+            yield name
+    if cls in (numpy.longlong, numpy.ulonglong):  # where they are not the same class as int64 and uint64
+        yield numpy.dtype(cls).name
+
+
+# --- values
+
+
+def is_array(value: object) -> bool:
+    """Return whether a value is one of the supported arrays."""
+    numpy = sys.modules.get("numpy")
+    return isinstance(value, array.array) or (numpy is not None and isinstance(value, numpy.ndarray))
+
+
+def pack_array(value: Any) -> TypedArray:
+    """Return an array as it is sent, without a copy if it is contiguous.
+
+    Raises:
+        ValueError: it cannot be sent.
+    """
+    if isinstance(value, array.array):
+        if value.typecode in "uw":
+            raise ValueError("an array of characters cannot be sent; pass a str")
+        return TypedArray(_element_of(value.typecode), memoryview(value).cast("B"), (len(value),), is_little=_IS_LITTLE)
+    numpy = sys.modules["numpy"]
+    if type(value) not in (numpy.ndarray, numpy.memmap):
+        name = type(value).__name__
+        raise ValueError(
+            f"expected ndarray, got its subclass {name}, whose own data would be lost; convert it to an ndarray"
+        )
+    element = value.dtype.name
+    code = ELEMENTS.get(element.partition("[")[0])
+    if code is None:
+        raise ValueError(f"an array of {element} cannot be sent{_ADVICE}")
+    by_column = value.flags.f_contiguous and not value.flags.c_contiguous
+    flat = (value.T if by_column else numpy.ascontiguousarray(value)).reshape(-1)
+    is_little = value.dtype.str[0] != ">"
+    return TypedArray(element, flat.view(numpy.uint8).data, value.shape, by_column=by_column, is_little=is_little)
+
+
+def make_array(cls: type | None, typed: TypedArray) -> Any:
+    """Create an array.
+
+    Args:
+        cls: ``numpy.ndarray`` or ``array.array``; None for an ndarray, if the program has imported numpy.
+        typed: the array as it arrived.
+
+    Raises:
+        ValueError: its parts contradict each other, or numpy is missing.
+    """
+    if cls is array.array:
+        return _make_plain(typed)
+    numpy = sys.modules.get("numpy")
+    if numpy is None:
+        raise ValueError("got an array, which needs numpy: install and import it")
+    dtype = numpy.dtype(typed.element).newbyteorder("<" if typed.is_little else ">")
+    found = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
+    if not found.flags.writeable or not found.flags.aligned:
+        found = found.copy()
+    if typed.element == "bool":  # a peer may send other numbers than 0 and 1
+        numpy.not_equal(found.view(numpy.uint8), 0, out=found)
+    return found.reshape(typed.shape, order="F" if typed.by_column else "C")
+
+
+def _make_plain(typed: TypedArray) -> array.array[Any]:
+    found: array.array[Any] = array.array(_TYPECODES[typed.element])
+    found.frombytes(typed.data)
+    if typed.is_little is not _IS_LITTLE:
+        found.byteswap()
+    return found

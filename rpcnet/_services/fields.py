@@ -1,0 +1,362 @@
+"""The fields of attrs classes and dataclasses, and the code that a class runs when an object is created.
+
+The rules of this file:
+
+* An object is rebuilt from its fields, as ``copy`` does. Then the code of the class checks them: converters,
+  validators, ``__post_init__`` or a custom ``__init__``.
+* A class whose code needs more than the fields cannot be rebuilt, and is rejected when a service is declared.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import types
+import typing
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import attrs
+
+from rpcnet._util.introspection import signature_of
+from rpcnet.errors import ApplicationError
+
+_HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
+"""Builtins whose objects contain data besides their fields."""
+_HASH = "_attrs_cached_hash"
+"""Where attrs stores the hash of an object with ``cache_hash=True``; its constructor sets it to None."""
+
+UNSET_KEY = "$rpcnet.unset"
+"""The key beside the fields of a pydantic model that lists those that are sent although they were never set."""
+
+
+class Unsupported(Exception):
+    """An annotation that a service cannot use; the message is the rule.
+
+    Users get it as a ConfigError, which adds the place.
+    """
+
+
+@attrs.frozen(eq=False)
+class Field:
+    """A field of a class."""
+
+    name: str
+    """The name of the field."""
+    annotation: Any
+    """The resolved annotation."""
+    argument: str | None
+    """The name of the constructor's parameter; None if the constructor does not take the field."""
+    default: Any
+    """The default, an :class:`attrs.Factory` for it, or ``attrs.NOTHING``."""
+    is_compared: bool = True
+    """Whether the field counts when objects are compared."""
+    convert: Callable[[Any, Any], Any] | None = None
+    """Takes a value and the object, and returns the value of the field."""
+    validate: Callable[[Any, Any], object] | None = None
+    """Takes the object and a value, and raises an error if the value is invalid."""
+    may_be_absent: bool = False
+    """Whether there are objects without this field, which is not sent then."""
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether an object can be created without it."""
+        return self.argument is None or self.may_be_absent or self.default is not attrs.NOTHING
+
+    def default_for(self, made: Any) -> Any:
+        """Return the default for an object whose earlier fields are set; ``attrs.NOTHING`` if there is none."""
+        default: Any = self.default
+        if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
+            return default.factory(made) if default.takes_self else default.factory()
+        return default
+
+
+@attrs.frozen(eq=False)
+class Model:
+    """How the objects of a class are read and created."""
+
+    fields: Mapping[str, Field]
+    """The fields that are sent."""
+    build: Callable[[dict[str, Any]], Any]
+    """Creates an object from these fields and runs the class's code, which raises an error if they are invalid."""
+    content: Callable[[Any], dict[str, Any]]
+    """Returns the fields of an object for ``build``; raises an error if the object has more, which would be lost."""
+    has_code: bool = False
+    """Whether ``build`` runs code of the application, which may change the fields or the objects inside them."""
+    can_restore: bool = False
+    """Whether a change that this code makes on every run may be undone."""
+    is_validated: bool = False
+    """Whether a library validates the objects, at the sender too."""
+    knows_unset: bool = False
+    """Whether the content may have ``UNSET_KEY``."""
+    private: Callable[[Any], dict[str, Any]] | None = None
+    """Returns the attributes of an object that count in comparisons, but are not sent."""
+
+
+def is_default(value: Any, default: Any) -> bool:
+    """Return whether a default can take the place of a value."""
+    try:
+        return value is default or (type(value) is type(default) and not hasattr(value, "shape") and value == default)
+    except (ValueError, ArithmeticError):  # it contains arrays, or is a signalling NaN
+        return False
+
+
+_READ: weakref.WeakKeyDictionary[type, Mapping[str, Field]] = weakref.WeakKeyDictionary()
+
+
+def read_fields(cls: type) -> Mapping[str, Field]:
+    """Return the fields of an attrs class or dataclass by name.
+
+    They are read once, when the class is first used: by then, all names in its module are defined, and the fields stay
+    known if the class gets the name of another module later.
+
+    Raises:
+        Unsupported: an annotation is missing or contains an undefined name.
+    """
+    fields = _READ.get(cls)
+    if fields is None:
+        fields = _READ[cls] = _resolve(cls)
+    return fields
+
+
+def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
+    """Return the resolved annotations of a class.
+
+    Raises:
+        Unsupported: one of them contains an undefined name.
+    """
+    try:
+        return typing.get_type_hints(cls, include_extras=include_extras)
+    except NameError as error:
+        raise Unsupported(f"{cls.__name__} names {error.name!r}, which is not defined at module level") from None
+
+
+def _resolve(cls: type) -> Mapping[str, Field]:
+    hints = type_hints(cls)
+    found = _attrs_fields(cls, hints) if attrs.has(cls) else _dataclass_fields(cls, hints)
+    return {field.name: field for field in found}
+
+
+def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
+    for each in attrs.fields(cls):
+        yield Field(
+            each.name,
+            _hint(cls, each, hints),
+            each.alias if each.init else None,
+            each.default,
+            bool(each.eq),
+            _converter(each),
+            None if each.validator is None else _validator(each),
+        )
+
+
+def _dataclass_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
+    for each in dataclasses.fields(cls):
+        default: Any = each.default
+        if each.default_factory is not dataclasses.MISSING:
+            default = attrs.Factory(each.default_factory)
+        elif default is dataclasses.MISSING:
+            default = attrs.NOTHING
+        field = Field(each.name, _hint(cls, each, hints), each.name if each.init else None, default, each.compare)
+        yield _with_pydantic(field, cls.__pydantic_fields__.get(each.name)) if is_pydantic_dataclass(cls) else field
+
+
+def is_pydantic_dataclass(cls: type) -> bool:
+    """Return whether a class is a dataclass whose constructor pydantic has generated."""
+    owner = next(base for base in cls.__mro__ if "__init__" in vars(base))
+    return dataclasses.is_dataclass(cls) and "__pydantic_validator__" in vars(owner)
+
+
+def _with_pydantic(field: Field, info: Any) -> Field:
+    """Return a field with the alias and the default from its ``pydantic.Field``."""
+    if info is None:  # pydantic does not know all fields with init=False
+        return field
+    default = attrs.NOTHING if info.is_required() else info.default
+    if info.default_factory is not None:
+        default = attrs.Factory(info.default_factory)
+    argument = info.validation_alias if isinstance(info.validation_alias, str) else field.name
+    is_taken = field.argument is not None and info.init is not False
+    return attrs.evolve(field, argument=argument if is_taken else None, default=default)
+
+
+def _hint(cls: type, field: Any, hints: Mapping[str, Any]) -> Any:
+    if field.init and field.name not in hints:
+        raise Unsupported(f"{cls.__name__}.{field.name} has no annotation")
+    return hints.get(field.name)
+
+
+def _converter(field: Any) -> Callable[[Any, Any], Any] | None:
+    converter = field.converter
+    if converter is None:
+        return None
+
+    def convert(value: Any, made: Any) -> Any:
+        try:
+            return converter.__call__(value, made, field) if is_full else converter(value)
+        except (TypeError, AttributeError):
+            return value  # it expects raw input, such as text, and this value is already converted
+
+    is_full = isinstance(converter, attrs.Converter)
+    return convert
+
+
+def _validator(field: Any) -> Callable[[Any, Any], object]:
+    return lambda made, value: field.validator(made, field, value)
+
+
+@attrs.frozen(eq=False)
+class OwnCode:
+    """The code that a class runs when an object is created, besides storing the fields."""
+
+    run: Callable[[Any], object]
+    """Runs the code for an object whose fields are set."""
+    is_in_constructor: bool
+    """Whether calling the constructor with converted fields stores these and then runs the same code."""
+
+
+def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
+    """Return the code that a class runs when an object is created; None if it only stores the fields.
+
+    Raises:
+        Unsupported: an object cannot be created from its fields alone.
+    """
+    for base in _HOLDERS:
+        if issubclass(cls, base):
+            raise Unsupported(f"it derives from {base.__name__}, and its content is not a field")
+    if inspect.isabstract(cls):
+        raise Unsupported("it is abstract; name the classes that implement it, as in Circle | Square")
+    hook = _hook(cls)
+    is_error = issubclass(cls, ApplicationError)
+    if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
+        return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
+    is_stored = all(field.convert is None and field.argument is not None for field in fields)
+    is_stored = is_stored and (not is_error or cls.__init__ is ApplicationError.__init__)
+    has_setters = _has_own_setattr(cls) or any(_is_property(cls, field.name) for field in fields)
+    if hook is None and is_stored and not has_setters and not any(field.validate for field in fields):
+        return None
+    return OwnCode(_generated_constructor(fields, hook), is_in_constructor=is_stored)
+
+
+def _has_own_setattr(cls: Any) -> bool:
+    method = cls.__setattr__
+    if not isinstance(method, types.FunctionType):
+        return False
+    return not _is_generated(method) and not method.__globals__.get("__name__", "").startswith("attr.")
+
+
+def _is_property(cls: type, name: str) -> bool:
+    found = inspect.getattr_static(cls, name, None)
+    return hasattr(type(found), "__set__") and not isinstance(found, types.MemberDescriptorType)
+
+
+def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
+    """Return how to use an attrs class or a dataclass, of which these fields are sent."""
+    code = own_code(cls, fields.values())
+    build = _caller(cls, fields) if code is None or code.is_in_constructor else _restorer(cls, code.run)
+
+    def content(value: Any) -> dict[str, Any]:
+        return {name: inner for name in fields if (inner := getattr(value, name, nothing)) is not nothing}
+
+    nothing = attrs.NOTHING
+    return Model(fields, build, content, has_code=code is not None, can_restore=True)
+
+
+def _caller(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[str, Any]], Any]:
+    renamed = {name: field.argument for name, field in fields.items() if field.argument != name}
+    if not renamed:
+        return lambda found: cls(**found)
+    return lambda found: cls(**{renamed.get(name) or name: value for name, value in found.items()})
+
+
+def _restorer(cls: type, run: Callable[[Any], object]) -> Callable[[dict[str, Any]], Any]:
+    new, fields = empty_object(cls), tuple(read_fields(cls).values())
+
+    def build(found: dict[str, Any]) -> Any:
+        made = new()
+        for field in fields:
+            value = found[field.name] if field.name in found else field.default_for(made)
+            if value is not attrs.NOTHING:
+                object.__setattr__(made, field.name, value)
+        run(made)
+        return made
+
+    return build
+
+
+def empty_object(cls: type) -> Callable[[], Any]:
+    """Return a function that creates an object without fields, bypassing the constructor."""
+    made_by = (vars(base).get("__new__") for base in cls.__mro__)
+    new = functools.partial(next(each for each in made_by if isinstance(each, types.BuiltinFunctionType)), cls)
+    constructors = (getattr(getattr(cls, name, None), "__code__", None) for name in ("__init__", "__attrs_init__"))
+    if not any(code is not None and _HASH in (*code.co_consts, *code.co_names) for code in constructors):
+        return new
+
+    def make() -> Any:
+        made = new()
+        object.__setattr__(made, _HASH, None)
+        return made
+
+    return make
+
+
+def _is_generated(function: Any) -> bool:
+    code = getattr(function, "__code__", None)
+    return code is not None and (
+        code.co_qualname.startswith("__create_fn__.") or code.co_filename.startswith("<attrs generated ")
+    )
+
+
+def _written_constructor(cls: Any, fields: Iterable[Field]) -> Callable[[Any], object]:
+    if cls.__init__ is object.__init__:
+        return lambda _: None
+    parameters = list(signature_of(cls.__init__).parameters.values())[1:]
+    names = {field.argument or field.name: field.name for field in fields}
+    for parameter in parameters:
+        is_required = parameter.default is parameter.empty and parameter.kind not in (
+            parameter.VAR_POSITIONAL,
+            parameter.VAR_KEYWORD,
+        )
+        if is_required and (parameter.name not in names or parameter.kind is parameter.POSITIONAL_ONLY):
+            raise Unsupported(f"its __init__ needs {parameter.name!r}, which is not a field, so it cannot be recreated")
+    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
+        names = {parameter.name: names[parameter.name] for parameter in parameters if parameter.name in names}
+    return lambda made: made.__init__(**{argument: getattr(made, name) for argument, name in names.items()})
+
+
+def _hook(cls: Any) -> Callable[[Any], object] | None:
+    if attrs.has(cls):
+        attrs_hook: Callable[[Any], object] | None = getattr(cls, "__attrs_post_init__", None)
+        return attrs_hook
+    hook = getattr(cls, "__post_init__", None)
+    if hook is None:
+        return None
+    arguments = []
+    for field in cls.__dataclass_fields__.values():
+        if field._field_type is dataclasses._FIELD_INITVAR:  # type: ignore[attr-defined]  # noqa: SLF001
+            if field.default is dataclasses.MISSING:
+                raise Unsupported(
+                    f"its __post_init__ needs {field.name!r}, an InitVar, which objects do not store; give it a default"
+                )
+            arguments.append(field.default)
+    return (lambda made: hook(made, *arguments)) if arguments else hook
+
+
+def _generated_constructor(fields: Iterable[Field], hook: Callable[[Any], object] | None) -> Callable[[Any], object]:
+    converters = [(field.name, field.convert) for field in fields if field.convert is not None]
+    validators = [(field.name, field.validate) for field in fields if field.validate is not None]
+    if hook is not None and not converters and not validators:
+        return hook
+
+    def run(made: Any) -> None:
+        for name, convert in converters:
+            if hasattr(made, name):
+                object.__setattr__(made, name, convert(getattr(made, name), made))
+        for name, validate in validators:
+            if hasattr(made, name):
+                validate(made, getattr(made, name))
+        if hook is not None:
+            hook(made)
+
+    return run

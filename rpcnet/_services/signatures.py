@@ -1,0 +1,361 @@
+"""From a marked function to the definition of a method: which signatures are allowed.
+
+The rules of this file:
+
+* Anything unsupported is rejected; the error names the class, method, parameter and rule.
+* The shape follows from the annotations. At most one parameter is a stream of requests; it has no default. A stream is
+  an ``AsyncIterator``, ``AsyncIterable`` or ``AsyncGenerator``, and in functions that run in threads the same without
+  ``Async``.
+* A plain ``def`` runs in a thread. If it returns an async iterator, it does not block, and runs like an ``async def``.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import re
+import types
+import typing
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from rpcnet._util.introspection import own_annotations, signature_of
+from rpcnet.errors import ApplicationError, ConfigError
+from rpcnet.selectors import Selector
+
+from .annotations import Unsupported, check_annotation, class_fields, is_plain_stream, is_stream, show, stream_item
+from .binding import default_of, misplaced
+from .constraints import is_dependency, is_field_info, with_constraints
+from .definitions import Kind, MethodDefinition, Parameter, Requirement, Shape
+from .direct import answers_with_stream, is_covered, streams_from_thread, written
+from .fields import read_fields
+
+logger = logging.getLogger("rpcnet.rpc")
+
+MAX_NAME_LENGTH = 128
+"""Maximum characters of a service's or method's name, because every call contains them."""
+
+
+@attrs.frozen
+class Mark:
+    """The options of ``@rpc``."""
+
+    idempotent: bool = False
+    """Whether running it twice is harmless."""
+    raises: tuple[type[ApplicationError], ...] = ()
+    """The declared errors."""
+    asyncio: bool = False
+    """Whether it runs under trio-asyncio."""
+    allow: Selector | None = None
+    """A selector for the tags of allowed callers."""
+
+
+def names_in(cls: type) -> Mapping[str, type]:
+    """Return the names that annotations in a class may use in addition to those of its module."""
+    # Methods are not included: one called "list" must not hide the type from the other methods.
+    inner = {name: member for name, member in vars(cls).items() if isinstance(member, type)}
+    return {**inner, cls.__name__: cls}
+
+
+def define(  # noqa: PLR0917 - one caller, which passes them all
+    cls: type, service_name: str, name: str, member: types.FunctionType, mark: Mark, names: Mapping[str, type]
+) -> MethodDefinition:
+    """Read the definition of one marked method of a class.
+
+    Args:
+        cls: the class.
+        service_name: the name of the service.
+        name: the name of the method.
+        member: the method.
+        mark: the options of ``@rpc``.
+        names: the result of :func:`names_in` for the class.
+
+    Raises:
+        ConfigError: its name, its signature, an annotation or a declared error is not supported.
+    """
+    where = f"{cls.__name__}.{name}"
+    check_name(name, where)
+    if name.startswith("_"):
+        raise ConfigError(f"{where}: the name of an rpc must not begin with an underscore")
+    if is_covered(member):
+        raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
+    function = written(member)
+    if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
+        raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
+    hints = _resolve(function, names, where)
+    hints |= _constrained(function, names, where)
+    result, streams_results = _result(function, hints, where)
+    parameters, stream = _parameters(cls, function, hints, where)
+    shape = Shape.of(requests=stream is not None, results=streams_results)
+    _check_errors(mark.raises, where)
+    kind = _kind(function, shape, mark, where)
+    _check_streams(hints, kind, where)
+    return MethodDefinition(
+        name=name,
+        service_name=service_name,
+        shape=shape,
+        parameters=parameters,
+        result=result,
+        idempotent=mark.idempotent,
+        kind=kind,
+        raises=mark.raises,
+        allow=mark.allow,
+        requests=None if stream is None else stream[1].annotation,
+        requests_name="" if stream is None else stream[1].name,
+        requests_index=None if stream is None else stream[0],
+        first_keyword=_first_keyword(function),
+    )
+
+
+def check_name(name: object, where: str) -> None:
+    """Reject a name of a service or method that is not an identifier, or is too long."""
+    if not isinstance(name, str) or not name.isidentifier():
+        raise ConfigError(f"{where} {name!r}: must be letters, digits and underscores, not beginning with a digit")
+    if len(name) > MAX_NAME_LENGTH:
+        raise ConfigError(f"{where}: {len(name)} characters long, at most {MAX_NAME_LENGTH} are allowed")
+
+
+def is_ours(cls: type) -> bool:
+    """Whether a class belongs to rpcnet itself; only then may the name of its service contain a dot."""
+    return cls.__module__.partition(".")[0] == "rpcnet"
+
+
+# --- annotations
+
+
+def _resolve(
+    function: Callable[..., Any], names: Mapping[str, type], where: str, *, include_extras: bool = False
+) -> dict[str, Any]:
+    holder = types.SimpleNamespace(__annotations__=own_annotations(function), __wrapped__=function)
+    try:
+        return typing.get_type_hints(holder, localns=dict(names), include_extras=include_extras)
+    except NameError as error:
+        word = re.compile(rf"\b{re.escape(str(error.name))}\b")
+        texts = own_annotations(function).items()
+        holders = [name for name, text in texts if word.search(str(text))]
+        place = _place(where, holders[0]) if holders else where
+        raise ConfigError(
+            f"{place}: {error.name!r} is not defined at module level, so its annotation cannot be read"
+        ) from None
+    except (TypeError, SyntaxError) as error:
+        raise ConfigError(f"{where}: its annotations cannot be read: {error}") from None
+
+
+def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
+    """Return the annotations that have constraints, in themselves or in a default such as ``Field(ge=1)``."""
+    parameters = signature_of(function).parameters
+    found = {}
+    for name, hint in _resolve(function, names, where, include_extras=True).items():
+        place, parameter = _place(where, name), parameters.get(name)
+        declared, default = (None, None) if parameter is None else (parameter.default, default_of(parameter))
+        if any(map(is_dependency, (declared, *getattr(hint, "__metadata__", ())))):
+            logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", place)
+        full = typing.Annotated[hint, declared] if is_field_info(declared) else hint
+        try:
+            found[name] = with_constraints(full, place, converts=name != "return", default=default)
+        except Unsupported as error:
+            raise ConfigError(f"{place}: {show(hint)} is not supported: {error}") from None
+    return {name: annotation for name, annotation in found.items() if annotation is not None}
+
+
+def _place(where: str, name: str) -> str:
+    return f"{where}: the result" if name == "return" else f"{where}: parameter {name!r}"
+
+
+def _result(function: Callable[..., Any], hints: Mapping[str, Any], where: str) -> tuple[Any, bool]:
+    """Return the annotation of the result, or of one of its items, and whether it is a stream."""
+    place = _place(where, "return")
+    if "return" not in hints:
+        raise ConfigError(f"{place} has no annotation; write -> None if there is none, or -> Any for plain data")
+    annotation = hints["return"]
+    streams = is_stream(annotation)
+    if inspect.isasyncgenfunction(function) and not streams:
+        raise ConfigError(f"{place}: an async generator returns a stream; write AsyncIterator[{show(annotation)}]")
+    if inspect.isgeneratorfunction(function) and not streams:
+        raise ConfigError(f"{place}: a generator returns a stream; write Iterator[{show(annotation)}]")
+    result = stream_item(annotation, place) if streams else annotation
+    check_annotation(result, place)
+    return result, streams
+
+
+def _kind(function: Callable[..., Any], shape: Shape, mark: Mark, where: str) -> Kind:
+    if mark.asyncio:
+        if shape is not Shape.UNARY or not inspect.iscoroutinefunction(function):
+            raise ConfigError(f"{where}: asyncio=True is for an async def that takes and returns values, no streams")
+        return Kind.ASYNCIO
+    if inspect.iscoroutinefunction(function) or (shape.streams_results and not streams_from_thread(function)):
+        return Kind.ASYNC
+    return Kind.THREAD
+
+
+def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
+    """Reject plain iterators in a function that runs in Trio, and async ones in a thread."""
+    for name, annotation in hints.items():
+        if not is_stream(annotation) or is_plain_stream(annotation) is (kind is Kind.THREAD):
+            continue
+        place, item = _place(where, name), show(stream_item(annotation, _place(where, name)))
+        if kind is Kind.THREAD:
+            raise ConfigError(f"{place}: a plain def runs in a thread; write Iterator[{item}], or async def")
+        raise ConfigError(f"{place}: a plain iterator would block the event loop; write AsyncIterator[{item}]")
+
+
+# --- parameters
+
+
+_SELF_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.POSITIONAL_ONLY)
+
+_KIND_RULES = {
+    inspect.Parameter.VAR_POSITIONAL: "*args is not supported; take a list",
+    inspect.Parameter.VAR_KEYWORD: "**kwargs is not supported; take a dict",
+    inspect.Parameter.POSITIONAL_ONLY: "positional-only parameters are not supported; remove the '/'",
+}
+
+
+def _first_keyword(function: Callable[..., Any]) -> int | None:
+    kinds = [parameter.kind for parameter in signature_of(function).parameters.values()][1:]
+    return kinds.index(inspect.Parameter.KEYWORD_ONLY) if inspect.Parameter.KEYWORD_ONLY in kinds else None
+
+
+def _parameters(
+    cls: type, function: Callable[..., Any], hints: Mapping[str, Any], where: str
+) -> tuple[tuple[Parameter, ...], tuple[int, Parameter] | None]:
+    """Return the value parameters, and the stream parameter with its position."""
+    declared = list(signature_of(function).parameters.values())
+    if not declared or declared[0].kind not in _SELF_KINDS:
+        raise ConfigError(f"{where}: the first parameter must be self")
+    first = declared[0].name
+    if first != "self" and first in hints and not (isinstance(hints[first], type) and issubclass(cls, hints[first])):
+        raise ConfigError(f"{where}: the first parameter must be self, but is {first!r}, which has an annotation")
+    values: list[Parameter] = []
+    stream: tuple[int, Parameter] | None = None
+    for index, parameter in enumerate(declared[1:]):
+        read = _parameter(parameter, hints, where)
+        if not is_stream(hints[parameter.name]):
+            values.append(read)
+        elif not all(value.is_required for value in values):
+            raise ConfigError(f"{_place(where, read.name)}: a stream must come before the parameters with defaults")
+        elif stream is None:
+            stream = index, read
+        else:
+            raise ConfigError(
+                f"{_place(where, read.name)}: {stream[1].name!r} is already a stream, and only one is allowed"
+            )
+    return tuple(values), stream
+
+
+def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: str) -> Parameter:
+    place = _place(where, parameter.name)
+    if parameter.kind in _KIND_RULES:
+        raise ConfigError(f"{place}: {_KIND_RULES[parameter.kind]}")
+    if parameter.name not in hints:
+        raise ConfigError(f"{place} has no annotation")
+    annotation = hints[parameter.name]
+    default = default_of(parameter)
+    if is_stream(annotation):
+        annotation = stream_item(annotation, place)
+        if default is not Requirement.REQUIRED:
+            raise ConfigError(f"{place}: a stream cannot have a default")
+    check_annotation(annotation, place)
+    return Parameter(parameter.name, annotation, default)
+
+
+# --- errors
+
+
+def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
+    names: dict[str, None] = {}
+    for error in errors:
+        if error.__name__ in names:
+            raise ConfigError(f"{where}: raises: two errors are called {error.__name__}")
+        names[error.__name__] = None
+        place = f"{where}: raises {error.__name__}"
+        try:
+            fields = class_fields(error)
+            if error.__init__ is not ApplicationError.__init__ and not any(field.argument for field in fields.values()):
+                fields = read_fields(error)  # the attributes set by its __init__ are all its data, so all must be sent
+        except Unsupported as problem:
+            raise ConfigError(f"{place}: {problem}") from None
+        for name, field in fields.items():
+            if name == "message" and field.annotation is not str:
+                raise ConfigError(f"{place}: field 'message' must be a str")
+            check_annotation(field.annotation, f"{place}, field {name!r}")
+
+
+# --- overrides
+
+
+def check_override(cls: type, contract: type, method: MethodDefinition, marks: Sequence[Mark]) -> MethodDefinition:
+    """Return the definition of a method that a class overrides without being a contract itself.
+
+    The kind is that of the override. Its ``allow`` applies in addition to that of the contract.
+
+    Args:
+        cls: the class.
+        contract: the class that declares the method.
+        method: the method as declared.
+        marks: the options of ``@rpc`` on the override and on those that it overrides below the contract, the latest
+            first.
+
+    Raises:
+        ConfigError: the override does not fit the contract.
+    """
+    where = f"{cls.__name__}.{method.name}"
+    member = getattr(cls, method.name)
+    if not isinstance(member, types.FunctionType) or is_covered(member):
+        raise ConfigError(f"{where}: must be a plain method, with no decorator above @rpc")
+    function = written(member)
+    _check_fit(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
+    name = misplaced(function, method)
+    if name is not None:
+        order = ", ".join(method.names)
+        raise ConfigError(
+            f"{_place(where, name)} is at another position than in {contract.__name__}, which has {order}"
+        )
+    mark = marks[0] if marks else Mark(asyncio=method.kind is Kind.ASYNCIO)
+    _check_promises(mark, method, contract.__name__, where)
+    kind = _kind(function, method.shape, mark, where)
+    _check_streams(_streams_of(cls, function, kind), kind, where)
+    allow = functools.reduce(both, [mark.allow for mark in marks], method.allow)
+    return attrs.evolve(method, kind=kind, allow=allow)
+
+
+def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:
+    """Return the annotations to check in an override, which may also have none, or ones that cannot be read."""
+    try:
+        hints = _resolve(function, names_in(cls), "")
+    except ConfigError:
+        return {}
+    return hints if kind is Kind.THREAD else {name: hints[name] for name in hints if name == "return"}
+
+
+def both(first: Selector | None, second: Selector | None) -> Selector | None:
+    """Return a selector that requires everything that two selectors require."""
+    if first is None or second is None:
+        return second if first is None else first
+    return Selector(first.terms + second.terms)
+
+
+def _check_fit(
+    function: Callable[..., Any], method: MethodDefinition, like: str, where: str, *, is_wrapped: bool
+) -> None:
+    streams = answers_with_stream(function)
+    if method.shape.streams_results:
+        if "return" in own_annotations(function) and streams is False:
+            raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
+    elif streams or not (
+        # A plain def that @rpc has not made awaitable is only awaitable on the server.
+        inspect.iscoroutinefunction(function) or is_wrapped or method.kind is Kind.THREAD
+    ):
+        raise ConfigError(f"{where}: must be an async def, {like}")
+
+
+def _check_promises(mark: Mark, method: MethodDefinition, contract: str, where: str) -> None:
+    """Reject an override that promises something that callers cannot know."""
+    if mark.idempotent and not method.idempotent:
+        raise ConfigError(f"{where}: idempotent=True belongs to {contract}.{method.name}, where callers see it")
+    for error in mark.raises:
+        if error not in method.raises:
+            raise ConfigError(f"{where}: {error.__name__} belongs to {contract}.{method.name}, where callers see it")

@@ -1,0 +1,351 @@
+"""Streams between Trio tasks and plain functions, which run in worker threads.
+
+The rules of this file:
+
+* A function runs in one thread from its first value to its last, so it may use objects that belong to a thread, such as
+  a database cursor. It holds its place among the node's threads for that time.
+* The values of a generator are encoded in its thread, which may run up to ``AHEAD_BYTES`` ahead of the reader. Waking
+  the other side costs more than a small value does, so it happens once for all values that are ready.
+* Between two values, the thread notices a cancellation. Then the generator is closed, also in its thread.
+* A caller's iterator may wait for its next value forever, as ``iter(queue.get, None)`` does. Its thread is abandoned,
+  so that the call can end. A handler's thread is not, because it counts towards the node's limit.
+"""
+
+from __future__ import annotations
+
+import array
+import gc
+import inspect
+import sys
+import types
+from collections import deque
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Sequence,
+)
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Generic, TypeVar
+
+import trio
+
+from rpcnet._util.threads import Portal, has_real_threads, run_abandonable, run_with_portal
+from rpcnet.files import blocks_of, opened_file
+
+from .arrays import is_array
+
+T = TypeVar("T")
+_T_co = TypeVar("_T_co", covariant=True)
+
+AHEAD_BYTES = 64 << 10
+"""Encoded bytes, with 64 more for each value, that a generator may be ahead of the task that reads them."""
+_OVERHEAD = 64
+_NEXT_VALUE_TIMEOUT = 0.2
+"""Seconds that an iterator has to return its next value after its reader has left, before it is abandoned."""
+CLOSE_TIMEOUT = 5.0
+"""Seconds that an iterator has to close itself."""
+_MAX_SEARCHED = 200
+_COLLECTIONS: tuple[Any, ...] = ([], (), range(0), set(), frozenset(), deque(), array.array("b"), {}, "", b"")
+_IN_MEMORY = frozenset(
+    type(values).__iter__
+    for collection in (*_COLLECTIONS, {}.keys(), {}.values(), {}.items())
+    for values in (collection, iter(collection))
+)
+
+
+def is_in_memory(values: object) -> bool:
+    """Return whether an iterable only hands out existing values, so that iterating cannot block or change them."""
+    return getattr(type(values), "__iter__", None) in _IN_MEMORY or is_array(values)
+
+
+def may_move_to_thread(values: object) -> bool:
+    """Return whether an iterable may run in another thread: not if it uses sqlite3 or Trio, which refuse that.
+
+    Only the objects close to the iterable are searched: its attributes, variables and arguments, and theirs. Trio can
+    be reached from many objects, so it only counts if the code of a generator names it.
+    """
+    sqlite3 = sys.modules.get("sqlite3")
+    found = [values]
+    for value in found:
+        if sqlite3 is not None and issubclass(type(value), (sqlite3.Cursor, sqlite3.Connection)):
+            return False
+        if type(value) is types.GeneratorType and _uses_trio(value):
+            return False
+        found += _used_by(value)[: _MAX_SEARCHED - len(found)]
+    return True
+
+
+def _uses_trio(generator: Any) -> bool:
+    """Return whether a variable of a generator, or an attribute of one that its code names, is a part of Trio."""
+    names, found = generator.gi_code.co_names, _used_by(generator)
+    if "from_thread" in names:  # it is written for a thread
+        return False
+    found += [inspect.getattr_static(value, name, None) for value in found if value is not None for name in names]
+    return any(map(_is_of_trio, found))
+
+
+def _is_of_trio(value: Any) -> bool:
+    kind = type(value)
+    if kind is types.MethodType:
+        return _is_of_trio(value.__self__)
+    module = value.__name__ if kind is types.ModuleType else (value if kind is types.FunctionType else kind).__module__
+    return f"{module}.".startswith("trio.")
+
+
+def _used_by(value: Any) -> list[object]:
+    kind = type(value)
+    if kind is types.GeneratorType and value.gi_frame is not None:
+        frame = value.gi_frame
+        return [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+    if issubclass(kind, (type, types.ModuleType, types.FunctionType)):  # through these, everything can be reached
+        return []
+    is_large = kind in (list, tuple, set, dict, deque) and len(value) > _MAX_SEARCHED // 4
+    return [] if is_large else [other for other in gc.get_referents(value)[:_MAX_SEARCHED] if gc.is_tracked(other)]
+
+
+class ValuesForThread(Iterator[T]):
+    """An iterator for a thread, whose values come from a Trio task.
+
+    Args:
+        portal: runs functions in Trio.
+        receive: waits for the next values, and returns none after the last.
+    """
+
+    def __init__(self, portal: Portal, receive: Callable[[], Awaitable[Sequence[T]]]) -> None:
+        self._portal = portal
+        self._receive = receive
+        self._values: deque[T] = deque()
+        self._is_over = False
+
+    def __next__(self) -> T:
+        """Wait for the next value and return it.
+
+        Raises:
+            trio.Cancelled: the call has been cancelled.
+            StatusError: the error that ended the values.
+        """
+        if not self._values:
+            if not self._is_over:
+                self._values.extend(self._portal.run(self._receive))
+            if not self._values:
+                self._is_over = True
+                raise StopIteration
+        return self._values.popleft()
+
+
+def one_by_one(values: AsyncIterable[T]) -> Callable[[], Awaitable[Sequence[T]]]:
+    """Return a function that waits for the next value of any async iterable, for :class:`ValuesForThread`."""
+    iterator: AsyncIterator[T] | None = None
+
+    async def receive() -> Sequence[T]:
+        nonlocal iterator
+        iterator = aiter(values) if iterator is None else iterator
+        try:
+            return [await anext(iterator)]
+        except StopAsyncIteration:
+            return []
+
+    return receive
+
+
+@asynccontextmanager
+async def values_from_thread(
+    start: Callable[[Portal], object],
+    encode: Callable[[Any], bytes] | None = None,
+    *,
+    limiter: trio.CapacityLimiter | None = None,
+    may_abandon: bool = False,
+    wanted: Callable[[], int] = lambda: 1,
+) -> AsyncGenerator[AsyncIterator[Any], None]:
+    """Run a plain function that returns an iterable in a thread, and yield its values as an async iterator.
+
+    Leaving the block early ends the function after its current value. The block ends when the thread does.
+
+    Args:
+        start: the function; it is called in the thread.
+        encode: turns each value into bytes, in the thread. Without it, the next value is only computed when it is
+            requested, because the generator may change a value that it has yielded.
+        limiter: limits how many threads run.
+        may_abandon: whether the block ends without the thread if the current value takes long. The thread then drops
+            that value. It does not count towards ``limiter``.
+        wanted: without ``encode``, returns how many values to compute when the reader requests one.
+
+    Raises:
+        TypeError: the function returns something else.
+    """
+    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted)
+    failure: BaseException | None = None
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(values.run, start, limiter, may_abandon)
+            try:
+                yield values
+            except BaseException as error:  # noqa: BLE001 - raised again below, outside the nursery
+                failure = error
+            values.leave()
+            nursery.cancel_scope.cancel("the stream was left")
+    except trio.Cancelled as cancelled:
+        failure = failure or cancelled
+    try:
+        if failure is not None:
+            raise failure
+    finally:
+        if values.error is not None:  # the generator failed while it was closed
+            raise values.error
+
+
+class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
+    """The values of one function; its thread adds them, and one task takes them."""
+
+    def __init__(self, encode: Callable[[Any], bytes] | None, wanted: Callable[[], int]) -> None:
+        self._encode = encode
+        self._wanted = wanted
+        self._n_wanted = 0
+        self._values: deque[Any] = deque()
+        # Each is changed in one thread only.
+        self._added = self._taken = 0
+        self._is_announced = False
+        self._is_over = self._is_waiting = self._is_abandoned = False
+        self._news, self._request = trio.Event(), trio.Event()
+        self._closing, self._ended = trio.Event(), trio.Event()
+        self.error: Exception | None = None
+        """The error that ended the function, until the reader gets it."""
+
+    async def __anext__(self) -> _T_co:
+        """Return the next value. A checkpoint if it waits; cancelling it loses no value."""
+        if self._is_waiting:
+            raise trio.BusyResourceError("another task reads this stream")
+        while not self._values:
+            if self._is_over:
+                error, self.error = self.error, None
+                raise error or StopAsyncIteration
+            self._news = trio.Event()
+            self._is_waiting = True
+            self._request.set()
+            try:
+                await self._news.wait()
+            finally:
+                self._is_waiting = False
+        value = self._values.popleft()
+        if self._encode is not None:
+            self._taken += len(value) + _OVERHEAD
+            if self._added - self._taken <= AHEAD_BYTES // 2:
+                self._request.set()
+        return value  # type: ignore[no-any-return]
+
+    def leave(self) -> None:
+        """Stop giving values to readers."""
+        self._values.clear()
+        self._is_over = True
+
+    async def run(
+        self,
+        start: Callable[[Portal], object],
+        limiter: trio.CapacityLimiter | None,
+        may_abandon: bool,  # noqa: FBT001 - start_soon takes no keywords
+    ) -> None:
+        """Run the function until it ends or is cancelled."""
+        try:
+            if may_abandon and has_real_threads():
+                await self._run_abandonable(start)
+            else:
+                await run_with_portal(lambda portal: self._produce(portal, start), limiter=limiter)
+        except Exception as error:  # noqa: BLE001 - the reader gets it, after the values
+            self.error = error
+        finally:
+            self._is_over = True
+            self._news.set()
+
+    async def _run_abandonable(self, start: Callable[[Portal], object]) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            await run_abandonable(lambda portal: self._produce_and_report(portal, start))
+        except trio.Cancelled:
+            self._is_abandoned = True
+            self._request.set()
+            for event, timeout in ((self._closing, _NEXT_VALUE_TIMEOUT), (self._ended, CLOSE_TIMEOUT)):
+                with trio.move_on_after(timeout, shield=True):
+                    await event.wait()
+                if not event.is_set():
+                    break
+            raise
+
+    # --- in the thread
+
+    def _produce_and_report(self, portal: Portal, start: Callable[[Portal], object]) -> None:
+        try:
+            self._produce(portal, start, self._closing.set)
+        except Exception as error:  # noqa: BLE001 - an abandoned thread has no other way to report it
+            self.error = error
+        finally:
+            _report(portal, self._closing.set)
+            _report(portal, self._ended.set)
+
+    def _produce(
+        self, portal: Portal, start: Callable[[Portal], object], on_closing: Callable[[], None] | None = None
+    ) -> None:
+        values = start(portal)
+        if not isinstance(values, Iterable) or isinstance(values, (str, bytes, bytearray)):
+            raise TypeError(f"expected an iterator, got {type(values).__name__}")
+        file = opened_file(values)
+        iterator = iter(values) if file is None else blocks_of(file)
+        try:
+            if self._encode is None:
+                portal.run(self._wait_for_request)
+                trio.from_thread.check_cancelled()
+            for value in iterator:
+                self._add(portal, value)
+        finally:
+            if on_closing is not None:
+                _report(portal, on_closing)
+            close = getattr(iterator, "close", None)
+            if close is not None:
+                close()
+            if file is not None:
+                file.close()
+
+    def _add(self, portal: Portal, value: object) -> None:
+        if self._encode is None:
+            self._n_wanted -= 1
+            must_wait = self._n_wanted <= 0
+        else:
+            value = self._encode(value)
+            self._added += len(value) + _OVERHEAD
+            must_wait = self._added - self._taken > AHEAD_BYTES
+        trio.from_thread.check_cancelled()
+        self._values.append(value)
+        if not self._is_announced:
+            self._is_announced = True
+            portal.run_soon(self._announce)
+        if must_wait:
+            portal.run(self._wait_for_request)
+            trio.from_thread.check_cancelled()
+
+    # --- in Trio, for the thread
+
+    def _announce(self) -> None:
+        self._is_announced = False  # before the reader looks, so that no value is missed
+        self._news.set()
+
+    async def _wait_for_request(self) -> None:
+        """Wait until the reader has taken enough or, without encoding, waits for the next value."""
+        while self._is_ahead() and not self._is_abandoned:
+            self._request = trio.Event()
+            await self._request.wait()
+        self._n_wanted = self._wanted()
+
+    def _is_ahead(self) -> bool:
+        if self._encode is None:
+            return bool(self._values) or not self._is_waiting
+        return self._added - self._taken > AHEAD_BYTES // 2
+
+
+def _report(portal: Portal, function: Callable[[], object]) -> None:
+    """Run a function in the event loop, unless the thread has outlived the loop."""
+    with suppress(trio.RunFinishedError):
+        portal.run_soon(function)

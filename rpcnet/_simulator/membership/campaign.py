@@ -1,0 +1,174 @@
+"""Run scenarios with many seeds on all cores, and compare the results with the requirements.
+
+The rules of this file:
+
+* A run depends only on its scenario and its seed, so runs may happen in any order and process; the samples are pooled
+  in the order of the seeds.
+* A broken invariant in one run does not stop the others. It is reported, and the scenario has failed.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import multiprocessing
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+
+import attrs
+
+from .figures import statistic
+from .invariants import InvariantBroken
+from .running import SimulationResult, simulate
+from .scenario import Requirement, Scenario
+from .scenarios import COMPARISONS, Comparison
+
+_LARGE = 500
+
+
+@attrs.frozen
+class Breach:
+    """A broken invariant in one run."""
+
+    seed: int
+    text: str
+
+
+@attrs.frozen
+class Row:
+    """One requirement and the measured value."""
+
+    scenario: str
+    measure: str
+    required: str
+    measured: float
+    is_met: bool
+
+
+@attrs.frozen
+class Report:
+    """The results of all runs of one scenario."""
+
+    scenario: Scenario
+    seeds: tuple[int, ...]
+    samples: Mapping[str, tuple[float, ...]]
+    """The samples of all runs, by measure."""
+    breaches: tuple[Breach, ...]
+    core_seconds: float
+    """The total CPU time of the runs, in seconds of one core."""
+    recorded: SimulationResult | None = None
+    """The first run, with how the nodes saw each other, if that was requested and no invariant was broken."""
+
+    def value(self, name: str) -> float:
+        """Return a statistic of a measure over all runs; NaN without samples."""
+        return statistic(name, self.samples)
+
+    def rows(self) -> list[Row]:
+        """Return the requirements with the measured values."""
+        rows = [self._row(requirement) for requirement in self.scenario.required]
+        if self.breaches:
+            rows.append(Row(self.scenario.name, "invariants", "hold", float(len(self.breaches)), is_met=False))
+        return rows
+
+    def _row(self, requirement: Requirement) -> Row:
+        measured = self.value(requirement.measure)
+        is_met = requirement.is_met(measured)
+        return Row(self.scenario.name, requirement.measure, str(requirement), measured, is_met)
+
+    @property
+    def is_met(self) -> bool:
+        """Whether all requirements are met and all invariants hold."""
+        return all(row.is_met for row in self.rows())
+
+
+def compare(reports: Sequence[Report], comparisons: Iterable[Comparison] = COMPARISONS) -> list[Row]:
+    """Return the requirements between scenarios, if both were run."""
+    by_name = {report.scenario.name: report for report in reports}
+    rows = []
+    for one in comparisons:
+        if one.scenario in by_name and one.other in by_name:
+            value = by_name[one.other].value(one.measure)
+            ratio = by_name[one.scenario].value(one.measure) / value if value else math.nan
+            text = f"<= {one.at_most:g} x {one.other}"
+            rows.append(Row(one.scenario, one.measure, text, ratio, is_met=ratio <= one.at_most))
+    return rows
+
+
+def _run_one(scenario: Scenario, seed: int, *, is_recorded: bool) -> SimulationResult | Breach:
+    try:
+        return simulate(scenario, seed=seed, keeps_beliefs=is_recorded)
+    except InvariantBroken as error:
+        return Breach(seed, str(error))
+    finally:
+        if scenario.nodes >= _LARGE:
+            gc.collect()  # otherwise two worlds stay in memory during the next run
+
+
+def run_all(
+    scenarios: Sequence[Scenario],
+    seeds: Sequence[int],
+    *,
+    jobs: int | None = None,
+    records_first: bool = False,
+    on_report: Callable[[Report], None] = lambda _: None,
+) -> list[Report]:
+    """Run scenarios with seeds. Synchronous.
+
+    Args:
+        scenarios: the scenarios, with unique names.
+        seeds: the seeds for each scenario.
+        jobs: the number of processes, by default one per core; with 1, everything runs in this process.
+        records_first: whether the first run of each scenario records how the nodes see each other.
+        on_report: called as soon as all runs of a scenario are done.
+    """
+    jobs = min(jobs or os.cpu_count() or 1, len(scenarios) * len(seeds))
+    if jobs <= 1:
+        reports = []
+        for scenario in scenarios:
+            runs = [_run_one(scenario, seed, is_recorded=records_first and seed == seeds[0]) for seed in seeds]
+            reports.append(_report(scenario, seeds, runs))
+            on_report(reports[-1])
+        return reports
+    return _run_in_processes(scenarios, seeds, jobs, on_report, records_first=records_first)
+
+
+def _run_in_processes(
+    scenarios: Sequence[Scenario],
+    seeds: Sequence[int],
+    jobs: int,
+    on_report: Callable[[Report], None],
+    *,
+    records_first: bool,
+) -> list[Report]:
+    found: dict[str, dict[int, SimulationResult | Breach]] = {scenario.name: {} for scenario in scenarios}
+    reports: dict[str, Report] = {}
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(jobs, mp_context=context) as pool:
+        largest_first = sorted(scenarios, key=lambda scenario: -scenario.nodes * scenario.seconds)
+        runs = [(scenario, seed) for scenario in largest_first for seed in seeds]
+        futures = {pool.submit(_run_one, *run, is_recorded=records_first and run[1] == seeds[0]): run for run in runs}
+        for future in as_completed(futures):
+            scenario, seed = futures[future]
+            done = found[scenario.name]
+            done[seed] = future.result()
+            if len(done) == len(seeds):
+                reports[scenario.name] = _report(scenario, seeds, [done[seed] for seed in seeds])
+                on_report(reports[scenario.name])
+    return [reports[scenario.name] for scenario in scenarios]
+
+
+def _report(scenario: Scenario, seeds: Sequence[int], runs: Sequence[SimulationResult | Breach]) -> Report:
+    samples: dict[str, list[float]] = {}
+    results = [run for run in runs if isinstance(run, SimulationResult)]
+    for result in results:
+        for name, values in result.samples.items():
+            samples.setdefault(name, []).extend(values)
+    return Report(
+        scenario,
+        tuple(seeds),
+        {name: tuple(values) for name, values in samples.items()},
+        tuple(run for run in runs if isinstance(run, Breach)),
+        math.fsum(result.core_seconds for result in results),
+        next((result for result in results if result.beliefs is not None), None),
+    )

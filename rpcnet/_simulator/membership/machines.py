@@ -1,0 +1,172 @@
+"""Connect the state machines of one node, as the event bus between tasks does in a real node.
+
+The rules of this file:
+
+* The table in ``docs/architecture.md`` lists the sender and the receivers of each event. Here an event is delivered
+  immediately, in order; events are never merged or lost.
+* A real node measures its own stalls with ten ticks per second. Here only the late ones are simulated, followed by some
+  minutes of punctual ones, so that the measured values can decay.
+* This is the only file of the simulator that calls the methods of the state machines.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable, Sequence
+
+import attrs
+
+from rpcnet._core.detector.detector import DetectorMachine
+from rpcnet._core.membership.antientropy import BucketHashes
+from rpcnet._core.membership.members import MemberRecord
+from rpcnet._core.membership.swim import Effect, SwimMachine
+from rpcnet._core.partition.partition import PartitionMachine
+from rpcnet._core.signals import Stalled
+from rpcnet._tasks.routes import DETECTOR_EVENTS, PARTITION_EVENTS, announce_halt, membership_routes
+from rpcnet.config import NodeConfig
+from rpcnet.events import ClusterEvent, NodeInfo
+
+Outcome = Effect | ClusterEvent
+Hearer = Callable[..., Sequence[Outcome]]
+
+_TICKS_AFTER_STALL = 300.0
+
+
+def _sync_scale(swim: SwimMachine) -> int:
+    """Return the factor by which the interval between exchanges grows in a large cluster."""
+    return max(1, (len(swim.records()) - 1).bit_length() - 4)
+
+
+class Machines:
+    """The membership protocol, the failure detector and the partition detection of one node.
+
+    Args:
+        local: the node's own record.
+        config: its settings.
+        rng: its random generator.
+        now: the time.
+        seeds: addresses that it keeps trying.
+        known: records of all nodes, if the node starts with complete knowledge.
+        nodes: the same nodes in the form that users see.
+        hashes: the hashes of the records.
+    """
+
+    def __init__(
+        self,
+        *,
+        local: MemberRecord,
+        config: NodeConfig,
+        rng: random.Random,
+        now: float,
+        seeds: Sequence[str] = (),
+        known: Sequence[MemberRecord] = (),
+        nodes: Sequence[NodeInfo] = (),
+        hashes: BucketHashes | None = None,
+    ) -> None:
+        self.config = config
+        self._rng = rng
+        self.swim = SwimMachine(
+            local=local, config=config.gossip, rng=rng, now=now, seeds=seeds, known=known, hashes=hashes
+        )
+        self.detector = DetectorMachine(
+            local_id=local.id, config=config.detector, gossip=config.gossip, rng=rng, now=now
+        )
+        self.detector.reset(nodes, now)
+        self.partition = PartitionMachine(
+            local=local.info(), config=config.partition, detector=config.detector, gossip=config.gossip, now=now
+        )
+        if nodes:
+            self.partition.reset(nodes, now)
+        self._routes: dict[type[ClusterEvent], tuple[Hearer, ...]] = {}
+        self._tick_at = self._ticks_until = math.inf
+        self._measures_ticks = False
+        self._swim_at = self._detector_at = self._partition_at = math.inf
+        if nodes:
+            self._be_anywhere(now)
+
+    def _be_anywhere(self, now: float) -> None:
+        """Move the next exchange to a random point of its period, as in a cluster that has run for a long time."""
+        swim, random = self.swim, self._rng.random
+        swim._syncs.at = now + (swim._syncs.at - now) * _sync_scale(swim) * random()  # noqa: SLF001
+
+    # --- input
+
+    def receive(self, payload: bytes, source: str, now: float) -> Sequence[Outcome]:
+        """Handle a decrypted datagram."""
+        return self.swim.handle_datagram(payload, source, now)
+
+    def refused(self, address: str, now: float) -> Sequence[Outcome]:
+        """Handle the report that the port at an address is closed."""
+        return self.swim.refused(address, now)
+
+    def route(self, event: ClusterEvent, now: float) -> list[Outcome]:
+        """Deliver an event to the state machines that listen for it; return their effects."""
+        hearers = self._routes.get(type(event))
+        if hearers is None:
+            hearers = self._routes[type(event)] = tuple(self._hearers(event))
+        outcomes: list[Outcome] = []
+        for hear in hearers:
+            outcomes += hear(event, now)
+        return outcomes
+
+    def _hearers(self, event: ClusterEvent) -> list[Hearer]:
+        route = membership_routes(self.swim).get(type(event))
+        found: list[Hearer] = [] if route is None else [route]
+        if isinstance(event, DETECTOR_EVENTS):
+            found.append(self.detector.handle)
+        if isinstance(event, PARTITION_EVENTS):
+            found += [self.partition.handle, self._announce_halt]
+        return found
+
+    def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
+        return announce_halt(self.swim, self.partition.snapshot(), now)
+
+    # --- time
+
+    def next_timer(self) -> float:
+        """Return the time of the next call to :meth:`on_timer`."""
+        at = self.swim.next_timer()
+        self._swim_at = first = math.inf if at is None else at
+        at = self.detector.next_timer()
+        self._detector_at = at = math.inf if at is None else at
+        first = min(first, at)
+        at = self.partition.next_timer()
+        self._partition_at = at = math.inf if at is None else at
+        return min(first, at, self._tick_at)
+
+    def on_timer(self, now: float) -> list[Outcome]:
+        """Do the work that is due according to the last :meth:`next_timer`, which is called after every event."""
+        outcomes: list[Outcome] = []
+        if now >= self._swim_at:
+            outcomes += self.swim.on_timer(now)
+        if now >= self._detector_at:
+            outcomes += self.detector.on_timer(now)
+        if now >= self._partition_at:
+            outcomes += [*self.partition.on_timer(now), *self._announce_halt(None, now)]
+        if now >= self._tick_at:
+            lateness = now - self._tick_at if self._measures_ticks else 0.0
+            self._tick_at = now + self.config.detector.tick_interval if now < self._ticks_until else math.inf
+            outcomes += self.detector.on_tick(lateness, now)
+        return outcomes
+
+    def measure_ticks(self, now: float) -> None:
+        """Measure from now on how late each tick is."""
+        self._tick_at, self._ticks_until = now + self.config.detector.tick_interval, math.inf
+        self._measures_ticks = True
+
+    def stalled(self, seconds: float, now: float, handler: str | None) -> list[Outcome]:
+        """Handle a pause of the node; ``handler`` blocked its event loop, if given."""
+        self._tick_at, self._ticks_until = now + self.config.detector.tick_interval, now + _TICKS_AFTER_STALL
+        outcomes: list[Outcome] = []
+        if handler is not None:
+            outcomes += self.route(Stalled(seconds, handler, at=now), now)
+        return outcomes + list(self.detector.on_tick(seconds, now))
+
+    def restart_membership(self, now: float) -> None:
+        """Replace the membership state machine, as its supervisor does after its task has failed."""
+        old, rng = self.swim, random.Random(self._rng.random())
+        local = attrs.evolve(old.local, incarnation=old.local.incarnation + 1)
+        self.swim = SwimMachine(local=local, config=self.config.gossip, rng=rng, now=now, known=old.records())
+        self.detector.reset(self.swim.members(), now)
+        self._routes.clear()

@@ -1,0 +1,309 @@
+"""A scenario as data: the nodes, their network, the faults and the requirements.
+
+The rules of this file:
+
+* A scenario is a frozen value; together with a seed, it determines a run completely. It can be written as JSON
+  (``scenario_json.py``).
+* Nodes are identified by number, from 0. Times are seconds since the start of the run.
+* A requirement consists of a measure, a statistic over all runs and a limit; ``figures.py`` lists the measures.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+from typing import Any, Literal, get_args
+
+import attrs
+
+from rpcnet._simulator.net.latency import Latency, is_between
+from rpcnet.errors import ConfigError
+
+from .figures import MEASURES, STATISTICS, is_figure
+
+__all__ = [
+    "Block",
+    "BusyLoop",
+    "Fault",
+    "HostGone",
+    "Latency",
+    "Leave",
+    "Partition",
+    "Pause",
+    "ProcessKilled",
+    "Profile",
+    "Requirement",
+    "Restart",
+    "Scenario",
+    "UpdateTags",
+    "check_fault",
+    "check_number",
+    "resized",
+]
+
+MAX_NODES = 20_000
+MAX_SECONDS = 1_000_000.0
+_SHORTEST_TURN = 0.01
+
+Profile = Literal["local", "lan", "wan"]
+
+
+# --- faults
+
+
+@attrs.frozen
+class HostGone:
+    """A host disappears with its node, and nothing answers in its place."""
+
+    at: float
+    node: int
+
+
+@attrs.frozen
+class ProcessKilled:
+    """The process of a node ends without a goodbye; its host reports the port as closed."""
+
+    at: float
+    node: int
+
+
+@attrs.frozen
+class Pause:
+    """A process stops (SIGSTOP, garbage collection, a sleeping laptop) and continues after ``seconds``."""
+
+    at: float
+    node: int
+    seconds: float
+
+
+@attrs.frozen
+class BusyLoop:
+    """For ``seconds``, a node's event loop is blocked for ``hold`` seconds at a time, ``rest`` seconds apart."""
+
+    at: float
+    node: int
+    seconds: float
+    hold: float = 1.5
+    rest: float = 0.5
+
+
+@attrs.frozen
+class Block:
+    """All traffic from ``source`` to ``destination`` is lost for ``seconds``; the other direction works."""
+
+    at: float
+    source: int
+    destination: int
+    seconds: float
+
+
+@attrs.frozen
+class Partition:
+    """The network splits into groups of these sizes, by node number, and is reunited after ``seconds``."""
+
+    at: float
+    groups: tuple[int, ...]
+    seconds: float
+
+
+@attrs.frozen
+class Restart:
+    """All nodes are restarted, one after the other, within ``within`` seconds: same names, new boot ids."""
+
+    at: float
+    within: float
+    down: float = 0.1
+    """Seconds between the end of a process and its next start."""
+
+
+@attrs.frozen
+class Leave:
+    """A node says goodbye and ends."""
+
+    at: float
+    node: int
+
+
+@attrs.frozen
+class UpdateTags:
+    """A node changes its tags; the time until the others know is measured."""
+
+    at: float
+    node: int
+
+
+Fault = HostGone | ProcessKilled | Pause | BusyLoop | Block | Partition | Restart | Leave | UpdateTags
+
+
+@attrs.frozen
+class Requirement:
+    """A requirement: a statistic of a measure, over all runs, must be within limits."""
+
+    measure: str
+    """The name of a measure and of a statistic, as in ``"all_know.p95"``."""
+    at_most: float = math.inf
+    at_least: float = -math.inf
+
+    def __attrs_post_init__(self) -> None:
+        """Check that the figure exists, and that there is a limit."""
+        if not is_figure(self.measure):
+            raise ConfigError(
+                f"measure = {self.measure!r}: must be one of {', '.join(MEASURES)}, "
+                f"a dot, and one of {', '.join(STATISTICS)}"
+            )
+        if not self.at_least <= self.at_most or (self.at_least, self.at_most) == (-math.inf, math.inf):
+            raise ConfigError(
+                f"at_least = {self.at_least}, at_most = {self.at_most}: "
+                "one of them must be set, and the first not be above the second"
+            )
+
+    def is_met(self, value: float) -> bool:
+        """Return whether a measured value is within the limits; a missing value is not."""
+        return self.at_least <= value <= self.at_most
+
+    def __str__(self) -> str:
+        """Return the limits, without the name of the measure."""
+        if self.at_least == self.at_most:
+            return f"= {self.at_most:g}"
+        bounds = [f">= {self.at_least:g}"] if self.at_least > -math.inf else []
+        return " and ".join([*bounds, *([f"<= {self.at_most:g}"] if self.at_most < math.inf else [])])
+
+
+def check_number(value: object, low: float, high: float, what: str) -> None:
+    """Check a number.
+
+    Raises:
+        ConfigError: it is not a number, or out of range.
+    """
+    if not is_between(value, low, high):
+        raise ConfigError(f"{what} = {value!r}: must be a number between {low:g} and {high:g}")
+
+
+_RANGES = {
+    **dict.fromkeys(("at", "seconds", "down", "within", "hold", "rest"), (0.0, MAX_SECONDS)),
+    **dict.fromkeys(("latency", "by"), (0.0, 60.0)),
+    "lag": (0.001, 60.0),
+    "probability": (0.0, 1.0),
+    "rate": (-0.5, 0.5),
+}
+"""The ranges of the fields of faults."""
+
+
+def check_fault(what: str, fault: Any, nodes: int) -> None:
+    """Check the fields of a fault of any kind, also those of :mod:`rpcnet.testing`.
+
+    Args:
+        what: its place, for messages.
+        fault: the fault.
+        nodes: the number of nodes.
+
+    Raises:
+        ConfigError: one is invalid.
+    """
+    for field in attrs.fields(type(fault)):
+        value, where = getattr(fault, field.name), f"{what}.{field.name}"
+        if field.name in _RANGES:
+            check_number(value, *_RANGES[field.name], where)
+        elif field.name in ("node", "source", "destination"):
+            if not isinstance(value, int) or not is_between(value, 0, nodes - 1):
+                raise ConfigError(f"{where} = {value!r}: must be the number of a node, 0 to {nodes - 1}")
+        elif field.name == "groups":
+            is_list = isinstance(value, tuple | list) and all(isinstance(size, int) and size > 0 for size in value)
+            if not is_list or sum(value) != nodes:
+                raise ConfigError(f"{where} = {value}: must be sizes that add up to {nodes} nodes")
+        elif not isinstance(value, bool):
+            raise ConfigError(f"{where} = {value!r}: must be True or False")
+    if hasattr(fault, "source") and fault.source == fault.destination:
+        raise ConfigError(f"{what}.destination = {fault.destination}: must be another node than the source")
+    if isinstance(fault, BusyLoop) and fault.hold + fault.rest < _SHORTEST_TURN:
+        pair = f"{fault.hold!r}, {fault.rest!r}"
+        raise ConfigError(f"{what}.hold, rest = {pair}: must be {_SHORTEST_TURN} together at least")
+
+
+@attrs.frozen(kw_only=True)
+class Scenario:
+    """A simulation to run: its nodes, network, faults and requirements."""
+
+    name: str
+    """The name in tables, and on the command line for scenarios that come with rpcnet."""
+    title: str = ""
+    """A description for humans."""
+    nodes: int = 10
+    """The number of nodes."""
+    profile: Profile = "lan"
+    """The settings profile of the nodes."""
+    latency: Latency = attrs.field(factory=Latency)
+    """The latency of datagrams."""
+    loss: float = 0.0
+    """The probability that a datagram is lost."""
+    duplication: float = 0.0
+    """The probability that a datagram is duplicated; the copy arrives up to a second later."""
+    start: Literal["converged", "joining"] = "converged"
+    """Whether all nodes know each other from the start, or start together and join through the first three."""
+    settle: float = 5.0
+    """Seconds before the measurement begins."""
+    seconds: float = 60.0
+    """The time at which the run ends."""
+    faults: tuple[Fault, ...] = ()
+    """The faults; none may begin before ``settle``."""
+    required: tuple[Requirement, ...] = ()
+    """The requirements over all runs."""
+    zones: int = 1
+    """The number of values of the tag ``zone``, which is assigned to blocks of consecutive nodes."""
+
+    def __attrs_post_init__(self) -> None:
+        for what, text in (("name", self.name), ("title", self.title or "-")):
+            if not text or not text.isprintable():
+                raise ConfigError(f"{what} = {text!r}: must be one line that can be printed")
+        check_number(self.nodes, 1, MAX_NODES, "nodes")
+        check_number(self.seconds, 0.001, MAX_SECONDS, "seconds")
+        check_number(self.settle, 0.0, MAX_SECONDS, "settle")
+        if self.settle >= self.seconds:
+            raise ConfigError(f"seconds = {self.seconds!r}: must be above settle, which is {self.settle:g}")
+        check_number(self.loss, 0.0, 1.0, "loss")
+        check_number(self.duplication, 0.0, 1.0, "duplication")
+        check_number(self.latency.median, 0.0, 60.0, "latency.median")
+        check_number(self.latency.spread, 0.0, 10.0 if self.latency.shape == "lognormal" else 1.0, "latency.spread")
+        check_number(self.zones, 1, self.nodes, "zones")
+        for place, fault in enumerate(self.faults):
+            what = f"faults[{place}]: {type(fault).__name__}"
+            check_fault(what, fault, self.nodes)
+            check_number(fault.at, self.settle, self.seconds, f"{what}.at")
+        self._check_partitions()
+
+    def _check_partitions(self) -> None:
+        cuts = sorted((fault.at, fault.at + fault.seconds) for fault in self.faults if isinstance(fault, Partition))
+        for (_, end), (start, _) in pairwise(cuts):
+            if start < end:
+                raise ConfigError(f"faults: a Partition begins at {start:g}, before the one before it ends at {end:g}")
+
+
+def resized(scenario: Scenario, nodes: int) -> Scenario:
+    """Return a scenario with another number of nodes; the nodes of faults and the sizes of groups are scaled.
+
+    Raises:
+        ConfigError: there are too few nodes for it, or too many.
+    """
+    check_number(nodes, 1, MAX_NODES, "nodes")
+    faults = tuple(_moved(fault, scenario.nodes, nodes) for fault in scenario.faults)
+    return attrs.evolve(scenario, nodes=nodes, faults=faults, zones=min(scenario.zones, nodes))
+
+
+def _moved(fault: Fault, old: int, new: int) -> Fault:
+    if isinstance(fault, Partition):
+        if new < len(fault.groups):
+            raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
+        ends = [max(i + 1, round(sum(fault.groups[: i + 1]) * new / old)) for i in range(len(fault.groups))]
+        return attrs.evolve(fault, groups=tuple(end - start for start, end in pairwise([0, *ends])))
+    if isinstance(fault, Block):
+        source = fault.source * new // old
+        destination = fault.destination * new // old
+        return attrs.evolve(
+            fault, source=source, destination=(source + 1) % new if source == destination else destination
+        )
+    return fault if isinstance(fault, Restart) else attrs.evolve(fault, node=fault.node * new // old)
+
+
+for _kind in (*get_args(Fault), Latency, Requirement, Scenario):
+    attrs.resolve_types(_kind)  # here, where the names are defined, whatever public path the classes get
+del _kind

@@ -1,0 +1,557 @@
+"""The simulated world: hosts with state machines, a network between them, and one heap of future events.
+
+The rules of this file:
+
+* Everything happens in virtual time, one event after the other, and the same seed gives the same run. A running hash of
+  all events proves it.
+* The heap has one entry per datagram in flight and per armed timer. A timer gets a new entry only when it moves
+  forward; one that fires too early checks again.
+* A paused host keeps incoming datagrams, as many as a socket's buffer holds, and resumes in the worst order: first its
+  overdue timers, then the datagrams.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import math
+import random
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from zlib import crc32
+
+import attrs
+
+from rpcnet._core.membership.antientropy import BucketHashes
+from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord
+from rpcnet._core.membership.swim import AskOverStream, Deliver, Emit, FetchMetadata, OpenSync, SendDatagram
+from rpcnet._core.signals import PeerHeard, ProbeDue, Signal
+from rpcnet.config import NodeConfig
+from rpcnet.events import (
+    ClusterEvent,
+    NodeEvent,
+    NodeFailed,
+    NodeInfo,
+    NodeReaped,
+    NodeState,
+    NodeSuspected,
+    NodeUpdated,
+)
+
+from . import state_log
+from .invariants import InvariantBroken, Order, Position, ProbeGaps, check_size, watch
+from .machines import Machines, Outcome
+from .network import DATAGRAM_OVERHEAD, Network
+from .processor import Processor
+from .scenario import Latency
+from .streams import Streams
+
+_BACKLOG = 256  # datagrams in a socket buffer of 208 KiB, Linux's default, which charges 832 bytes for each
+_OVER_STREAMS = frozenset({OpenSync, FetchMetadata, AskOverStream})
+_HINDSIGHT = 30.0
+
+
+def id_of(name: str) -> str:
+    return hashlib.blake2b(f"simulated/{name}".encode(), digest_size=16).hexdigest()
+
+
+@attrs.frozen
+class Note:
+    """An event of a node that is not about the state of one other node."""
+
+    at: float
+    observer: int
+    event: ClusterEvent
+
+
+@attrs.define(eq=False, slots=True)
+class Host:
+    """One process on one host; a restart creates another object with the same number."""
+
+    number: int
+    address: str
+    id: str
+    machines: Machines
+    order: Order
+    gaps: ProbeGaps
+    started_at: float
+    armed: float = math.inf
+    is_up: bool = True
+    refuses: bool = False
+    """Whether the host reports the port of the dead process as closed."""
+    is_paused: bool = False
+    stalled_at: float = 0.0
+    ill_until: float = -math.inf
+    """The time until which declaring this node dead is not a mistake."""
+    backlog: list[Callable[[], None]] = attrs.field(factory=list)
+    streams: dict[Hashable, None] = attrs.field(factory=dict)
+    """The streams that it has open."""
+    is_joined: bool = False
+    """Whether a seed has answered it."""
+
+    @property
+    def local(self) -> MemberRecord:
+        """The node's own record."""
+        return self.machines.swim.local
+
+
+class World:
+    """Hosts on a network.
+
+    Args:
+        seed: determines everything that is random.
+        n_nodes: the number of node numbers.
+        config: the settings of all nodes.
+        latency: the latency of datagrams.
+        loss: the probability that a datagram is lost.
+        duplication: the probability that a datagram is duplicated.
+        zones: the number of values of the tag ``zone``; with 1 there is no such tag.
+    """
+
+    def __init__(
+        self,
+        seed: int,
+        n_nodes: int,
+        *,
+        config: NodeConfig | None = None,
+        latency: Latency | None = None,
+        loss: float = 0.0,
+        duplication: float = 0.0,
+        zones: int = 1,
+        converged: bool = False,
+    ) -> None:
+        self.now = 0.0
+        self.rng = random.Random(seed)
+        self.n_nodes = n_nodes
+        self.config = config or NodeConfig()
+        self.network = Network(random.Random(self.rng.random()), latency or Latency(), loss, duplication)
+        self.hosts: dict[int, Host] = {}
+        self.log = state_log.StateLog(n_nodes, converged=converged)
+        self.notes: list[Note] = []
+        self.updates: list[tuple[float, int, int, int]] = []
+        self.suspicions: set[tuple[int, int, int]] = set()
+        self.false_deaths: set[tuple[int, int, int]] = set()
+        self.tap: Callable[[int, ClusterEvent], None] | None = None
+        self._zones = zones
+        self._numbers = {id_of(self.name(i)): i for i in range(n_nodes)}
+        self._by_address: dict[str, Host] = {}
+        self._starts = [0] * n_nodes
+        self._known: dict[str, Position] = {}
+        self._heap: list[tuple[float, int, Host | None, object, object]] = []
+        self._count = 0
+        self._trace = 0
+        self._cut_until = -math.inf
+        self._processor: Processor[Host] | None = None
+        self._streams = Streams(self)
+        if converged:
+            self._start_all()
+
+    # --- names
+
+    @staticmethod
+    def name(number: int) -> str:
+        return f"n{number}"
+
+    @staticmethod
+    def address(number: int) -> str:
+        """Return the address of a node, of the maximum length in IPv4, so that datagrams are not too small."""
+        return f"10.{100 + number // 10000}.{100 + number // 100 % 100}.{100 + number % 100}:17946"
+
+    def number(self, node_id: str) -> int:
+        """Return the number of the node with an id."""
+        return self._numbers[node_id]
+
+    @property
+    def trace_hash(self) -> int:
+        """A hash of all events so far; equal for equal runs."""
+        return self._trace
+
+    def live(self) -> list[Host]:
+        """Return the hosts whose process runs, ordered by number."""
+        return [host for _, host in sorted(self.hosts.items()) if host.is_up]
+
+    # --- starting
+
+    def _record(self, number: int) -> MemberRecord:
+        tags = {"zone": f"zone-{number * self._zones // self.n_nodes}"} if self._zones > 1 else {}
+        name = self.name(number)
+        return MemberRecord(
+            id=id_of(name),
+            name=name,
+            address=self.address(number),
+            boot_id=self._starts[number],
+            tags=tags,
+            vitals=FIRST_VITALS,
+        )
+
+    def _start_all(self) -> None:
+        """Start all nodes at once, with complete and shared knowledge of each other, and no updates to spread."""
+        self._starts = [1] * self.n_nodes
+        records = [self._record(number) for number in range(self.n_nodes)]
+        nodes = [record.info() for record in records]
+        self._known = {record.id: (record.boot_id, record.incarnation, record.meta_version) for record in records}
+        hashes = BucketHashes.of(records)
+        for number in range(self.n_nodes):
+            seeds = list(map(self.address, self.seeds_of(number)))
+            self._add(number, records[number], seeds, records, nodes, hashes=hashes)
+
+    def seeds_of(self, number: int) -> Iterable[int]:
+        """Return the usual seeds of a node: the first three others."""
+        return [seed for seed in range(min(3, self.n_nodes)) if seed != number]
+
+    def start(self, number: int, *, seeds: Iterable[int] = ()) -> Host:
+        """Start a node that knows only the addresses of seeds, for the first time or again."""
+        self._starts[number] += 1
+        addresses = [self.address(seed) for seed in seeds]
+        self.log.forget(self.now, number)
+        host = self._add(number, self._record(number), addresses, (), ())
+        self._streams.join(host, addresses)
+        return host
+
+    def _add(
+        self,
+        number: int,
+        local: MemberRecord,
+        seeds: Sequence[str],
+        known: Sequence[MemberRecord],
+        nodes: Sequence[NodeInfo],
+        *,
+        hashes: BucketHashes | None = None,
+    ) -> Host:
+        machines = Machines(
+            local=local,
+            config=self.config,
+            rng=random.Random(self.rng.random()),
+            now=self.now,
+            seeds=seeds,
+            known=known,
+            nodes=nodes,
+            hashes=hashes,
+        )
+        host = Host(
+            number=number,
+            address=local.address,
+            id=local.id,
+            machines=machines,
+            order=Order(self._known if known else {}),
+            gaps=ProbeGaps(self.n_nodes, self.config.detector.probe_interval, self.now),
+            started_at=self.now,
+        )
+        watch(machines.swim, self._owner)
+        self.hosts[number] = self._by_address[local.address] = host
+        if self._processor is not None:
+            machines.measure_ticks(self.now)
+        self._arm(host)
+        return host
+
+    def _owner(self, node_id: str) -> MemberRecord:
+        return self.hosts[self._numbers[node_id]].machines.swim.local
+
+    # --- faults of nodes
+
+    def crash(self, number: int) -> None:
+        """Remove a host and its node."""
+        self._end(self.hosts[number])
+
+    def _end(self, host: Host) -> None:
+        host.is_up = False
+        self.network.forget_connections(host.number)
+
+    def kill(self, number: int) -> None:
+        """End a process; its host refuses datagrams for it."""
+        self.crash(number)
+        self.hosts[number].refuses = True
+
+    def pause(self, number: int, seconds: float, *, handler: str | None = None) -> None:
+        """Pause a process; ``handler`` is the RPC handler that blocks its event loop, if any."""
+        host = self.hosts[number]
+        if host.is_paused or not host.is_up:
+            return
+        host.is_paused = True
+        host.stalled_at = self.now
+        if seconds > self.config.detector.pause_tolerance:
+            host.ill_until = self.now + seconds + _HINDSIGHT
+        self.at(self.now + seconds, lambda: self._resume(host, handler))
+
+    def when_running(self, host: Host, action: Callable[[], None]) -> None:
+        """Run an action on a process: later if it is paused, never if it has ended."""
+        if not host.is_up:
+            return
+        if host.is_paused:
+            host.backlog.append(lambda: self.when_running(host, action))
+        elif self._processor is not None:
+            self._processor.add(host, action)
+        else:
+            action()
+
+    def overload(self, shares: Sequence[float]) -> None:
+        """Give each node only this share of a processor, until :meth:`end_overload`."""
+        self._processor = Processor(
+            shares,
+            random.Random(self.rng.random()),
+            after=lambda seconds, action: self.at(self.now + seconds, action),
+            run_timers=self.run_timers,
+        )
+        for host in self.live():
+            host.machines.measure_ticks(self.now)
+            self._arm(host)
+
+    def end_overload(self) -> None:
+        """Give every node as much of a processor as it needs."""
+        processor, self._processor = self._processor, None
+        if processor is not None:
+            for host in self.live():
+                host.gaps.excuse(self.now)
+                self.run_timers(host)
+            for host, action in processor.end():
+                self.when_running(host, action)
+
+    def partition(self, *groups: Iterable[int]) -> None:
+        """Block all traffic between groups of nodes."""
+        self.network.partition(*map(tuple, groups))
+        self._cut_until = math.inf
+
+    def unite(self) -> None:
+        """End a partition, but keep blocks."""
+        self.network.unite()
+        self._cut_until = min(self._cut_until, self.now + _HINDSIGHT)
+
+    def block(self, source: int, destination: int) -> None:
+        """Block all traffic from one node to another."""
+        self.network.block(source, destination)
+
+    def repair(self) -> None:
+        self.network.repair()
+        self.unite()
+
+    def leave(self, number: int) -> None:
+        """Make a node say goodbye. It ends when the news has spread, or after its ``leave_timeout``."""
+        host = self.hosts[number]
+        self.perform(host, host.machines.swim.leave(self.now))
+        deadline = self.now + self.config.leave_timeout
+
+        def end() -> None:
+            if not host.is_up:
+                return
+            if host.machines.swim.is_leave_spread or self.now >= deadline:
+                self._end(host)
+            else:
+                self.at(self.now + 0.05, end)
+
+        self.at(self.now + 0.05, end)
+
+    def update_tags(self, number: int) -> int:
+        """Change a tag of a node; return the version of its metadata."""
+        host = self.hosts[number]
+        tags = {**host.local.tags, "changed": f"{self.now:.3f}"}
+        self.perform(host, host.machines.swim.update_local(self.now, tags=tags))
+        return host.local.meta_version
+
+    def restart_membership(self, number: int) -> None:
+        """Replace the membership state machine of a running node, as its supervisor does."""
+        host = self.hosts[number]
+        host.machines.restart_membership(self.now)
+        watch(host.machines.swim, self._owner)
+        self._arm(host)
+
+    # --- time
+
+    def at(self, time: float, action: Callable[[], object]) -> None:
+        """Schedule an action."""
+        self._count += 1
+        heapq.heappush(self._heap, (time, self._count, None, action, None))
+
+    def run(self, seconds: float) -> None:
+        """Advance time by ``seconds``."""
+        self.run_to(self.now + seconds)
+
+    def run_to(self, end: float) -> None:
+        """Advance time to ``end``."""
+        heap, pop = self._heap, heapq.heappop
+        while heap and heap[0][0] <= end:
+            self.now, _, host, what, detail = pop(heap)
+            if host is None:
+                what()  # type: ignore[operator]
+            elif what is None:
+                self._fire(host, detail)
+            else:
+                self._arrive(host, what, detail)  # type: ignore[arg-type]
+        self.now = end
+
+    def run_until(self, condition: Callable[[], bool], *, within: float, step: float = 0.1) -> float:
+        """Advance time until ``condition`` holds; return how long that took.
+
+        Raises:
+            AssertionError: it does not hold within that many seconds.
+        """
+        start = self.now
+        while not condition():
+            if self.now - start >= within:
+                raise AssertionError(f"not within {within} s")
+            self.run(step)
+        return self.now - start
+
+    def _arm(self, host: Host) -> None:
+        due = host.machines.next_timer()
+        if due < host.armed:
+            due = max(due, self.now)
+            host.armed = due
+            self._count += 1
+            heapq.heappush(self._heap, (due, self._count, host, None, due))
+
+    def _fire(self, host: Host, due: object) -> None:
+        if host.armed != due or host.is_paused or not host.is_up:
+            return
+        host.armed = math.inf
+        if self._processor is not None:
+            self._processor.wake(host)
+        else:
+            self.run_timers(host)
+
+    def run_timers(self, host: Host) -> None:
+        """Run the timers of a node that are due."""
+        if self._processor is not None:
+            host.gaps.excuse(self.now)
+        self._trace = hash((self._trace, self.now, host.number))
+        self.perform(host, host.machines.on_timer(self.now))
+
+    def _resume(self, host: Host, handler: str | None) -> None:
+        if not host.is_up:
+            return
+        host.is_paused = False
+        host.armed = math.inf
+        host.gaps.excuse(self.now)
+        self.perform(host, host.machines.on_timer(self.now))
+        self.perform(host, host.machines.stalled(self.now - host.stalled_at, self.now, handler))
+        backlog, host.backlog = host.backlog, []
+        for arrive in backlog:
+            arrive()
+
+    # --- in flight
+
+    def _send(self, host: Host, address: str, payload: bytes) -> None:
+        check_size(payload)
+        network = self.network
+        traffic = network.traffic
+        traffic.datagrams += 1
+        traffic.bytes += len(payload) + DATAGRAM_OVERHEAD
+        receiver = self._by_address.get(address)
+        if receiver is None or (network.is_cut and not network.reaches(host.number, receiver.number)):
+            return
+        for delay in network.arrivals():
+            self._count += 1
+            heapq.heappush(self._heap, (self.now + delay, self._count, receiver, payload, host))
+
+    def _arrive(self, host: Host, payload: bytes, sender: Host) -> None:
+        if not host.is_up:
+            current = self.hosts[host.number]
+            if current is not host:
+                self._arrive(current, payload, sender)
+            elif host.refuses:
+                self._refuse(host, sender)
+            return
+        if host.is_paused:
+            if len(host.backlog) < _BACKLOG:
+                host.backlog.append(lambda: self._arrive(host, payload, sender))
+        elif self._processor is not None:
+            self._processor.receive(host, lambda: self._take(host, payload, sender))
+        else:
+            self._take(host, payload, sender)
+
+    def _take(self, host: Host, payload: bytes, sender: Host) -> None:
+        self._trace = hash((self._trace, self.now, host.number, crc32(payload)))
+        self.perform(host, host.machines.receive(payload, sender.address, self.now))
+
+    def _refuse(self, host: Host, sender: Host) -> None:
+        """Tell a sender that the port is closed, if the reply gets through."""
+        if self.network.is_cut and not self.network.reaches(host.number, sender.number):
+            return
+
+        def hear() -> None:
+            self.mark(sender.number, 0)
+            self.perform(sender, sender.machines.refused(host.address, self.now))
+
+        for delay in self.network.arrivals()[:1]:
+            self.at(self.now + delay, lambda: self.when_running(sender, hear))
+
+    def deliver(self, source: Host, destination: Host, delay: float, action: Callable[[], None]) -> None:
+        """Run an action at another host after a delay, unless the path is cut or its process has ended by then."""
+        if self.network.is_cut and not self.network.reaches(source.number, destination.number):
+            return
+        self.at(self.now + delay, lambda: self.when_running(destination, action))
+
+    def host_at(self, address: str) -> Host | None:
+        """Return the host at an address, up or down."""
+        return self._by_address.get(address)
+
+    def mark(self, *what: int) -> None:
+        """Add an event to the hash of the run."""
+        self._trace = hash((self._trace, self.now, *what))
+
+    # --- final checks
+
+    def check_probes(self) -> None:
+        """Check that no live member is overdue for a probe from another one.
+
+        Raises:
+            InvariantBroken: one is.
+        """
+        live = [host for host in self.live() if self.now - host.started_at > host.gaps.bound]
+        for host in live:
+            alive = {node.id for node in host.machines.swim.members() if node.state is NodeState.ALIVE}
+            for other in live:
+                if other is not host and other.id in alive and host.gaps.is_overdue(other.number, self.now):
+                    raise InvariantBroken(f"{host.local.name} probes {other.local.name} no more, at {self.now}")
+
+    # --- running a host
+
+    def perform(self, host: Host, outcomes: Iterable[Outcome]) -> None:
+        """Perform effects, and all effects that follow from them immediately."""
+        todo = list(outcomes)
+        now, machines = self.now, host.machines
+        for outcome in todo:  # grows during the iteration
+            kind = type(outcome)
+            if kind is SendDatagram:
+                self._send(host, outcome.address, outcome.payload)  # type: ignore[union-attr]
+            elif kind in _OVER_STREAMS:
+                self._streams.open(host, outcome)  # type: ignore[arg-type]
+            elif kind is not Deliver:
+                event: ClusterEvent = outcome.event if kind is Emit else outcome  # type: ignore[union-attr,assignment]
+                if isinstance(event, Signal):
+                    if kind is ProbeDue:
+                        host.gaps.check(self._numbers[event.node_id], now)  # type: ignore[attr-defined]
+                    elif kind is PeerHeard:  # counts like an answer to a probe
+                        host.gaps.met(self._numbers[event.node_id], now)  # type: ignore[attr-defined]
+                else:
+                    self._note(host, event)
+                if self.tap is not None:
+                    self.tap(host.number, event)
+                todo += machines.route(event, now)
+        self._arm(host)
+
+    def _note(self, host: Host, event: ClusterEvent) -> None:
+        if not isinstance(event, NodeEvent):
+            self.notes.append(Note(self.now, host.number, event))
+            return
+        node = event.node
+        if node.id == host.id:
+            return
+        host.order.check(event)
+        observer, subject = host.number, self._numbers[node.id]
+        state = state_log.UNKNOWN if isinstance(event, NodeReaped) else state_log.CODES[node.state]
+        self.log.add(self.now, observer, subject, state, node.boot_id)
+        if state == state_log.ALIVE and not isinstance(event, NodeUpdated):
+            host.gaps.met(subject, self.now)
+        match event:
+            case NodeUpdated():
+                self.updates.append((self.now, observer, subject, node.meta_version))
+            case NodeSuspected():
+                self.suspicions.add((subject, node.boot_id, node.incarnation))
+            case NodeFailed() if self._is_false(host, self.hosts[subject], node):
+                self.false_deaths.add((subject, node.boot_id, node.incarnation))
+
+    def _is_false(self, observer: Host, subject: Host, node: NodeInfo) -> bool:
+        """Return whether a death is false: the node runs, was not paused for too long, and is not cut off."""
+        has_left = subject.local.state is NodeState.LEFT
+        if node.boot_id != subject.local.boot_id or not (subject.is_up or has_left):
+            return False
+        return max(subject.ill_until, observer.ill_until, self._cut_until) < self.now

@@ -1,0 +1,1 @@
+"""Traces of simulated runs: recording, files and pictures."""

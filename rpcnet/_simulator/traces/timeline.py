@@ -1,0 +1,160 @@
+"""Select a part of a trace, and reconstruct the path of its messages.
+
+The rules of this file:
+
+* A selection determines the shown entries; a ``"gap"`` of discarded entries is shown unless other kinds are selected.
+* All entries of one message have its number, which connects them. If there are more messages than the limit, every
+  second one is discarded, then every second of the rest, by their numbers; lost messages are kept.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+
+import attrs
+
+from .trace import Message, TraceEntry
+
+ARRIVED = "delivered"
+LOST_WORDS = ("lost", "blocked", "refused")
+"""The fates of messages that do not arrive."""
+
+_MAX_KEPT = 200_000
+
+
+@attrs.frozen
+class Selection:
+    """Selects entries of a trace."""
+
+    nodes: frozenset[str] = frozenset()
+    """Only entries of these nodes, including messages from and to them; empty for all."""
+    start: float = 0.0
+    """The first virtual second to include."""
+    end: float = math.inf
+    """The last virtual second to include."""
+    kinds: frozenset[str] = frozenset()
+    """Only these kinds, first words or sorts of messages, all in lower case; empty for all."""
+
+    def takes(self, entry: TraceEntry) -> bool:
+        """Return whether an entry is selected."""
+        if not self.start <= entry.at <= self.end:
+            return False
+        if self.kinds and not self.kinds & {entry.kind, entry.word.casefold(), entry.message and entry.message.sort}:
+            return False
+        return not self.nodes or entry.kind == "gap" or not self.nodes.isdisjoint(_nodes_of(entry))
+
+
+def _nodes_of(entry: TraceEntry) -> tuple[str, ...]:
+    message = entry.message
+    return (entry.node,) if message is None else (entry.node, message.source, message.destination)
+
+
+_EVERYTHING = Selection()
+
+
+@attrs.frozen
+class Flight:
+    """The path of one message, or of one copy of it."""
+
+    message: Message
+    number: int
+    sent: float | None
+    """The time at which it was sent; None if unknown."""
+    ended: float | None
+    """The time at which it arrived or was lost; None if unknown."""
+    fate: str
+    """Its fate; empty if unknown."""
+    is_held: bool
+    """Whether it was held at a link."""
+
+    @property
+    def is_lost(self) -> bool:
+        return self.fate in LOST_WORDS
+
+    @property
+    def first(self) -> float:
+        """The earliest known time."""
+        return next((at for at in (self.sent, self.ended) if at is not None), 0.0)
+
+    def __str__(self) -> str:
+        """Return the path as one line."""
+        sent = "" if self.sent is None else f", sent at {self.sent:.4f}"
+        ended = "" if self.ended is None else f", {self.fate} at {self.ended:.4f}"
+        held = ", held" if self.is_held else ""
+        return f"{self.message}{sent}{held}{ended or ', on its way'}  #{self.number}"
+
+
+class Timeline:
+    """The entries of a trace to draw, added one by one.
+
+    Args:
+        entries: the first entries.
+        selection: selects the entries to show.
+        max_kept: the maximum number of message entries to keep, besides those of lost messages.
+    """
+
+    def __init__(
+        self,
+        entries: Iterable[TraceEntry] = (),
+        *,
+        selection: Selection = _EVERYTHING,
+        max_kept: int = _MAX_KEPT,
+    ) -> None:
+        self.selection = selection
+        """The selected part."""
+        self.faults: list[TraceEntry] = []
+        """All faults, selected or not, because they determine which nodes are running."""
+        self.end = 0.0
+        """The time of the last selected entry."""
+        self.notes: list[TraceEntry] = []
+        """The entries that are not messages, in order."""
+        self.messages = 0
+        """The number of messages, kept or not."""
+        self.kept_share = 1
+        """One in this many messages was kept, besides the lost ones."""
+        self._carried: list[TraceEntry] = []
+        self._lost: list[TraceEntry] = []
+        self._max = max_kept
+        for entry in entries:
+            self.add(entry)
+
+    def add(self, entry: TraceEntry) -> None:
+        if entry.kind == "fault":
+            self.faults.append(entry)
+        if not self.selection.takes(entry):
+            return
+        self.end = max(self.end, entry.at)
+        if entry.message is None:
+            self.notes.append(entry)
+            return
+        self.messages += entry.what == "sent" or not entry.cause
+        if entry.what in LOST_WORDS:
+            self._lost.append(entry)
+        elif entry.cause % self.kept_share == 0:
+            self._carried.append(entry)
+            if len(self._carried) > self._max:
+                self.kept_share *= 2
+                self._carried = [each for each in self._carried if each.cause % self.kept_share == 0]
+
+    def flights(self) -> list[Flight]:
+        """Return the path of each message that was kept, ordered by earliest known time."""
+        numbered: dict[int, list[TraceEntry]] = {}
+        alone: list[TraceEntry] = []
+        for entry in (*self._carried, *self._lost):
+            (numbered.setdefault(entry.cause, []) if entry.cause else alone).append(entry)
+        groups = [*numbered.values(), *([entry] for entry in alone)]
+        return sorted((flight for group in groups for flight in _flights(group)), key=lambda flight: flight.first)
+
+
+def _flights(entries: list[TraceEntry]) -> Iterator[Flight]:
+    """Yield the path of one message, or several if the network duplicated it."""
+    sent = next((entry.at for entry in entries if entry.what == "sent"), None)
+    is_held = any(entry.what == "held" for entry in entries)
+    ends = [entry for entry in entries if entry.what == ARRIVED or entry.what in LOST_WORDS]
+    for end in ends:
+        if end.message is not None:
+            yield Flight(end.message, end.cause, sent, end.at, end.what, is_held)
+    message = entries[0].message
+    if not ends and message is not None:
+        yield Flight(message, entries[0].cause, entries[0].at if sent is None else sent, None, "", is_held)

@@ -1,0 +1,293 @@
+"""Draw a trace: a line per node, messages as arrows, faults and events as marks.
+
+The rules of this file:
+
+* Time runs to the right, with a row per node. A row is a solid line while the node runs, dotted while it is down, and
+  thick while it is paused.
+* A message is an arrow from the row of its sender to the row of its receiver; a lost one ends near its sender, crossed
+  out. Differences in colour are also differences in shape.
+* Every mark has a title with the whole entry, which a browser shows as a tooltip.
+* Faults of nodes and of the network are numbered at the top and listed below.
+* If the picture would be too full, parts are left out, and the heading says so: nodes without faults, messages that
+  overlap or are too many, and faults beyond a limit.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import attrs
+
+from .drawing import INK, PALE, Scale, axis, document, element, line, text
+from .timeline import Flight, Timeline
+from .trace import TraceEntry
+
+T = TypeVar("T")
+_Point = tuple[float, float]
+
+_WIDTH, _LEFT, _TOP, _BOTTOM = 1100, 110, 96, 56
+_MAX_ROWS = 60
+_MAX_ARROWS = 2500
+_MAX_TOLD = 40
+_MAX_TITLE = 8
+_COLUMN = 2.0
+"""The distance in pixels within which messages between the same nodes become one arrow, and events of one kind one
+mark.
+"""
+_NARROW = 1e-6
+"""The time span of a picture of a single moment, relative to that moment; at least one second."""
+_STUB = 0.4
+"""The length of the line for a lost message, relative to the height of a row."""
+_NO_NODES = ("network", "cluster", "trace")
+"""Subjects of trace entries that are not nodes."""
+_ARRIVES, _LOST, _QUIET = "#4a78a8", "#c8402f", "#9aa3ad"
+
+_LIFELINES: dict[str, dict[str, Any]] = {
+    "running": {},
+    "down": {"stroke_dasharray": "1 5"},
+    "paused": {"stroke_width": 6, "stroke_opacity": 0.5},
+}
+"""The look of a node's row, by its state."""
+_CHANGES = {
+    **dict.fromkeys(("crashes", "is killed", "leaves"), "down"),
+    **dict.fromkeys(("is paused", "stands still"), "paused"),  # the latter in older files, as "goes on"
+    **dict.fromkeys(("starts", "resumes", "goes on"), "running"),
+}
+"""The state that follows a fault, by its first words."""
+_CIRCLE = "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0z"
+_MARKS: dict[str, dict[str, Any]] = {
+    "NodeJoined": {"d": _CIRCLE, "fill": "#8fc49b", "stroke": INK},
+    "NodeRecovered": {"d": _CIRCLE, "fill": "white", "stroke": "#2e7d43"},
+    "NodeSuspected": {"d": "M0 -6L6 5L-6 5z", "fill": "#f2b134", "stroke": INK},
+    "NodeFailed": {"d": "M-5 -5L5 5M5 -5L-5 5", "fill": "none", "stroke": _LOST, "stroke_width": 2.5},
+    "NodeLeft": {"d": "M-4.5 -4.5h9v9h-9z", "fill": "#5b7db1", "stroke": INK},
+    "other events": {"d": "M0 -3L3 0L0 3L-3 0z", "fill": "#8d96a0"},
+}
+"""The marks of events, by their class."""
+
+
+@attrs.frozen
+class _Picture:
+    timeline: Timeline
+    rows: dict[str, float]
+    """The vertical position of each node's row."""
+    height: float
+    """The height of a row."""
+    scale: Scale
+    bottom: float
+    """The vertical position of the end of the rows."""
+
+
+def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str = "") -> str:
+    """Return an SVG picture of a trace.
+
+    Args:
+        timeline: the selected part of the trace.
+        nodes: the nodes with a row, in order; rows for other nodes follow below.
+        title: the title of the picture.
+    """
+    flights = timeline.flights()
+    named = _named(nodes, timeline, flights)
+    start = timeline.selection.start
+    end = min(timeline.selection.end, timeline.end)
+    span = start, end if end > start else start + max(1.0, start * _NARROW)
+    chosen = _chosen(named, timeline.notes)
+    height = max(16.0, min(56.0, 900 / max(1, len(chosen))))
+    rows = {node: _TOP + height * (place + 0.5) for place, node in enumerate(chosen)}
+    picture = _Picture(timeline, rows, height, Scale(*span, _LEFT, _WIDTH - 20), _TOP + height * len(chosen))
+    drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & rows.keys()]
+    arrows, shares = _bundled(drawn, picture.scale)
+    faults = _together((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
+    about = f"{len(chosen)} nodes" if chosen == named else f"the busiest {len(chosen)} of {len(named)} nodes"
+    arrow_head = (
+        '<defs><marker id="arrow" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="7" markerHeight="7" orient="auto">'
+        f'<path d="M0 0L8 4L0 8z" fill="{_ARRIVES}"/></marker></defs>'
+    )
+    parts = [
+        arrow_head,
+        text(20, 22, title, size=15),
+        text(20, 43, "; ".join([about, *_about_messages(timeline, drawn, len(arrows), shares)]), fill=PALE),
+        *_legend(picture, has_arrows=bool(arrows)),
+        *_lifelines(picture),
+        *(part for bundle in arrows for part in _draw_messages(bundle, picture)),
+        *_draw_faults(faults, picture),
+        *_draw_events(picture),
+        *axis(picture.scale, picture.bottom),
+        *_list_faults(faults, picture.bottom + _BOTTOM),
+    ]
+    return document(_WIDTH, picture.bottom + _BOTTOM + 16 * min(len(faults), _MAX_TOLD + 1) + 10, parts)
+
+
+def _together(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+    """Group items with the same key, in order."""
+    groups: dict[Hashable, list[T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return list(groups.values())
+
+
+# --- selecting
+
+
+def _named(nodes: Iterable[str], timeline: Timeline, flights: Iterable[Flight]) -> list[str]:
+    wanted = timeline.selection.nodes
+    found = {node: None for node in nodes if not wanted or node in wanted}
+    found |= {note.node: None for note in timeline.notes if note.node not in _NO_NODES}
+    for flight in flights:
+        found |= {flight.message.source: None, flight.message.destination: None}
+    return list(found)
+
+
+def _chosen(nodes: Sequence[str], notes: Iterable[TraceEntry]) -> list[str]:
+    """Return the nodes that get a row: all, or those with the most faults and events."""
+    if len(nodes) <= _MAX_ROWS:
+        return list(nodes)
+    weights = dict.fromkeys(nodes, 0)
+    for note in notes:
+        if note.node in weights:
+            weights[note.node] += 1000 if note.kind == "fault" else 1
+    busiest = set(sorted(nodes, key=lambda node: -weights[node])[:_MAX_ROWS])
+    return [node for node in nodes if node in busiest]
+
+
+def _bundled(flights: Iterable[Flight], scale: Scale) -> tuple[list[list[Flight]], tuple[int, int]]:
+    """Group messages by arrow, and thin out the arrows.
+
+    Also return n, where every nth arrow is drawn, for messages that arrive and for lost ones.
+    """
+
+    def place(flight: Flight) -> Hashable:
+        ends = [None if at is None else scale(at) // _COLUMN for at in (flight.sent, flight.ended)]
+        return (*ends, flight.message.source, flight.message.destination, flight.fate)
+
+    bundles = _together(flights, place)
+    lost = [bundle for bundle in bundles if bundle[0].is_lost]
+    others = [bundle for bundle in bundles if not bundle[0].is_lost]
+    shares = 1 + len(others) // _MAX_ARROWS, 1 + len(lost) // _MAX_ARROWS
+    return others[:: shares[0]] + lost[:: shares[1]], shares
+
+
+def _about_messages(timeline: Timeline, drawn: Sequence[Flight], arrows: int, shares: tuple[int, int]) -> Iterator[str]:
+    if not timeline.messages and not drawn:
+        return
+    lost = sum(flight.is_lost for flight in drawn)
+    yield f"{timeline.messages} messages" + (f", {lost} of them lost" if lost else "")
+    if arrows < len(drawn):
+        yield f"{arrows} arrows, since some lie on top of each other"
+    if shares[0] * timeline.kept_share > 1:
+        yield f"one in {shares[0] * timeline.kept_share} of those that arrive is drawn"
+    if shares[1] > 1:
+        yield f"one in {shares[1]} of those that are lost"
+
+
+# --- drawing
+
+
+def _legend(picture: _Picture, *, has_arrows: bool) -> Iterator[str]:
+    x = 24.0
+    shown = {_mark_of(note) for note in picture.timeline.notes if note.kind == "event" and note.node in picture.rows}
+    for name in _MARKS:
+        if name in shown:
+            yield _draw_mark(name, (x, 62))
+            yield text(x + 10, 66, name)
+            x += 28 + 7.2 * len(name)
+    if has_arrows:
+        yield _arrow((x, 62), (x + 26, 62))
+        yield text(x + 32, 66, "arrives")
+        yield from _stub((x + 94, 55), 12.0, is_lost=True)
+        yield text(x + 104, 66, "is lost")
+
+
+def _lifelines(picture: _Picture) -> Iterator[str]:
+    for node, y in picture.rows.items():
+        shown = node if len(node) <= 14 else f"{node[:13]}…"
+        yield text(_LEFT - 10, y + 4, shown, anchor="end", title=node if shown != node else "")
+        for start, end, state in _states(node, picture):
+            yield line((picture.scale(start), y), (picture.scale(end), y), stroke=_QUIET, **_LIFELINES[state])
+
+
+def _states(node: str, picture: _Picture) -> Iterator[tuple[float, float, str]]:
+    """Yield the periods in which a node was running, down or paused."""
+    state, since = "running", picture.scale.start
+    for note in picture.timeline.faults:
+        after = next((after for words, after in _CHANGES.items() if note.what.startswith(words)), None)
+        if after is not None and note.node == node and note.at <= picture.scale.end:
+            if note.at > since:
+                yield since, note.at, state
+            state, since = after, max(since, note.at)
+    yield since, picture.scale.end, state
+
+
+def _draw_messages(bundle: Sequence[Flight], picture: _Picture) -> Iterator[str]:
+    """Draw messages that share an arrow."""
+    flight, title = bundle[0], _title(bundle)
+    start = picture.scale(flight.first), picture.rows.get(flight.message.source, picture.bottom)
+    end_y = picture.rows.get(flight.message.destination, picture.bottom)
+    if flight.ended is not None and not flight.is_lost:
+        yield _arrow(start, (picture.scale(flight.ended), end_y), title)
+    else:
+        length = math.copysign(_STUB * picture.height, end_y - start[1])
+        yield from _stub(start, length, is_lost=flight.is_lost, title=title)
+
+
+def _arrow(start: _Point, end: _Point, title: str = "") -> str:
+    return line(start, end, stroke=_ARRIVES, stroke_opacity=0.7, marker_end="url(#arrow)", title=title)
+
+
+def _stub(start: _Point, length: float, *, is_lost: bool, title: str = "") -> Iterator[str]:
+    x, y = start[0], start[1] + length
+    yield line(start, (x, y), stroke=_LOST if is_lost else _ARRIVES, stroke_dasharray="4 2", title=title)
+    if is_lost:
+        cross = f"M{x - 3:.1f} {y - 3:.1f}l6 6m0 -6l-6 6"
+        yield element("path", d=cross, stroke=_LOST, stroke_width=1.5, title=title)
+
+
+def _title(what: Sequence[Flight | TraceEntry]) -> str:
+    """Return a tooltip with a line for each entry, up to a limit."""
+    more = [f"and {len(what) - _MAX_TITLE} more"] if len(what) > _MAX_TITLE else []
+    return "\n".join([*(str(each).strip() for each in what[:_MAX_TITLE]), *more])
+
+
+def _mark_of(note: TraceEntry) -> str:
+    return note.word if note.word in _MARKS else "other events"
+
+
+def _draw_mark(name: str, place: _Point, title: str = "") -> str:
+    return element("path", transform=f"translate({place[0]:.1f} {place[1]:.1f})", title=title, **_MARKS[name])
+
+
+def _draw_events(picture: _Picture) -> Iterator[str]:
+    events = (note for note in picture.timeline.notes if note.kind == "event" and note.node in picture.rows)
+    for notes in _together(events, lambda note: (note.node, _mark_of(note), picture.scale(note.at) // _COLUMN)):
+        place = picture.scale(notes[0].at), picture.rows[notes[0].node]
+        yield _draw_mark(_mark_of(notes[0]), place, _title(notes))
+
+
+def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> Iterator[str]:
+    """Draw a numbered line at each moment with faults, and a mark at the row of each node that has one."""
+    numbered = [(number, note) for number, notes in enumerate(faults, 1) for note in notes]
+    free_from = 0.0
+    for found in _together(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
+        number, first = found[0]
+        notes = [note for _, note in found]
+        x, title = picture.scale(first.at), _title(notes)
+        yield line((x, _TOP - 8), (x, picture.bottom), stroke_dasharray="3 3", title=title)
+        if x >= free_from:
+            yield text(x, _TOP - 12, str(number), anchor="middle", title=title)
+            free_from = x + 8 + 7 * len(str(number))
+        for mine in _together((note for note in notes if note.node in picture.rows), lambda note: note.node):
+            triangle = f"M{x - 4:.1f} {picture.rows[mine[0].node] - 9:.1f}h8l-4 8z"
+            yield element("path", d=triangle, fill=INK, title=_title(mine))
+
+
+def _list_faults(faults: Sequence[Sequence[TraceEntry]], top: float) -> Iterator[str]:
+    for number, notes in enumerate(faults[:_MAX_TOLD], 1):
+        words = "; ".join(f"{note.node} {note.what}" for note in notes[:_MAX_TITLE])
+        words += f"; and {len(notes) - _MAX_TITLE} more" if len(notes) > _MAX_TITLE else ""
+        shown = words if len(words) <= 150 else f"{words[:149]}…"
+        at = f"{number}. {notes[0].at:.3f}  "
+        yield text(20, top + 16 * (number - 1), at + shown, title=words if shown != words else "")
+    if len(faults) > _MAX_TOLD:
+        yield text(20, top + 16 * _MAX_TOLD, f"and {len(faults) - _MAX_TOLD} more")

@@ -1,0 +1,309 @@
+"""The trace of a run, as a value and as a file.
+
+The rules of this file:
+
+* A trace is immutable and ordered by time. Two traces are equal if they have the same entries.
+* A file has one JSON object per line: a header that identifies the format, then one per entry. Empty fields are
+  omitted. Files are written and read line by line, so memory is bounded by the number of entries, which is limited.
+* An invalid file is rejected with its name, the line and the rule.
+"""
+
+from __future__ import annotations
+
+import json
+import reprlib
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Literal, Self, SupportsIndex, get_args, overload
+
+import attrs
+
+from rpcnet._version import __version__
+from rpcnet.errors import ConfigError
+
+FORMAT = "rpcnet trace"
+VERSION = 1
+MAX_LINE_BYTES = 1 << 20
+MAX_LOADED = 2_000_000
+"""The maximum number of entries that are loaded from one file."""
+MAX_AT = 1e12
+"""The latest time of an entry in a file, in virtual seconds."""
+
+EntryKind = Literal["event", "fault", "message", "gap"]
+"""An event that a node reported; a fault of a node or of the network; a datagram; entries that were discarded."""
+
+
+@attrs.frozen
+class Message:
+    """A datagram in a trace, without its content."""
+
+    source: str
+    """The node that sent it, or an address."""
+    destination: str
+    """The node to which it was sent, or an address."""
+    size: int
+    """The size of its payload in bytes."""
+    reason: str = ""
+    """The reason if it did not arrive."""
+    sort: str = ""
+    """Its purpose: ``"membership"`` (probes, answers, gossip), ``"handshake"`` of a QUIC connection, or
+    ``"connection"`` (calls, exchanges of whole tables, and keep-alives). Empty if it is none of these.
+    """
+
+    def __str__(self) -> str:
+        """Return its description as a part of a line."""
+        text = f"{self.source} -> {self.destination}, {self.size} bytes" + (f", {self.sort}" if self.sort else "")
+        return f"{text} ({self.reason})" if self.reason else text
+
+
+@attrs.frozen
+class TraceEntry:
+    """One event of a node, one fault, or one datagram."""
+
+    at: float
+    """The time in virtual seconds."""
+    node: str
+    """The node that reported the event or had the fault; ``"network"`` for faults of the network."""
+    what: str
+    """The description; for a message, its fate in one word."""
+    kind: EntryKind = "fault"
+    """An ``"event"`` that a node reported, a ``"fault"``, a ``"message"``, or a ``"gap"`` of discarded entries."""
+    cause: int = 0
+    """The cause. Events of one node with the same number come from the same datagram, timer or command; entries of one
+    message have its number. 0 if there is none.
+    """
+    message: Message | None = None
+    """The datagram, for messages."""
+
+    @property
+    def word(self) -> str:
+        """The first word of the description: the class of an event, or the fate of a message."""
+        return self.what.partition(" ")[0]
+
+    def __str__(self) -> str:
+        text = f"{self.what} {self.message}" if self.message else self.what
+        return f"{self.at:10.4f}  {self.node:12} {text}" + (f"  #{self.cause}" if self.cause else "")
+
+
+@attrs.frozen
+class TraceHeader:
+    """The header of a file."""
+
+    rpcnet: str
+    """The version of rpcnet that wrote it."""
+    seed: int | None
+    """The seed of the run; None if unknown."""
+    nodes: tuple[str, ...]
+    """The nodes that were ever started, in order."""
+
+
+class Trace(tuple[TraceEntry, ...]):  # noqa: SLOT001 - a tuple has no place for slots
+    """The events, faults and messages of a run, in order: an immutable sequence that can be saved and printed.
+
+    Args:
+        entries: the entries.
+        seed: the seed of the run.
+        nodes: the names of the nodes that were ever started, in order.
+    """
+
+    _seed: int | None
+    _nodes: tuple[str, ...]
+
+    def __new__(cls, entries: Iterable[TraceEntry] = (), *, seed: int | None = None, nodes: Iterable[str] = ()) -> Self:
+        """Create a trace from entries."""
+        made = super().__new__(cls, entries)
+        made._seed, made._nodes = seed, tuple(nodes)
+        return made
+
+    @property
+    def seed(self) -> int | None:
+        """The seed of the run; None if unknown."""
+        return self._seed
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The names of the nodes that were ever started, in order."""
+        return self._nodes
+
+    @overload
+    def __getitem__(self, place: SupportsIndex) -> TraceEntry: ...
+
+    @overload
+    def __getitem__(self, place: slice) -> Trace: ...
+
+    def __getitem__(self, place: SupportsIndex | slice) -> TraceEntry | Trace:
+        """Return an entry, or a part of the trace."""
+        if isinstance(place, slice):
+            return Trace(super().__getitem__(place), seed=self._seed, nodes=self._nodes)
+        return super().__getitem__(place)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support copying and pickling."""
+        return _remade, (tuple(self), self._seed, self._nodes)
+
+    def __str__(self) -> str:
+        """Return the entries, one per line."""
+        return "\n".join(map(str, self))
+
+    def save(self, path: str | Path) -> None:
+        """Write the trace to a file, for :meth:`load` and ``rpcnet sim replay``.
+
+        Raises:
+            OSError: it cannot be written.
+        """
+        header: dict[str, Any] = {"format": FORMAT, "version": VERSION, "rpcnet": __version__}
+        header |= {"seed": self._seed, "nodes": self._nodes}
+        with Path(path).open("w", encoding="utf-8") as file:
+            file.write(json.dumps(header) + "\n")
+            file.writelines(json.dumps(_as_data(entry)) + "\n" for entry in self)
+
+    @classmethod
+    def load(cls, path: str | Path) -> Self:
+        """Read a trace from a file.
+
+        Raises:
+            OSError: it cannot be read.
+            ConfigError: it is not a valid trace; the message names file, line and rule.
+        """
+        header, entries = read_trace(path)
+        return cls(entries, seed=header.seed, nodes=header.nodes)
+
+
+def _remade(entries: tuple[TraceEntry, ...], seed: int | None, nodes: tuple[str, ...]) -> Trace:
+    return Trace(entries, seed=seed, nodes=nodes)
+
+
+def _as_data(entry: TraceEntry) -> dict[str, Any]:
+    data: dict[str, Any] = {"at": entry.at, "node": entry.node, "kind": entry.kind, "what": entry.what}
+    if entry.cause:
+        data["cause"] = entry.cause
+    message = entry.message
+    if message is not None:
+        data |= {"from": message.source, "to": message.destination, "bytes": message.size}
+        data |= {key: text for key, text in (("reason", message.reason), ("sort", message.sort)) if text}
+    return data
+
+
+# --- reading
+
+
+_REPR = reprlib.Repr()
+_REPR.maxstring = _REPR.maxlong = _REPR.maxother = 80
+_shown = _REPR.repr  # limits text from a file to one short line
+
+
+class _WrongError(ValueError):
+    """A line is invalid; the message states the rule."""
+
+
+_MISSING: Any = object()
+_HEADER_KEYS = frozenset({"format", "version", "rpcnet", "seed", "nodes"})
+_ENTRY_KEYS = frozenset({"at", "node", "kind", "what", "cause"})
+_MESSAGE_KEYS = frozenset({"from", "to", "bytes", "reason", "sort"})
+
+
+def read_trace(path: str | Path) -> tuple[TraceHeader, Iterator[TraceEntry]]:
+    """Return the header and the entries of a file; entries are read on demand.
+
+    Raises:
+        OSError: it cannot be read.
+        ConfigError: it is not a valid trace; the message names file, line and rule. Reading an entry may raise it, too.
+    """
+    lines = _read_lines(Path(path))
+    try:
+        header = _header(next(lines, b""))
+    except _WrongError as error:
+        raise ConfigError(f"{path}:1: {error}") from None
+    return header, _entries(str(path), lines)
+
+
+def _read_lines(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while line := file.readline(MAX_LINE_BYTES + 1):
+            yield line
+
+
+def _entries(path: str, lines: Iterator[bytes]) -> Iterator[TraceEntry]:
+    before = 0.0
+    for number, line in enumerate(lines, 2):
+        try:
+            entry = _entry(_object(line))
+            _check_place(entry, before, number - 1)
+        except _WrongError as error:
+            raise ConfigError(f"{path}:{number}: {error}") from None
+        before = entry.at
+        yield entry
+
+
+def _check_place(entry: TraceEntry, before: float, number: int) -> None:
+    if entry.at < before:
+        raise _WrongError(f"at = {entry.at!r}: must not be before the entry above, which is at {before!r}")
+    if number > MAX_LOADED:
+        raise _WrongError(f"a trace must have {MAX_LOADED} entries at most")
+
+
+def _object(line: bytes) -> Mapping[str, Any]:
+    if len(line) > MAX_LINE_BYTES:
+        raise _WrongError(f"a line must have {MAX_LINE_BYTES} bytes at most")
+    try:
+        data = json.loads(line)
+    except (ValueError, RecursionError):
+        raise _WrongError("must be a JSON object") from None
+    if not isinstance(data, dict):
+        raise _WrongError("must be a JSON object")
+    return data
+
+
+def _header(line: bytes) -> TraceHeader:
+    try:
+        data = _object(line)
+    except _WrongError:
+        data = {}
+    if data.get("format") != FORMAT:
+        raise _WrongError(f'must be the header of a trace, which says "format": "{FORMAT}"')
+    if data.get("version") != VERSION:
+        raise _WrongError(f"version = {_shown(data.get('version'))}: this version of rpcnet reads {VERSION}")
+    _check_keys(data, _HEADER_KEYS)
+    seed, nodes = data.get("seed"), data.get("nodes")
+    if seed is not None and type(seed) is not int:
+        raise _WrongError(f"seed = {_shown(seed)}: must be a whole number, or null")
+    if not isinstance(nodes, list) or not all(isinstance(name, str) for name in nodes):
+        raise _WrongError("nodes: must be a list of names")
+    return TraceHeader(_text(data, "rpcnet"), seed, tuple(nodes))
+
+
+def _entry(data: Mapping[str, Any]) -> TraceEntry:
+    kind: Any = data.get("kind")
+    if kind not in get_args(EntryKind):
+        raise _WrongError(f"kind = {_shown(kind)}: must be one of {', '.join(get_args(EntryKind))}")
+    is_message = kind == "message"
+    _check_keys(data, _ENTRY_KEYS | _MESSAGE_KEYS if is_message else _ENTRY_KEYS)
+    at: Any = data.get("at")
+    if type(at) not in (int, float) or not 0.0 <= at <= MAX_AT:
+        raise _WrongError(f"at = {_shown(at)}: must be seconds, between 0 and {MAX_AT:g}")
+    message = None
+    if is_message:
+        ends = _text(data, "from"), _text(data, "to")
+        message = Message(*ends, _count(data, "bytes"), _text(data, "reason", ""), _text(data, "sort", ""))
+    return TraceEntry(float(at), _text(data, "node"), _text(data, "what"), kind, _count(data, "cause", 0), message)
+
+
+def _check_keys(data: Mapping[str, Any], known: frozenset[str]) -> None:
+    unknown = sorted(data.keys() - known)
+    if unknown:
+        name = _shown(unknown[0])[1:-1]
+        raise _WrongError(f"{name}: there is no such field here; there are {', '.join(sorted(known))}")
+
+
+def _text(data: Mapping[str, Any], key: str, default: str = _MISSING) -> str:
+    value = data.get(key, default)
+    if not isinstance(value, str):
+        raise _WrongError(f"{key}: must be a text")
+    return value
+
+
+def _count(data: Mapping[str, Any], key: str, default: int = _MISSING) -> int:
+    value = data.get(key, default)
+    if type(value) is not int or value < 0:
+        raise _WrongError(f"{key}: must be a whole number, 0 or more")
+    return value

@@ -1,0 +1,119 @@
+"""Middleware: functions that run around a call, in clients and in servers.
+
+The rules of this file:
+
+* A middleware gets the call and ``proceed``, which runs the rest. It lasts as long as the call.
+* It proceeds once or not at all. Without proceeding, it returns its own result or, if the results are a stream, raises
+  an error.
+* Errors are passed on unchanged, except for a group with a single error. It is replaced by that error, because such a
+  group only comes from a nursery in a middleware.
+"""
+
+from __future__ import annotations
+
+import functools
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypeVar
+
+from rpcnet.errors import ConfigError
+
+
+class Proceed(Protocol):
+    """The second argument of a middleware: ``await proceed()`` runs the rest of the call, once."""
+
+    async def __call__(self) -> Any:
+        """Run the rest and return its result; None if the results are a stream, after the last of them."""
+
+
+class Call(ABC):
+    """A call as middleware sees it, in a client or a server."""
+
+    @property
+    @abstractmethod
+    def method(self) -> str:
+        """The method that is called, ``"service.method"``."""
+
+    @property
+    @abstractmethod
+    def arguments(self) -> Mapping[str, object]:
+        """The arguments by name, without a stream and without those that the caller omitted."""
+
+    @property
+    @abstractmethod
+    def metadata(self) -> Mapping[str, str]:
+        """Text by name that is sent with the call."""
+
+    @property
+    @abstractmethod
+    def deadline(self) -> float:
+        """The caller's deadline, in Trio time; infinity if there is none."""
+
+    def __repr__(self) -> str:
+        """Return the name of the method."""
+        return f"<rpcnet.{type(self).__name__} of {self.method}>"
+
+
+C = TypeVar("C", bound=Call)
+_C_contra = TypeVar("_C_contra", bound=Call, contravariant=True)
+
+
+class Middleware(Protocol[_C_contra]):
+    """An async function that runs around calls.
+
+    ``result = await proceed()`` runs the rest: the next middleware and finally the handler or, in a client, the call
+    itself. It returns the result; None if the results are a stream, after the last of them. The middleware's return
+    value is the result of the call, and an exception that it raises is the error of the call. It proceeds once, in its
+    own task, or not at all.
+    """
+
+    async def __call__(self, call: _C_contra, proceed: Proceed, /) -> Any:
+        """Run around one call and return its result."""
+
+
+def chained(middleware: Sequence[Middleware[C]], call: C, innermost: Proceed) -> Proceed:
+    """Return a function that runs a call through middleware, the outermost first."""
+    proceed = _once(innermost)
+    for each in reversed(middleware):
+        proceed = _once(functools.partial(each, call, proceed))
+    return proceed
+
+
+def _once(step: Proceed) -> Proceed:
+    is_used = False
+
+    async def proceed() -> Any:
+        nonlocal is_used
+        if is_used:
+            raise RuntimeError("a middleware can proceed once")
+        is_used = True
+        return await step()
+
+    return proceed
+
+
+def check_middleware(middleware: Iterable[Middleware[C]], name: str = "middleware") -> tuple[Middleware[C], ...]:
+    """Return middleware as a tuple, after checking it.
+
+    Args:
+        middleware: the value of the setting.
+        name: the name of the setting.
+
+    Raises:
+        ConfigError: it is not a sequence of functions.
+    """
+    if callable(middleware) or not isinstance(middleware, Iterable):
+        raise ConfigError(f"{name} = {middleware!r}: must be a list of async functions (call, proceed)")
+    found = tuple(middleware)
+    for index, each in enumerate(found):
+        if not callable(each):
+            raise ConfigError(f"{name}[{index}] = {each!r}: must be an async function (call, proceed)")
+    return found
+
+
+def sole_error(error: BaseException) -> BaseException:
+    """Return the only error in a group, however deeply nested; any other error is returned unchanged."""
+    inner = error
+    while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:
+        inner = inner.exceptions[0]
+    return error if isinstance(inner, BaseExceptionGroup) else inner

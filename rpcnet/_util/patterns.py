@@ -1,0 +1,221 @@
+"""Regular expressions in bounded time: a text is read once, whatever the pattern.
+
+The rules of this file:
+
+* The syntax is that of ``re``, without the features that cannot be decided in a single pass: backreferences, lookahead
+  and lookbehind, word boundaries, and possessive or atomic parts.
+* A pattern becomes an automaton whose states all advance together (Thompson, "Regular Expression Search Algorithm",
+  1968). It has at most ``_MAX_STATES`` states, so each character takes bounded time; ``re`` may try every way to split
+  a text.
+* ``re`` decides what a single character matches, so the meaning is the same. Transitions are cached.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+import attrs
+
+_MAX_STATES = 1000
+_MAX_STEPS = 1024
+_FLAGS = re.compile(r"\(\?i\)")
+_GROUP = re.compile(r"\((?:\?(?::|P<\w+>)|(?!\?))")
+_REPEAT = re.compile(r"[*+?]|\{(?:(\d+)|(\d*),(\d*))\}")
+_ANCHOR = re.compile(r"\^|\$|\\[AZ]")
+_ATOM = re.compile(
+    r"\[\^?\]?(?:\\.|[^\]\\])*\]|\\(?:x..|u.{4}|U.{8}|N\{[^}]*\}|0[0-7]{0,2}|[^1-9bB])|[^\\()|*+?\[]", re.DOTALL
+)
+
+
+class Unsupported(ValueError):
+    """A pattern uses a feature that cannot be matched in bounded time.
+
+    Args:
+        problem: the feature.
+        position: its position in the pattern.
+    """
+
+    def __init__(self, problem: str, position: int) -> None:
+        super().__init__(problem)
+        self.position = position
+
+
+@attrs.frozen(eq=False)
+class _Character:
+    """A state that is left by reading one character."""
+
+    meaning: re.Pattern[str]
+    after: int
+
+
+@attrs.frozen(eq=False)
+class _Anchor:
+    """A state that can only be passed at one end of the text."""
+
+    is_start: bool
+    after: int
+
+
+_State = _Character | _Anchor | tuple[int, ...]
+"""A tuple lists states that are reached without reading a character."""
+_ACCEPTED = 0
+
+
+class Pattern:
+    """A compiled pattern.
+
+    Args:
+        text: the pattern.
+
+    Raises:
+        re.error: it is not a regular expression.
+        Unsupported: it cannot be matched in bounded time, or is too large.
+    """
+
+    def __init__(self, text: str) -> None:
+        re.compile(text)
+        self._text = text
+        flags = _FLAGS.match(text)
+        self._flags = re.IGNORECASE if flags else re.NOFLAG
+        self._states: list[_State] = [()]
+        self._at = flags.end() if flags else 0
+        self._start = self._place(self._alternatives(), _ACCEPTED)
+        self._steps: dict[tuple[frozenset[int], str], frozenset[int]] = {}
+
+    def matches(self, text: str) -> bool:
+        """Return whether the whole text matches."""
+        states = self._reached([self._start], is_start=True, is_end=not text)
+        for place, character in enumerate(text, 1):
+            if place == len(text):
+                return _ACCEPTED in self._read(states, character, is_end=True)
+            step = (states, character)
+            after = self._steps.get(step)
+            if after is None:
+                if len(self._steps) >= _MAX_STEPS:
+                    self._steps.clear()
+                after = self._steps[step] = self._read(states, character, is_end=False)
+            states = after
+        return _ACCEPTED in states
+
+    def _read(self, states: frozenset[int], character: str, *, is_end: bool) -> frozenset[int]:
+        found = [self._states[number] for number in states]
+        left = [state.after for state in found if isinstance(state, _Character) and state.meaning.fullmatch(character)]
+        return self._reached(left, is_start=False, is_end=is_end)
+
+    def _reached(self, left: Iterable[int], *, is_start: bool, is_end: bool) -> frozenset[int]:
+        """Return all states that can be reached without reading a character."""
+        waiting, reached = list(left), set[int]()
+        while waiting:
+            number = waiting.pop()
+            if number in reached:
+                continue
+            reached.add(number)
+            state = self._states[number]
+            if isinstance(state, tuple):
+                waiting += state
+            elif isinstance(state, _Anchor) and (is_start if state.is_start else is_end):
+                waiting.append(state.after)
+        return frozenset(reached)
+
+    # --- reading the pattern, which `re` has already accepted
+
+    def _alternatives(self) -> _Node:
+        branches = [self._sequence()]
+        while self._text.startswith("|", self._at):
+            self._at += 1
+            branches.append(self._sequence())
+        return _Either(branches)
+
+    def _sequence(self) -> _Node:
+        parts: list[_Node] = []
+        while self._at < len(self._text) and self._text[self._at] not in "|)":
+            parts.append(self._repeated(self._part()))
+        return _Sequence(parts)
+
+    def _part(self) -> _Node:
+        if self._take(_GROUP):
+            inner = self._alternatives()
+            self._at += 1
+            return inner
+        if anchor := self._take(_ANCHOR):
+            return _Anchor(is_start=anchor[0] in ("^", r"\A"), after=_ACCEPTED)
+        atom = self._take(_ATOM)
+        if atom is None:
+            raise Unsupported(f"{self._text[self._at : self._at + 3]!r} cannot be matched in bounded time", self._at)
+        return _Character(re.compile(re.escape(atom[0]) if atom[0] in "{}" else atom[0], self._flags), _ACCEPTED)
+
+    def _repeated(self, part: _Node) -> _Node:
+        repeat = self._take(_REPEAT)
+        if repeat is None:
+            return part
+        if self._text.startswith("+", self._at):
+            raise Unsupported("a possessive part cannot be matched in bounded time", self._at)
+        self._at += self._text.startswith("?", self._at)  # laziness does not affect whether the whole text matches
+        exactly, least, most = repeat.groups()
+        if exactly is not None:
+            return _Repeated(part, int(exactly), int(exactly))
+        if least is not None:
+            return _Repeated(part, int(least or 0), int(most) if most else None)
+        return _Repeated(part, int(repeat[0] == "+"), 1 if repeat[0] == "?" else None)
+
+    def _take(self, what: re.Pattern[str]) -> re.Match[str] | None:
+        found = what.match(self._text, self._at)
+        if found is not None:
+            self._at = found.end()
+        return found
+
+    # --- building the automaton, starting from its end
+
+    def _place(self, node: _Node, after: int) -> int:
+        """Add the states of a part that leads to ``after``, and return the first of them."""
+        match node:
+            case _Character() | _Anchor():
+                return self._add(attrs.evolve(node, after=after))
+            case _Sequence(parts=parts):
+                for part in reversed(parts):
+                    after = self._place(part, after)
+                return after
+            case _Either(branches=branches):
+                return self._add(tuple([self._place(branch, after) for branch in branches]))
+            case _Repeated():  # pragma: no branch: mypy knows that nothing else is left
+                return self._place_repeated(node, after)
+
+    def _place_repeated(self, node: _Repeated, after: int) -> int:
+        if node.most is None:
+            loop = self._add(())
+            self._states[loop] = (self._place(node.part, loop), after)
+            after = loop
+        else:
+            end = after
+            for _ in range(node.most - node.least):
+                after = self._add((self._place(node.part, after), end))
+        for _ in range(node.least):
+            after = self._place(node.part, after)
+        return after
+
+    def _add(self, state: _State) -> int:
+        if len(self._states) >= _MAX_STATES:
+            raise Unsupported(f"it requires more than {_MAX_STATES} states", 0)
+        self._states.append(state)
+        return len(self._states) - 1
+
+
+@attrs.frozen(eq=False)
+class _Sequence:
+    parts: list[_Node]
+
+
+@attrs.frozen(eq=False)
+class _Either:
+    branches: list[_Node]
+
+
+@attrs.frozen(eq=False)
+class _Repeated:
+    part: _Node
+    least: int
+    most: int | None
+
+
+_Node = _Character | _Anchor | _Sequence | _Either | _Repeated

@@ -1,0 +1,270 @@
+"""The conformance check of load-balancing strategies.
+
+The rules of this file:
+
+* It tests the rules of :class:`LoadBalancingStrategy` and :class:`WorkerView` with thousands of decisions.
+* Every group of rules uses a fresh strategy. Workers and loads are derived from a seed, so a check gives the same
+  result each time, unless the strategy depends on something outside the view.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import inspect
+import types
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from random import Random
+from typing import Any
+
+import attrs
+
+from rpcnet._core.balancing.balancing import LoadBalancingStrategy, WorkerView
+from rpcnet.errors import ConfigError
+from rpcnet.events import NodeInfo, NodeState
+
+from .common import broken, must_not_raise, promptly, require, shown
+
+Make = Callable[[], LoadBalancingStrategy]
+
+_TAGS = ("zone", "capacity", "weight", "version")
+_TAG_VALUES = ("", "0", "-1", "1", "2.5", "1000000", "many", "ä")
+_ROUND_TRIPS = (None, 0.0, 1e-9, 0.001, 0.25, 30.0, 1e9)
+_ACTIVE = (0, 1, 2, 7, 1000, 10**9)
+_KEYS = (None, "", "user:42", "\ud800", "ä" * 1000)
+_STALLS = (0.0, 0.25, 16.0)
+_DECIDES = "a strategy returns one of workers.nodes, whatever their load; there is at least one"
+_FAIR_ROUNDS = 50
+_FAIR_PART = 4
+_SEED = 20
+
+
+def check_balancing(
+    strategy: LoadBalancingStrategy | Make,
+    *,
+    is_fair: bool = False,
+    tags: Sequence[str] = _TAGS,
+    remembers: int = 4096,
+    seed: int = 0,
+) -> None:
+    """Check that a strategy follows the rules of :class:`rpcnet.LoadBalancingStrategy`.
+
+    Use it to test your own strategy. It checks that the strategy returns one of the given workers, whether there is one
+    or a thousand, while workers join, leave, restart and change places, with all kinds of loads, round trips and tags;
+    that it modifies nothing; that it depends only on the view and its ``rng``; and that its memory is bounded.
+
+    Args:
+        strategy: a class or function that creates a strategy; or a strategy, of which deep copies are made.
+        is_fair: whether to check that no worker starves: each of several equal workers must get at least a quarter of
+            an equal share, also when two sets of candidates alternate.
+        tags: the names of the tags that the strategy reads; workers get arbitrary values for them, or none.
+        remembers: the number of workers that the strategy may remember.
+        seed: determines the test data.
+
+    Raises:
+        AssertionError: a rule is broken; the message says where, what was observed, and the rule.
+    """
+    make = _maker(strategy)
+    _Deciding(make, "one worker", seed).ask_all(_crowds(Random(seed), tags, (1,) * 50))
+    _Deciding(make, "two workers", seed).ask_all(_crowds(Random(seed), tags, (2,) * 50))
+    _Deciding(make, "a thousand workers", seed).ask_all(_crowds(Random(seed), tags, (1000,) * 2))
+    _Deciding(make, "workers that come and go", seed).ask_all(_churn(Random(seed), tags, 500))
+    _check_determinism(make, tags, seed)
+    _check_memory(make, remembers, seed)
+    if is_fair:
+        _check_fairness(make, seed)
+
+
+def _maker(strategy: Any) -> Make:
+    if isinstance(strategy, type) or not hasattr(strategy, "select"):
+        if not callable(strategy):
+            raise ConfigError(
+                f"check_balancing: {strategy!r}: must have a method select(), or create an object that has one"
+            )
+        with must_not_raise("making a strategy", "it can be made without arguments; give a function otherwise"):
+            made = strategy()
+        if not callable(getattr(made, "select", None)):
+            raise ConfigError(f"check_balancing: {made!r}: must have a method select()")
+        return strategy  # type: ignore[no-any-return]
+    try:
+        kept = copy.deepcopy(strategy)
+    except Exception as error:
+        raise ConfigError(f"check_balancing: {strategy!r} cannot be copied; give a function that makes one") from error
+    return lambda: copy.deepcopy(kept)
+
+
+class _Deciding:
+    """Asks one strategy for decisions and checks every answer.
+
+    Args:
+        make: creates the strategy.
+        when: describes the test data in error messages.
+        seed: seeds the random generator that the strategy gets.
+    """
+
+    def __init__(self, make: Make, when: str, seed: int) -> None:
+        self.strategy = make()
+        self._where = f"select(), with {when}"
+        self._rng = Random(seed + _SEED)
+
+    def ask_all(self, crowds: Iterator[_Crowd]) -> list[str]:
+        return [self.ask(crowd) for crowd in crowds]
+
+    def ask(self, crowd: _Crowd) -> str:
+        """Ask for one decision and return the id of the chosen worker."""
+        where, given = self._where, dict(crowd.active)
+        view = crowd.view(given, self._rng)
+        with must_not_raise(where, _DECIDES), promptly(where, "a decision never waits"):
+            chosen: Any = self.strategy.select(view)
+        if inspect.isawaitable(chosen):
+            if inspect.iscoroutine(chosen):
+                chosen.close()
+            raise broken(where, "returned an awaitable", "select() is a plain function, and never waits")
+        require(isinstance(chosen, NodeInfo), where, f"returned {shown(chosen)}", _DECIDES)
+        if chosen not in crowd.nodes:
+            what = f"returned {chosen.name}, which is not among the {len(crowd.nodes)} it was given"
+            if any(node.id == chosen.id for node in crowd.nodes):
+                what = f"returned {chosen.name} in an earlier state, not as it was given"
+            raise broken(where, what, _DECIDES)
+        rule = "it does not modify the view, which belongs to the client"
+        require(given == crowd.active, where, "changed workers.active", rule)
+        return str(chosen.id)
+
+
+@attrs.frozen(eq=False)
+class _Crowd:
+    """Candidates, and what the client knows about them."""
+
+    nodes: tuple[NodeInfo, ...]
+    active: Mapping[str, int] = attrs.field(factory=dict)
+    round_trips: Mapping[str, float | None] = attrs.field(factory=dict)
+    key: str | None = None
+    own_tags: Mapping[str, str] = attrs.field(factory=dict)
+
+    def view(self, active: Mapping[str, int], rng: Random) -> WorkerView:
+        """Return the view to pass to a strategy."""
+        own_tags = dict(self.own_tags)
+        return WorkerView(self.nodes, active, rng, self.round_trips.get, self.key, lambda: own_tags)
+
+
+def _worker(number: int, **more: Any) -> NodeInfo:
+    host = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+    return NodeInfo(
+        id=f"{number:032x}",
+        name=f"worker-{number}",
+        address=f"{host}:7946",
+        boot_id=more.pop("boot_id", 1),
+        incarnation=0,
+        state=more.pop("state", NodeState.ALIVE),
+        services=("Work",),
+        **more,
+    )
+
+
+def _any_worker(rng: Random, number: int, tags: Sequence[str]) -> NodeInfo:
+    chosen = {tag: rng.choice(_TAG_VALUES) for tag in tags if rng.random() < 0.8}
+    state = rng.choice((NodeState.ALIVE, NodeState.ALIVE, NodeState.SUSPECT))
+    return _worker(number, boot_id=rng.randint(1, 3), state=state, tags=chosen, stall=rng.choice(_STALLS))
+
+
+def _any_crowd(rng: Random, nodes: Sequence[NodeInfo]) -> _Crowd:
+    """Return workers with arbitrary loads and round trips; the loads include some workers that have left."""
+    active = {node.id: rng.choice(_ACTIVE) for node in nodes if rng.random() < 0.5}
+    active.update({f"{number:032x}": 3 for number in range(10**6, 10**6 + rng.randint(0, 3))})
+    kind = rng.choice((_ROUND_TRIPS, (None,), (0.0,), (0.01, 0.2)))
+    round_trips = {node.id: rng.choice(kind) for node in nodes}
+    return _Crowd(tuple(nodes), active, round_trips, rng.choice(_KEYS), rng.choice(nodes).tags)
+
+
+def _crowds(rng: Random, tags: Sequence[str], sizes: Sequence[int]) -> Iterator[_Crowd]:
+    for size in sizes:
+        first = rng.randint(0, 3)
+        yield _any_crowd(rng, [_any_worker(rng, number, tags) for number in range(first, first + size)])
+
+
+def _churn(rng: Random, tags: Sequence[str], times: int) -> Iterator[_Crowd]:
+    """Yield up to a dozen workers at a time, which leave, restart, change their tags and change places."""
+    present = {number: _any_worker(rng, number, tags) for number in range(6)}
+    for _ in range(times):
+        number = rng.randrange(12)
+        if number in present and len(present) > 1 and rng.random() < 0.6:
+            del present[number]
+        else:
+            present[number] = _any_worker(rng, number, tags)
+        nodes = list(present.values())
+        rng.shuffle(nodes)
+        yield _any_crowd(rng, nodes)
+
+
+def _check_determinism(make: Make, tags: Sequence[str], seed: int) -> None:
+    runs = []
+    for _ in range(2):
+        rng = Random(seed)
+        deciding = _Deciding(make, "the same workers and the same rng", seed)
+        still = _any_crowd(rng, [_any_worker(rng, number, tags) for number in range(8)])
+        runs.append([deciding.ask(still) for _ in range(100)] + deciding.ask_all(_churn(rng, tags, 100)))
+    first = next((index for index, pair in enumerate(zip(*runs, strict=True)) if pair[0] != pair[1]), None)
+    what = f"decision {first} of two fresh strategies was not the same"
+    rule = "a decision depends only on the view, workers.rng and earlier decisions"
+    require(first is None, "select()", what, rule)
+
+
+def _check_memory(make: Make, remembers: int, seed: int) -> None:
+    """Compare the size of a strategy after twice and after four times as many workers as it may remember."""
+    deciding = _Deciding(make, "always new workers", seed)
+    sizes = []
+    numbers = iter(range(10**9))
+    for _ in range(2):
+        for _ in range(2 * remembers // 3 + 1):
+            deciding.ask(_Crowd(tuple(_worker(next(numbers)) for _ in range(3))))
+        sizes.append(_reachable(deciding.strategy))
+    grown = sizes[1] - sizes[0]
+    what = f"its memory grew from {sizes[0]} to {sizes[1]} objects while {2 * remembers} workers came and went"
+    rule = f"the memory of a strategy is limited to {remembers} workers, unless `remembers` says otherwise"
+    require(grown < remembers / 4, "select(), with always new workers", what, rule)
+
+
+def _reachable(strategy: object) -> int:
+    """Return the number of objects that a strategy and its classes hold."""
+    waiting: list[object] = [strategy]
+    for cls in type(strategy).__mro__:
+        if cls is not object:
+            waiting += [
+                value for value in vars(cls).values() if isinstance(value, (dict, list, set, types.FunctionType))
+            ]
+    seen: dict[int, object] = {}
+    while waiting:
+        found = waiting.pop()
+        if id(found) in seen or isinstance(found, (type, types.ModuleType)):
+            continue
+        seen[id(found)] = found
+        if isinstance(found, types.FunctionType):
+            waiting += [*(found.__closure__ or ()), *(found.__defaults__ or ()), vars(found)]
+        else:
+            waiting += gc.get_referents(found)
+        if isinstance(found, dict):
+            waiting += found  # the keys: the collector does not track strings
+    return len(seen)
+
+
+def _check_fairness(make: Make, seed: int) -> None:
+    crowd = [_worker(number) for number in range(8)]
+    _check_shares(make, "eight idle workers", seed, [_Crowd(tuple(crowd))])
+    sets = [_Crowd((crowd[0], crowd[1])), _Crowd((crowd[0], crowd[2]))]
+    _check_shares(make, "two sets of candidates that take turns", seed, sets)
+    _check_shares(make, "three sets of candidates that take turns", seed, [_Crowd(tuple(crowd[:3])), *sets])
+
+
+def _check_shares(make: Make, when: str, seed: int, crowds: Sequence[_Crowd]) -> None:
+    deciding = _Deciding(make, when, seed)
+    counts: list[Counter[str]] = [Counter() for _ in crowds]
+    for _ in range(_FAIR_ROUNDS * 8):
+        for crowd, count in zip(crowds, counts, strict=True):
+            count[deciding.ask(crowd)] += 1
+    for crowd, count in zip(crowds, counts, strict=True):
+        share = _FAIR_ROUNDS * 8 / len(crowd.nodes)
+        for node in crowd.nodes:
+            what = f"{node.name} got {count[node.id]} of {_FAIR_ROUNDS * 8} calls, {len(crowd.nodes)} shared them"
+            rule = f"no worker starves: each gets at least 1/{_FAIR_PART} of an equal share, in each set of candidates"
+            require(count[node.id] * _FAIR_PART >= share, f"select(), with {when}", what, rule)

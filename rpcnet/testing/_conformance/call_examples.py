@@ -1,0 +1,91 @@
+"""Read the example calls that a user passes to ``check_service``.
+
+The rules of this file:
+
+* An example is a pair of arguments and result. A stream is written as a list of its items.
+* An example that does not fit its method is rejected before anything runs, with its number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from rpcnet._services.definitions import MethodDefinition, ServiceDefinition
+from rpcnet.errors import ConfigError
+
+from .common import shown
+
+Examples = Mapping[str, Sequence[tuple[tuple[Any, ...], Any]]]
+"""Pairs of arguments and result, by method."""
+
+
+@attrs.frozen(eq=False)
+class CallExample:
+    """One call and its expected outcome."""
+
+    where: str
+    """The label of this call in error messages."""
+    method: MethodDefinition
+    arguments: tuple[Any, ...]
+    """The arguments that are values, in order."""
+    requests: tuple[Any, ...] | None
+    """The items of the argument that is a stream; None if there is none."""
+    result: Any
+    """The result, a list of results, an error, or ``...``."""
+
+    @property
+    def error(self) -> BaseException | None:
+        """The expected error, if any."""
+        last = self.result
+        if self.method.shape.streams_results and isinstance(last, (list, tuple)) and last:
+            last = last[-1]
+        return last if isinstance(last, BaseException) else None
+
+    @property
+    def results(self) -> list[Any] | None:
+        """The expected results, a list of one unless the method streams results; None if any result is accepted."""
+        if self.result is ...:
+            return None
+        results = list(self.result) if isinstance(self.result, (list, tuple)) else [self.result]
+        if not self.method.shape.streams_results:
+            results = [self.result]
+        return [result for result in results if not isinstance(result, BaseException)]
+
+
+def read_examples(definition: ServiceDefinition, examples: Examples) -> dict[str, list[CallExample]]:
+    """Return a user's examples by method.
+
+    Raises:
+        ConfigError: one does not fit its method; the message says which.
+    """
+    found: dict[str, list[CallExample]] = {}
+    for name, pairs in examples.items():
+        method = definition.methods.get(name)
+        if method is None:
+            raise ConfigError(f"check_service: examples: {definition.name} has no method {name!r}")
+        found[name] = [_read(method, number, pair) for number, pair in enumerate(pairs, 1)]
+    return found
+
+
+def _read(method: MethodDefinition, number: int, pair: Any) -> CallExample:
+    where = f"check_service: example {number} of {method.full_name}"
+    if not isinstance(pair, tuple) or len(pair) != 2 or not isinstance(pair[0], tuple):
+        raise ConfigError(f"{where}: must be a pair of a tuple of arguments and a result, not {shown(pair)}")
+    arguments, result = pair
+    requests: tuple[Any, ...] | None = None
+    index = method.requests_index
+    if index is not None:
+        if index >= len(arguments) or not isinstance(arguments[index], (list, tuple)):
+            raise ConfigError(f"{where}: argument {index + 1}, the stream {method.requests_name!r}, must be a list")
+        requests = tuple(arguments[index])
+        arguments = arguments[:index] + arguments[index + 1 :]
+    required = sum(parameter.is_required for parameter in method.parameters)
+    if not required <= len(arguments) <= len(method.parameters):
+        raise ConfigError(f"{where}: has {len(pair[0])} arguments, which the method does not take")
+    is_several = isinstance(result, (list, tuple, BaseException)) or result is ...
+    if method.shape.streams_results and not is_several:
+        raise ConfigError(f"{where}: the result is a stream, so it must be a list, not {shown(result)}")
+    return CallExample(f"{method.full_name}(), example {number}", method, arguments, requests, result)

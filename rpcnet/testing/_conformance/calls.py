@@ -1,0 +1,294 @@
+"""Run example calls between two nodes of a simulated cluster, and directly on a service object in this process.
+
+The rules of this file:
+
+* A call over the network and the same call on the object must have the same outcome. Server and object are created the
+  same way and get the same calls in the same order.
+* Every call gets copies of the arguments, so that changes to them are detected and do not affect the next call.
+* After all comparisons, each call is made once more and cancelled midway: the server must notice.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Any
+
+import attrs
+import trio
+
+from rpcnet._core.builtin_contracts import Reflection
+from rpcnet._core.contracts.schema import describe_service
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._services.binding import by_position
+from rpcnet.errors import ApplicationError, ConfigError, Internal, StatusError
+from rpcnet.service import Kind, MethodDefinition, ServiceDefinition, definition_of
+from rpcnet.testing._cluster import SimulatedCluster, SimulatedNode
+from rpcnet.testing._run import run
+
+from .call_examples import CallExample
+from .common import broken, require, shown
+from .contract import codecs_of
+from .values import difference
+
+_WITHIN = 60.0
+"""Virtual seconds that an example call may take."""
+_ENDS_WITHIN = 5.0
+"""Virtual seconds within which a cancelled call must have ended on the server."""
+_MOMENTS = (0.0, 0.0015, 0.05)
+"""Virtual seconds after which a call is cancelled: before it is sent, while it is being served, and while it waits."""
+_POLL = 0.1
+_SAME = "a call over the network ends like the same call on the service object"
+
+
+@attrs.frozen(eq=False)
+class Calls:
+    """The calls to make, and how."""
+
+    service: type
+    definition: ServiceDefinition
+    make: Callable[[], object]
+    """Creates a service object."""
+    examples: Mapping[str, Sequence[CallExample]]
+    tags: Mapping[str, str]
+    compares_direct: bool
+    """Whether to call a service object directly, too."""
+    repeats_idempotent: bool
+    """Whether to call idempotent methods twice."""
+
+
+@attrs.define(eq=False)
+class _Outcome:
+    results: list[Any] = attrs.field(factory=list)
+    error: Exception | None = None
+    is_late: bool = False
+    arguments: tuple[Any, ...] = ()
+    """The arguments passed, in their state after the call."""
+
+    def __str__(self) -> str:
+        if self.is_late:
+            return f"not end within {_WITHIN:g} virtual seconds"
+        given = f"give {shown(self.results[0] if len(self.results) == 1 else self.results)}"
+        if self.error is None:
+            return given
+        return f"{given} and raise {shown(self.error)}" if self.results else f"raise {shown(self.error)}"
+
+
+def run_calls(calls: Calls, seed: int) -> None:
+    """Run all examples. Synchronous: starts a simulation.
+
+    Raises:
+        AssertionError: a rule is broken.
+        ConfigError: no service object can be created.
+    """
+    described = describe_service(calls.definition)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        served, local = _make(calls), _make(calls)
+        [server] = await cluster.start(services=lambda _: [served])
+        [client] = await cluster.start(tags=lambda _: calls.tags)
+        await cluster.converged()
+        await _check_told(calls, described, client, server)
+        stub = client.node.stub(calls.service, node=server.name, wait_for_worker=_WITHIN)
+        kinds = definition_of(served).methods
+        entered: Any = local if isinstance(local, AbstractAsyncContextManager) else nullcontext()
+        async with entered:
+            for name, examples in calls.examples.items():
+                is_compared = calls.compares_direct and kinds[name].kind is not Kind.ASYNCIO
+                for example in examples:
+                    await _check_example(calls, example, stub, local if is_compared else None)
+        for name, examples in calls.examples.items():
+            for example in examples if kinds[name].kind is not Kind.THREAD else ():
+                await _check_leaving(example, stub, server)
+
+    run(scenario, seed=seed)
+    again = describe_service(calls.definition)["methods"]
+    changed = [name for name, old in described["methods"].items() if again[name] != old]
+    rule = "a description stays the same while handlers run: none of them changes the default of a parameter"
+    require(
+        not changed, f"{calls.definition.name}.{'.'.join(changed[:1])}", "has another description after the calls", rule
+    )
+
+
+def _make(calls: Calls) -> object:
+    try:
+        made = calls.make()
+    except Exception as error:
+        name = calls.definition.name
+        raise ConfigError(f"check_service: no {name} can be made: {shown(error)}; give `make`") from error
+    if definition_of(made).name != calls.definition.name:
+        raise ConfigError(f"check_service: make: {made!r} is not a {calls.definition.name}")
+    return made
+
+
+async def _check_told(calls: Calls, described: Mapping[str, Any], client: SimulatedNode, server: SimulatedNode) -> None:
+    name = calls.definition.name
+    answer = await client.node.stub(Reflection, node=server.name).describe(name)
+    rule = "servers and clients have the same contract: `make` creates an object with the same methods"
+    require(answer == described, f"{name}: the description by the server", "differs from the client's", rule)
+
+
+async def _check_example(calls: Calls, example: CallExample, stub: object, local: object | None) -> None:
+    method = example.method
+    twice = method.idempotent and calls.repeats_idempotent
+    direct: _Outcome | None = None
+    if local is not None:
+        direct = await _call(local, example)
+        _check_direct(codecs_of(calls.definition)[method.name], example, direct)
+        if twice:
+            await _call(local, example)
+    wired = await _call(stub, example)
+    require(not wired.is_late, example.where, f"did {wired}", "a call ends")
+    if direct is not None:
+        found = _outcome_difference(method, direct, wired)
+        require(not found, example.where, f"is to {direct} called directly, and did {wired}: {found}", _SAME)
+    _check_expected(example, wired)
+    if twice:
+        again = await _call(stub, example)
+        found = _outcome_difference(method, wired, again)
+        what = f"did {wired} and, called again, {again}: {found}"
+        rule = "an idempotent call that is repeated ends as the first; see `repeats_idempotent`"
+        require(not found, example.where, what, rule)
+
+
+class _Items(AsyncIterator[Any]):
+    """A stream of items that needs no closing."""
+
+    def __init__(self, items: Sequence[Any]) -> None:
+        self._items = list(items)
+
+    async def __anext__(self) -> Any:
+        await trio.lowlevel.checkpoint()
+        if not self._items:
+            raise StopAsyncIteration
+        return self._items.pop(0)
+
+
+def _passed(example: CallExample) -> tuple[list[Any], tuple[Any, ...]]:
+    """Return the arguments of one call, and those among them that are values."""
+    values = copy.deepcopy(example.arguments)
+    passed: list[Any] = list(values)
+    if example.requests is not None:
+        passed.insert(example.method.requests_index or 0, _Items(copy.deepcopy(example.requests)))
+    return passed, values
+
+
+async def _call(target: object, example: CallExample) -> _Outcome:
+    passed, values = _passed(example)
+    outcome = _Outcome(arguments=values)
+    function = by_position(getattr(target, example.method.name), example.method)
+    with trio.move_on_after(_WITHIN) as scope:
+        try:
+            if example.method.shape.streams_results:
+                async with function(*passed) as results:
+                    async for result in results:
+                        outcome.results.append(result)
+            else:
+                outcome.results.append(await function(*passed))
+        except Exception as error:  # noqa: BLE001 - compared
+            outcome.error = error
+    outcome.is_late = scope.cancelled_caught
+    return outcome
+
+
+def _check_direct(codec: MethodCodec, example: CallExample, direct: _Outcome) -> None:
+    """Check the outcome of a direct call: whether a server could send it."""
+    method, error = example.method, direct.error
+    where = f"{example.where}, called directly"
+    require(not direct.is_late, where, f"did {direct}", "a call ends")
+    for parameter, one, other in zip(method.parameters, example.arguments, direct.arguments, strict=False):
+        found = difference(parameter.annotation, one, other)
+        rule = "a handler does not change its arguments: over the wire the caller would not see it"
+        require(not found, f"{where}: parameter {parameter.name!r}", f"was changed: {found}", rule)
+    for result in direct.results:
+        try:
+            codec.encode_result(result)
+        except Exception as problem:
+            rule = "a handler returns what its annotation says"
+            raise broken(where, f"{shown(result)} cannot be sent: {problem}", rule) from problem
+    if isinstance(error, ApplicationError):
+        is_declared = isinstance(error, method.raises)
+        what = f"raised {shown(error)}, which raises=[...] does not declare"
+        rule = "callers receive declared errors as they are, and others only as a status"
+        require(is_declared or _is_like(example.error, error.status), where, what, rule)
+    elif error is not None and not isinstance(error, StatusError) and not isinstance(example.error, Internal):
+        rule = "a handler raises status errors and declared errors; callers get anything else as Internal"
+        raise broken(where, f"raised {shown(error)}", rule) from error
+
+
+def _is_like(expected: BaseException | None, status: object) -> bool:
+    return (
+        isinstance(expected, StatusError) and not isinstance(expected, ApplicationError) and expected.status == status
+    )
+
+
+def _outcome_difference(method: MethodDefinition, one: _Outcome, other: _Outcome) -> str:
+    if one.is_late or other.is_late:
+        return "one of them did not end"
+    return _results_difference(method, one.results, other.results) or _error_difference(one.error, other.error)
+
+
+def _results_difference(method: MethodDefinition, one: Sequence[Any], other: Sequence[Any]) -> str:
+    if len(one) != len(other):
+        return f"{len(one)} results and {len(other)}"
+    pairs = enumerate(zip(one, other, strict=True))
+    found = (difference(method.result, first, second, f"result {index + 1}") for index, (first, second) in pairs)
+    return next(filter(None, found), "")
+
+
+def _error_difference(one: BaseException | None, other: BaseException | None) -> str:
+    """Return how two errors differ; an empty message matches any."""
+    if one is None or other is None:
+        return "" if one is other else f"{shown(one)} and {shown(other)}"
+    if isinstance(one, ApplicationError) and isinstance(other, ApplicationError):
+        return "" if one == other else f"{shown(one)} and {shown(other)}"
+    first = one.status if isinstance(one, StatusError) else Internal.status
+    second = other.status if isinstance(other, StatusError) else Internal.status
+    is_same = first == second and (first == Internal.status or _message(one) in ("", _message(other)))
+    return "" if is_same else f"{shown(one)} and {shown(other)}"
+
+
+def _message(error: BaseException) -> str:
+    return error.message if isinstance(error, StatusError) else ""
+
+
+def _check_expected(example: CallExample, wired: _Outcome) -> None:
+    if example.result is ...:
+        return
+    expected = _Outcome(example.results or [])
+    error = example.error
+    expected.error = error if isinstance(error, Exception) else None
+    found = _outcome_difference(example.method, expected, wired)
+    require(not found, example.where, f"did {wired}: {found}", f"it is to {expected}, as the example says")
+
+
+async def _check_leaving(example: CallExample, stub: object, server: SimulatedNode) -> None:
+    """Cancel a call at several moments, and require that the server stops serving it."""
+    for moment in _MOMENTS:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_begin, stub, example)
+            await trio.sleep(moment)
+            nursery.cancel_scope.cancel(reason="the caller of an example leaves it")
+        left = _ENDS_WITHIN
+        while server.node.statistics().active_calls and left > 0:
+            await trio.sleep(_POLL)
+            left -= _POLL
+        running = server.node.statistics().active_calls
+        what = f"was still served {_ENDS_WITHIN:g} virtual seconds after the caller had left it"
+        require(not running, example.where, what, "cancelling the caller ends the handler")
+
+
+async def _begin(stub: object, example: CallExample) -> None:
+    """Make a call and keep it open; read one result if it streams."""
+    passed, _ = _passed(example)
+    function = getattr(stub, example.method.name)
+    try:
+        if example.method.shape.streams_results:
+            async with function(*passed) as results:
+                await anext(results, None)
+                await trio.sleep_forever()
+        else:
+            await function(*passed)
+    except StatusError:
+        pass

@@ -1,0 +1,198 @@
+"""The part of the check of services that needs no handlers: values, descriptions, and compatibility with deployments.
+
+The rules of this file:
+
+* Values go through the codec that clients and servers use; no network is needed.
+* Two contracts are compatible if ``_core/contracts/fitting.py`` reports no difference; nodes use the same test.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from rpcnet._core.contracts.contracts import contract_of, described_service, schema_hash
+from rpcnet._core.contracts.fitting import differences
+from rpcnet._core.contracts.schema import describe_method, describe_service
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet.config import RpcConfig
+from rpcnet.errors import ApplicationError, ConfigError
+from rpcnet.service import MethodDefinition, ServiceDefinition, definition_of
+
+from .call_examples import CallExample
+from .common import broken, require, shown
+from .values import Maker, difference, for_all
+
+if TYPE_CHECKING:
+    from hypothesis.strategies import SearchStrategy
+
+_TRAVELS = "what an annotation says can be sent, and arrives as it was sent"
+
+_Send = Callable[[Any], Any]
+
+
+def codecs_of(definition: ServiceDefinition) -> Mapping[str, MethodCodec]:
+    """Return the codecs of a service by method, with the default limits of a node."""
+    limits = RpcConfig()
+    return contract_of(definition).codecs(limits.max_depth, limits.max_message_bytes)
+
+
+def check_contract(
+    definition: ServiceDefinition,
+    examples: Mapping[str, Sequence[CallExample]],
+    deployed: Mapping[str, Any] | None,
+    strategies: Mapping[Any, SearchStrategy[Any]],
+    generated: int,
+) -> None:
+    """Check everything about a contract that needs no handler.
+
+    Args:
+        definition: the service.
+        examples: calls whose values are encoded and decoded.
+        deployed: the description of the deployed service, if any.
+        strategies: Hypothesis strategies for some annotations.
+        generated: the number of values to generate for each annotation.
+
+    Raises:
+        AssertionError: a rule is broken.
+        ConfigError: Hypothesis is missing, or the deployed service is a different one.
+    """
+    described, codecs = describe_service(definition), codecs_of(definition)
+    for name, method in definition.methods.items():
+        _check_description(method, described["methods"][name])
+        for example in examples.get(name, ()):
+            _check_example_values(codecs[name], example)
+    if deployed is not None:
+        _check_deployed(described, deployed)
+    if generated:
+        maker = Maker(strategies)
+        for codec in codecs.values():
+            _check_values(codec, maker, generated)
+
+
+# --- values
+
+
+def _check_values(codec: MethodCodec, maker: Maker, count: int) -> None:
+    """Check that generated values for a method's contract arrive as they were sent."""
+    method = codec.definition
+    name = method.full_name
+    where = f"{name}: its arguments"
+    arguments = maker.together([parameter.annotation for parameter in method.parameters])
+    for_all(where, arguments, lambda values: _check_arguments(codec, where, values), count)
+    _check_each(f"{name}: its result", maker.of(method.result), method.result, _result_sender(codec), count)
+    if method.requests is not None:
+        where = f"{name}: an item of {method.requests_name!r}"
+        _check_each(where, maker.of(method.requests), method.requests, _request_sender(codec), count)
+    for error in method.raises:
+        _check_each(f"{name}: error {error.__name__}", maker.fields(error), error, _error_sender(codec), count)
+
+
+def _check_example_values(codec: MethodCodec, example: CallExample) -> None:
+    """Check that the values of an example arrive as they were sent."""
+    method, where = codec.definition, example.where
+    _check_arguments(codec, where, example.arguments)
+    for item in example.requests or ():
+        _check_travel(f"{where}: an item of {method.requests_name!r}", method.requests, item, _request_sender(codec))
+    for result in example.results or ():
+        _check_travel(f"{where}: its result", method.result, result, _result_sender(codec))
+    error = example.error
+    if isinstance(error, ApplicationError):
+        is_declared = isinstance(error, method.raises)
+        rule = f"an example that ends with an ApplicationError ends with one of raises=[...] of {method.full_name}"
+        require(is_declared, where, f"ends with {type(error).__name__}, which the method does not declare", rule)
+        if type(error) in method.raises:
+            _check_travel(f"{where}: its error", type(error), error, _error_sender(codec))
+
+
+def _check_each(where: str, strategy: Any, annotation: Any, send: _Send, count: int) -> None:
+    for_all(where, strategy, lambda value: _check_travel(where, annotation, value, send), count)
+
+
+def _check_arguments(codec: MethodCodec, where: str, values: tuple[Any, ...]) -> None:
+    read = _sent(where, values, lambda values: codec.decode_arguments(codec.encode_arguments(values, {})))
+    for parameter, one, other in zip(codec.definition.parameters, values, read, strict=False):
+        found = difference(parameter.annotation, one, other)
+        require(not found, f"{where}: parameter {parameter.name!r}", found, _TRAVELS)
+
+
+def _check_travel(where: str, annotation: Any, value: Any, send: _Send) -> None:
+    found = difference(annotation, value, _sent(where, value, send))
+    require(not found, where, found, _TRAVELS)
+
+
+def _sent(where: str, value: Any, send: _Send) -> Any:
+    try:
+        return send(value)
+    except Exception as error:
+        raise broken(where, f"{shown(value)} cannot be sent: {shown(error)}", _TRAVELS) from error
+
+
+def _result_sender(codec: MethodCodec) -> _Send:
+    return lambda value: codec.decode_result(codec.encode_result(value))
+
+
+def _request_sender(codec: MethodCodec) -> _Send:
+    return lambda value: codec.decode_request(codec.encode_request(value))
+
+
+def _error_sender(codec: MethodCodec) -> _Send:
+    def send(error: Any) -> Any:
+        encoded = codec.encode_error(error)
+        read = None if encoded is None else codec.decode_application_error(*encoded)
+        if read is None:
+            raise ValueError("its fields cannot be read, so the caller gets its status alone")
+        return read
+
+    return send
+
+
+# --- descriptions
+
+
+def _check_description(method: MethodDefinition, described: Mapping[str, Any]) -> None:
+    """Check that the description of a method is stable, survives JSON, and is read back as the same contract."""
+    where = f"{method.full_name}: its description"
+    require(describe_method(method) == described, where, "differs the second time", "it depends only on the class")
+    copied = json.loads(json.dumps(described))
+    require(copied == described, where, "is not the same after JSON", "it is plain data")
+    require(schema_hash(copied) == schema_hash(described), where, "has another hash after JSON", "it is plain data")
+    found = differences(described, copied)
+    require(not found, where, f"does not fit itself: {'; '.join(found)}", "a client fits a server of the same class")
+    read = definition_of(described_service(copied)).methods[method.name]
+    rule = "the description alone is enough to call the method"
+    for field in ("shape", "idempotent", "service_name", "requests_name", "requests_index"):
+        one, other = getattr(method, field), getattr(read, field)
+        require(one == other, where, f"has {field} = {other!r} instead of {one!r}", rule)
+    one, other = ([(each.name, each.is_required) for each in found.parameters] for found in (method, read))
+    require(one == other, where, f"has the parameters {other} instead of {one}", rule)
+    names = [error.__name__ for error in read.raises]
+    lost = [error.__name__ for error in method.raises if error.__name__ not in names]
+    rule = "names of declared errors and their fields are plain ASCII words, so that any caller can have their class"
+    require(not lost, where, f"cannot name the error {', '.join(lost)}", rule)
+
+
+def _check_deployed(described: Mapping[str, Any], deployed: Mapping[str, Any]) -> None:
+    """Check that a service and its deployed version can call each other.
+
+    Raises:
+        AssertionError: they are incompatible.
+        ConfigError: ``deployed`` is not a description of this service.
+    """
+    name, old_methods = described["name"], deployed.get("methods")
+    if deployed.get("name") != name or not isinstance(old_methods, Mapping):
+        raise ConfigError(f"check_service: deployed = {shown(deployed)}: must be the description of a service {name!r}")
+    for method, old in old_methods.items():
+        where = f"{name}.{method}"
+        new = described["methods"].get(method)
+        require(new is not None, where, "is gone", "old clients can call the new service")
+        for client, server, rule in (
+            (old, new, "old clients can call the new service"),
+            (new, old, "new clients can call the service in use"),
+        ):
+            try:
+                found = differences(client, server)
+            except ValueError as error:
+                raise ConfigError(f"check_service: deployed: {where}: {error}") from None
+            require(not found, where, "; ".join(found), rule)

@@ -1,0 +1,392 @@
+"""Generate values for annotations, and compare values before and after they were sent.
+
+The rules of this file:
+
+* Hypothesis generates the values. It is an extra, so it is imported only where it is needed. The values depend only on
+  the annotations, so a check gives the same result each time.
+* Instances are created by calling the class with values for its fields. Values that the class rejects are skipped.
+* Values are equal if their annotation says so: every transmitted field must match, and the class's own ``==`` must
+  hold. A list equals a tuple where the annotation is a Sequence.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import decimal
+import enum
+import functools
+import math
+import operator
+import uuid
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+from typing import TYPE_CHECKING, Any, cast
+
+from rpcnet._core.contracts.copies import copied
+from rpcnet._services.annotations import (
+    COLLECTIONS,
+    Description,
+    Form,
+    collection_maker,
+    describe,
+    fields_of,
+    runtime_types,
+    union_members,
+)
+from rpcnet._services.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
+from rpcnet._services.constraints import Constraint, constraints_of
+from rpcnet._services.models import read_model
+from rpcnet._services.text_types import TextType, text_type
+from rpcnet.errors import ConfigError
+
+from .common import broken, shown
+
+if TYPE_CHECKING:
+    from hypothesis.strategies import SearchStrategy
+
+_DEPTH = 3
+"""How deeply generated classes are nested, where they may contain themselves."""
+_MAX_SIZE = 3
+_INTEGER = 1 << 70
+
+
+def for_all(where: str, strategy: SearchStrategy[Any], check: Callable[[Any], None], count: int) -> None:
+    """Check a number of values; the error is that of the simplest value that fails.
+
+    Raises:
+        AssertionError: the check failed, or no value can be generated.
+    """
+    from hypothesis import HealthCheck, given, settings  # noqa: PLC0415 - an extra
+    from hypothesis.errors import Unsatisfiable  # noqa: PLC0415 - an extra
+
+    @settings(
+        max_examples=count,
+        derandomize=True,
+        database=None,
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+        report_multiple_bugs=False,
+    )
+    @given(strategy)
+    def run(value: Any) -> None:
+        check(value)
+
+    try:
+        run()
+    except Unsatisfiable:
+        rule = "values can be generated from the annotations; pass `strategies` for classes that reject most values"
+        raise broken(where, "no value could be generated, because the class rejected all", rule) from None
+
+
+class Maker:
+    """Creates strategies from annotations.
+
+    Args:
+        own: strategies that replace the default for some annotations.
+
+    Raises:
+        ConfigError: Hypothesis is not installed.
+    """
+
+    def __init__(self, own: Mapping[Any, SearchStrategy[Any]]) -> None:
+        try:
+            from hypothesis import strategies  # noqa: PLC0415 - an extra
+        except ImportError as error:
+            text = "check_service: generating values needs Hypothesis: pip install hypothesis, or pass generated=0"
+            raise ConfigError(text) from error
+
+        self._own = own
+        self._st: Any = strategies
+        self._made: dict[Any, Any] = {}
+
+    def of(self, annotation: Any, depth: int = _DEPTH) -> Any:
+        """Return a strategy for values of an annotation."""
+        own = self._find_own(annotation)
+        if own is not None:
+            return own
+        if constraints_of(annotation):
+            return self._constrained(annotation, depth)
+        described = describe(annotation)
+        key = (described.form, described.type, described.arguments, depth)
+        if key not in self._made:
+            # An alias that contains itself finds this, and so nests less deeply each time.
+            self._made[key] = self._st.deferred(lambda: self.of(annotation, depth - 1))
+            self._made[key] = self._make(described, depth)
+        return self._made[key]
+
+    def together(self, annotations: Sequence[Any]) -> Any:
+        """Return a strategy for tuples with one value of each annotation."""
+        return self._st.tuples(*map(self.of, annotations))
+
+    def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
+        """Return a strategy for instances of a class; some omit fields that have defaults."""
+        required, others = {}, {}
+        for field in fields_of(Description(Form.CLASS, cls, arguments)).values():
+            if not field.is_optional:
+                required[field.argument] = self.of(field.annotation, depth - 1)
+            elif depth > 0 and field.argument is not None:
+                others[field.argument] = self.of(field.annotation, depth - 1)
+        return self._st.fixed_dictionaries(required, optional=others).map(functools.partial(_build, cls))
+
+    def _constrained(self, annotation: Any, depth: int) -> Any:
+        """Return a strategy for the values that satisfy constraints, and that the validators leave unchanged."""
+        st, constraints, kind = self._st, constraints_of(annotation), describe(annotation).type
+        options = [self.of(annotation.__origin__, depth)]
+        for one in (one for constraint in constraints for one in constraint.metadata):
+            bounds = [bound for name in ("gt", "ge", "lt", "le") if (bound := getattr(one, name, None)) is not None]
+            if bounds and kind in (int, float, decimal.Decimal):  # random numbers are rarely in a narrow range
+                options.append(st.sampled_from([kind(bound) + step for bound in bounds for step in (-1, 0, 1)]))
+            if kind is str and (pattern := getattr(one, "pattern", None)) is not None:
+                options.append(st.from_regex(pattern, fullmatch=True))
+            if kind is str and (least := getattr(one, "min_length", None)):
+                options.append(st.text(min_size=least, max_size=least))
+        return st.one_of(options).filter(lambda value: all(_accepts(one, value) for one in constraints))
+
+    def _find_own(self, annotation: Any) -> Any:
+        try:
+            return self._own.get(annotation)
+        except TypeError:  # not hashable
+            return None
+
+    def _make(self, described: Description, depth: int) -> Any:
+        st, arguments = self._st, described.arguments
+        match described.form:
+            case Form.ANY:
+                return self._plain_data()
+            case Form.PLAIN | Form.LEAF:
+                return self._single(described.type)
+            case Form.BUFFER:
+                return st.binary().map(lambda data: described.type(bytearray(data)))
+            case Form.ARRAY:
+                return self._array(described.type, *arguments)
+            case Form.ENUM:
+                return self._enum(described.type)
+            case Form.LITERAL:
+                return st.sampled_from(arguments)
+            case Form.CLASS:
+                return self.fields(described.type, depth, arguments)
+            case Form.TUPLE:
+                return st.tuples(*(self.of(argument, depth) for argument in arguments))
+            case Form.UNION:
+                heights = {member: _height(member, {}) for member in union_members(described.type)}
+                chosen = [each for each in heights if depth > 0 or heights[each] == min(heights.values())]
+                return st.one_of([self.of(member, depth) for member in chosen])
+            case form:
+                return self._container(form, described, depth)
+
+    def _array(self, cls: type, wanted: ArrayType) -> Any:
+        """Return a strategy for arrays; the bits of their elements are random."""
+        st = self._st
+        elements = [
+            f"{name}[s]" if name.endswith(("time64", "delta64")) else name for name in wanted.elements or ELEMENTS
+        ]
+        sizes = [st.integers(0, _MAX_SIZE) if size is None else st.just(size) for size in wanted.shape or ()]
+        shapes = (
+            st.lists(st.integers(0, _MAX_SIZE), min_size=1, max_size=3) if wanted.shape is None else st.tuples(*sizes)
+        )
+
+        def build(element: str, shape: Sequence[int], seed: int) -> Any:
+            width = int(ELEMENTS[element.partition("[")[0]][1]) * (2 if element.startswith("complex") else 1)
+            data = Random(seed).randbytes(width * math.prod(shape))
+            return make_array(cls, TypedArray(element, data, tuple(shape)))
+
+        return st.builds(build, st.sampled_from(elements), shapes, st.integers(0, 0xFFFF))
+
+    def _container(self, form: Form, described: Description, depth: int) -> Any:
+        st = self._st
+        made = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
+        if described.type in COLLECTIONS:
+            return self._container(form, Description(form, made, described.arguments), depth).map(
+                collection_maker(described)
+            )
+        if depth <= 0:
+            return st.builds(made)
+        inner = [self.of(argument, depth) for argument in described.arguments]
+        if form in (Form.DICT, Form.SET) and describe(described.arguments[0]).form is Form.ANY:
+            inner[0] = st.text() | st.integers()
+        if form is Form.DICT:
+            return st.dictionaries(*inner, max_size=_MAX_SIZE)
+        if form is Form.SET:
+            return (st.sets if made is set else st.frozensets)(inner[0], max_size=_MAX_SIZE)
+        return st.lists(inner[0], max_size=_MAX_SIZE).map(made)
+
+    def _single(self, kind: type) -> Any:
+        st = self._st
+        offsets = st.integers(-23, 23).map(lambda hours: dt.timezone(dt.timedelta(hours=hours)))
+        made: dict[type, Callable[[], Any]] = {
+            type(None): st.none,
+            bool: st.booleans,
+            int: lambda: st.integers(-_INTEGER, _INTEGER),
+            float: lambda: st.floats(allow_nan=False),
+            str: st.text,
+            bytes: st.binary,
+            dt.datetime: lambda: st.datetimes(timezones=st.none() | offsets),
+            dt.date: st.dates,
+            dt.time: lambda: st.times(timezones=st.none() | offsets),
+            dt.timedelta: st.timedeltas,
+            decimal.Decimal: lambda: st.decimals(allow_nan=False),
+            uuid.UUID: st.uuids,
+        }
+        return made[kind]() if kind in made else self._text_class(kind)
+
+    def _text_class(self, kind: Any) -> Any:
+        """Return a strategy for a class that is sent as a string."""
+        st, text = self._st, cast(TextType, text_type(kind))
+        if text.classes[0].__module__ == "ipaddress":
+            return st.one_of([st.from_type(cls) for cls in text.classes])
+        if kind.__name__ == "Fraction":
+            return st.fractions()
+        if kind.__name__ == "ZoneInfo":
+            return st.timezone_keys(allow_prefix=False).map(kind)
+        if not hasattr(kind, "_constraints"):
+            return (st.text("ab./") if text.wire is str else st.binary()).map(kind)
+        (scheme, *_) = kind._constraints.allowed_schemes or ["https"]  # noqa: SLF001 - pydantic has no public name for it
+        return st.integers(0, 99).map(lambda number: kind(f"{scheme}://example.com/{number}"))
+
+    def _plain_data(self) -> Any:
+        st = self._st
+        single = st.one_of([self._single(kind) for kind in (type(None), bool, int, float, str, bytes)])
+        return st.recursive(
+            single,
+            lambda inner: st.lists(inner, max_size=_MAX_SIZE) | st.dictionaries(st.text(), inner, max_size=_MAX_SIZE),
+            max_leaves=_MAX_SIZE,
+        )
+
+    def _enum(self, cls: type[enum.Enum]) -> Any:
+        st = self._st
+        members = list(cls.__members__.values())
+        if not issubclass(cls, enum.Flag):
+            return st.sampled_from(members)
+        return st.lists(st.sampled_from(members), min_size=1).map(lambda some: functools.reduce(operator.or_, some))
+
+
+def _accepts(constraint: Constraint, value: Any) -> bool:
+    try:
+        found = constraint.apply(value)
+        return found is value or bool(found == value)
+    except Exception:  # noqa: BLE001 - raised by the user's validator
+        return False
+
+
+def _height(annotation: Any, above: Mapping[Any, None]) -> float:
+    """Return how deeply classes and tuples are nested in the smallest value of an annotation."""
+    described = describe(annotation)
+    match described.form:
+        case Form.CLASS if described.type in above:
+            return math.inf
+        case Form.CLASS:
+            within = {**above, described.type: None}
+            required = [field for field in fields_of(described).values() if not field.is_optional]
+            return 1 + max((_height(field.annotation, within) for field in required), default=0)
+        case Form.TUPLE if described in above:
+            return math.inf
+        case Form.TUPLE:
+            return 1 + max((_height(inner, {**above, described: None}) for inner in described.arguments), default=0)
+        case Form.UNION:
+            return min(_height(inner, above) for inner in described.arguments)
+    return 0
+
+
+def _build(cls: Any, values: dict[str, Any]) -> Any:
+    from hypothesis import reject  # noqa: PLC0415 - an extra
+
+    model = read_model(cls)
+    try:
+        made = cls(**values)
+        if model is not None and model.is_validated:  # msgspec's constructors check no constraints
+            model.build(copied(model.content(made), {}))
+    except Exception:  # noqa: BLE001 - raised by the user's validator
+        return reject()
+    return made
+
+
+# --- comparing
+
+
+def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
+    """Return where and how a received value differs from the one sent; empty if it does not."""
+    described = describe(annotation)
+    arguments = described.arguments
+    match described.form:
+        case Form.CLASS:
+            return _class_difference(described, sent, read, place)
+        case Form.LIST | Form.RUN if _are(sent, read, list, tuple, deque):
+            return _each_difference([arguments[0]] * len(sent), sent, read, place)
+        case Form.TUPLE if _are(sent, read, tuple):
+            return _each_difference(arguments, sent, read, place)
+        case Form.DICT if _are(sent, read, Mapping):
+            if sent.keys() != read.keys():
+                return _told(place, sent, read)
+            found = (difference(arguments[1], sent[key], read[key], f"{place}[{key!r}]") for key in sent)
+            return next(filter(None, found), "")
+        case Form.UNION:
+            return _union_difference(arguments, sent, read, place)
+        case Form.ANY | Form.PLAIN if _are_numbers(sent, read):
+            return "" if sent == read or sent != sent else _told(place, sent, read)  # noqa: PLR0124 - NaN
+        case Form.ARRAY if _are(sent, read, described.type):
+            one, other = pack_array(sent), pack_array(read)
+            return "" if one == other and bytes(one.data) == bytes(other.data) else _told(place, sent, read)
+    return "" if sent == read and isinstance(sent, type(read)) else _told(place, sent, read)
+
+
+def _told(place: str, sent: object, read: object) -> str:
+    return f"{place.lstrip('.') or 'the value'} was {shown(sent)} and arrived as {shown(read)}"
+
+
+def _are(sent: object, read: object, *kinds: type) -> bool:
+    return isinstance(sent, kinds) and isinstance(read, kinds)
+
+
+def _are_numbers(sent: object, read: object) -> bool:
+    return all(isinstance(value, (int, float)) and not isinstance(value, bool) for value in (sent, read))
+
+
+def _each_difference(annotations: Sequence[Any], sent: Sequence[Any], read: Sequence[Any], place: str) -> str:
+    if len(sent) != len(read) or len(sent) != len(annotations):
+        return _told(place, sent, read)
+    for index, (annotation, one, other) in enumerate(zip(annotations, sent, read, strict=True)):
+        found = difference(annotation, one, other, f"{place}[{index}]")
+        if found:
+            return found
+    return ""
+
+
+def _class_difference(described: Description, sent: Any, read: Any, place: str) -> str:
+    if type(sent) is not type(read):
+        return _told(place, sent, read)
+    for name, field in fields_of(described).items():
+        if isinstance(sent, dict):  # a TypedDict, whose keys may be missing
+            if name not in sent:
+                continue
+            one, other = sent[name], read.get(name)
+        else:
+            one, other = getattr(sent, name), getattr(read, name)
+        found = difference(field.annotation, one, other, f"{place}.{name}")
+        if found:
+            return found
+    if "__eq__" in _names(described.type) and _is_unequal(sent, read):
+        return f"{_told(place, sent, read)}, which is not equal: it has state that is not sent"
+    return ""
+
+
+def _is_unequal(sent: Any, read: Any) -> bool:
+    try:
+        return bool(sent == sent and sent != read)  # noqa: PLR0124 - a value unequal to itself proves nothing
+    except ValueError:  # numpy compares arrays element by element, so their classes often cannot be compared
+        return False
+
+
+def _names(cls: type) -> list[str]:
+    """Return the names that a class and its bases define, except ``object``."""
+    return [name for base in cls.__mro__ if base is not object for name in vars(base)]
+
+
+def _union_difference(members: Sequence[Any], sent: Any, read: Any, place: str) -> str:
+    for member in members:
+        if type(sent) in runtime_types(member):
+            return difference(member, sent, read, place)
+    for member in members:
+        if describe(member).form is Form.CLASS and isinstance(sent, describe(member).type):
+            return difference(member, sent, read, place)
+    return "" if sent == read else _told(place, sent, read)
