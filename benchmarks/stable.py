@@ -1,16 +1,19 @@
-"""Instructions per call and per message of the hot path: a figure that does not depend on what else the machine does.
+"""Count the instructions of ordinary calls: figures that do not depend on what else the machine does.
 
-Client and server run in one process, over the simulated network, in virtual time, from one seed. Only what comes after
-a warm-up is counted. ``perf stat`` counts where the processor lets it: two runs, with and without that, and the
-difference. Otherwise ``valgrind`` does, which the run itself switches on and off. The figures are compared with those
-in ``baseline.json`` of the same counter, Python, libraries and QUIC engine; ``--update`` writes them there. Exit code 1
-means that one is more than a tenth above its baseline.
+An ordinary call has typed values, a deadline, and a choice of two workers. The client and both workers run in one
+process, on the simulated network, in virtual time and with a fixed seed. Only the calls after a warm-up are counted.
+
+``perf stat`` counts if the processor's counters are readable, as the difference between a run with the calls and one
+without. Otherwise ``valgrind`` counts, and the run switches it on and off. The figures are compared with those in
+``baseline.json`` for the same counter, Python, libraries and QUIC engine; ``--update`` writes them there. Exit code 1
+means that a figure is more than 10 % above its baseline.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import json
 import math
 import os
@@ -20,16 +23,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
 import attrs
 import trio
 from measure import versions
-from peering import check, message, messages
 from workloads import PEERS
 
 import rpcnet
@@ -38,9 +40,10 @@ from rpcnet.testing import run as simulate
 
 BASELINE = Path(__file__).resolve().parent / "baseline.json"
 TOLERANCE = 0.1
-"""How far a figure may be above its baseline; repeated runs differ by a hundredth."""
+"""How far a figure may be above its baseline; repeated runs differ by 1 %."""
 SEED = 1
-SIZE = 64
+TIMEOUT = 10.0
+"""Seconds until the deadline of each call."""
 
 
 @attrs.frozen
@@ -48,91 +51,161 @@ class Case:
     """One figure."""
 
     name: str
-    """What the baseline calls it."""
+    """Its name in the baseline."""
     load: str
-    """What is counted: the calls of several tasks, the messages of one ``stream``, or the items of a ``scatter``."""
+    """What is counted: a key of ``LOADS``."""
     in_flight: int
     """Calls at a time."""
     warm_up: int
-    """Calls or messages before those that are counted."""
+    """Calls or values before those that are counted."""
     calls: int
-    """Calls or messages that are counted."""
+    """Calls or values that are counted."""
 
 
 CASES = (
-    Case("unary 64 B, 1 in flight", "calls", 1, 50, 200),
-    Case("unary 64 B, 64 in flight", "calls", 64, 640, 2560),
-    Case("server streaming of 64 B", "stream", 1, 500, 5000),
-    Case("scatter of 64 B, 64 in flight", "scatter", 64, 640, 2560),
+    Case("get, 1 in flight", "get", 1, 50, 200),
+    Case("get, 32 in flight", "get", 32, 320, 1280),
+    Case("order, 32 in flight", "order", 32, 96, 320),
+    Case("rows, 1 in flight", "rows", 1, 4, 8),
+    Case("a row in a stream", "stream", 1, 500, 3000),
+    Case("get in a scatter of 32", "scatter", 32, 320, 1280),
 )
 Counter = Callable[[Case], int]
 """Returns the instructions of a case's calls."""
 
 
+@dataclass
+class Item:
+    """A line of an order."""
+
+    sku: str
+    quantity: int
+    price: float
+
+
+@dataclass
+class Order:
+    """An object with a list of objects and a small dictionary."""
+
+    number: int
+    customer: str
+    items: list[Item]
+    labels: dict[str, str]
+
+
+@dataclass
+class Row:
+    """An object with six fields."""
+
+    number: int
+    name: str
+    email: str
+    score: float
+    is_active: bool
+    visits: int
+
+
+def make_row(number: int) -> Row:
+    """Return the row with a number."""
+    return Row(number, f"user {number}", f"user{number}@example.org", number / 8, number % 2 == 0, number * 3)
+
+
 @rpcnet.service
-class Echo:
-    """Gives back what it gets."""
+class Store:
+    """The service of both workers."""
 
     @rpcnet.rpc(idempotent=True)
-    async def echo(self, data: bytes) -> bytes:
-        """Return ``data``."""
-        return data
+    async def get(self, key: str, version: int) -> str:
+        """Return the value of a key."""
+        return f"{key}@{version}"
 
     @rpcnet.rpc
-    async def count(self, count: int, size: int) -> AsyncIterator[bytes]:
-        """Yield messages."""
-        async for value in messages(count, size):
-            yield value
+    async def order(self, order: Order) -> Order:
+        """Return its argument."""
+        return order
+
+    @rpcnet.rpc(idempotent=True)
+    async def rows(self, count: int) -> list[Row]:
+        """Return rows."""
+        return [make_row(number) for number in range(count)]
+
+    @rpcnet.rpc
+    async def stream(self, count: int) -> AsyncIterator[Row]:
+        """Yield rows."""
+        for number in range(count):
+            yield make_row(number)
 
 
 def play(case: Case, *, switches_valgrind: bool) -> None:
     """Make the calls of a case in a simulation; this is what is counted."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        client, _ = await cluster.start(2, services=lambda name: [Echo()] if name == "n1" else [])
+        client, *_ = await cluster.start(3, services=lambda name: [] if name == "n0" else [Store()])
         await cluster.converged()
-        stub = client.node.stub(Echo)
-        await _use(stub, case, case.warm_up)
+        load = functools.partial(LOADS[case.load], client.node.stub(Store), case.in_flight)
+        await load(case.warm_up)
         if switches_valgrind:
             _switch("on")
-        await _use(stub, case, case.calls)
+        await load(case.calls)
         if switches_valgrind:
             _switch("off")
 
     simulate(scenario, seed=SEED)
 
 
-async def _use(stub: Echo, case: Case, count: int) -> None:
-    if case.load == "calls":
-        await _call(stub, case.in_flight, count)
-        return
-    block: AbstractAsyncContextManager[AsyncIterator[bytes]]
-    if case.load == "scatter":
-        items = [message(number, SIZE) for number in range(count)]
-        block = rpcnet.scatter(stub.echo, items, concurrency=case.in_flight)
-    else:
-        block = stub.count(count, SIZE)
-    number = 0
-    async with block as values:
-        async for value in values:
-            check(number, value)
-            number += 1
-    if number != count:
-        raise AssertionError(f"{number} messages of {count} arrived")
+async def _get(store: Store, number: int) -> None:
+    _verify(await store.get("user:42", number), f"user:42@{number}")
 
 
-async def _call(stub: Echo, in_flight: int, count: int) -> None:
+async def _order(store: Store, number: int) -> None:
+    items = [Item(f"sku-{line}", line, line * 1.25) for line in range(20)]
+    order = Order(number, "Ada Lovelace", items, {"channel": "web", "region": "eu"})
+    _verify(await store.order(order), order)
+
+
+async def _rows(store: Store, _number: int) -> None:
+    rows = await store.rows(1000)
+    _verify((len(rows), rows[-1]), (1000, make_row(999)))
+
+
+async def _call(call: Callable[[Store, int], Awaitable[None]], store: Store, in_flight: int, count: int) -> None:
     numbers = iter(range(count))
 
     async def caller() -> None:
         for number in numbers:
-            data = message(number, SIZE)
-            if await stub.echo(data) != data:
-                raise AssertionError("the answer is not what was sent")
+            with trio.fail_after(TIMEOUT):
+                await call(store, number)
 
     async with trio.open_nursery() as nursery:
         for _ in range(in_flight):
             nursery.start_soon(caller)
+
+
+async def _stream(store: Store, _in_flight: int, count: int) -> None:
+    with trio.fail_after(TIMEOUT):
+        async with store.stream(count) as rows:
+            _verify([row.number async for row in rows], list(range(count)))
+
+
+async def _scatter(store: Store, in_flight: int, count: int) -> None:
+    with trio.fail_after(TIMEOUT):
+        async with rpcnet.scatter(functools.partial(store.get, "k"), range(count), concurrency=in_flight) as values:
+            _verify([value async for value in values], [f"k@{number}" for number in range(count)])
+
+
+def _verify(answer: object, expected: object) -> None:
+    if answer != expected:
+        raise AssertionError("the answer is wrong")
+
+
+LOADS: dict[str, Callable[[Store, int, int], Awaitable[None]]] = {
+    "get": functools.partial(_call, _get),
+    "order": functools.partial(_call, _order),
+    "rows": functools.partial(_call, _rows),
+    "stream": _stream,
+    "scatter": _scatter,
+}
+"""Each takes the stub, the number of calls in flight, and the number of calls or values."""
 
 
 def _switch(instrumentation: str) -> None:
@@ -142,7 +215,7 @@ def _switch(instrumentation: str) -> None:
 
 
 def find_counter() -> tuple[str, Counter] | None:
-    """Return the name of a tool that counts instructions here, and what counts with it."""
+    """Return the name of a tool that can count instructions here, and the function that uses it."""
     if shutil.which("perf"):
         with contextlib.suppress(subprocess.CalledProcessError, ValueError):
             _perf([sys.executable, "-c", ""])
@@ -180,7 +253,7 @@ def _count_by_valgrind(case: Case) -> int:
         )
     found = re.search(r"Collected\s*:\s*(\d+)", done.stderr)
     if found is None or done.returncode:
-        raise SystemExit(f"valgrind said no number:\n{done.stderr}")
+        raise SystemExit(f"valgrind reported no count:\n{done.stderr}")
     return int(found[1])
 
 
@@ -193,12 +266,12 @@ def _environment() -> dict[str, str]:
 
 
 def engine() -> str:
-    """Return the QUIC engine whose calls are counted: the native one if it is installed, unless the user says which."""
+    """Return the QUIC engine to use: that of ``RPCNET_ENGINE``, or the native one if it is installed."""
     return os.environ.get("RPCNET_ENGINE") or ("native" if find_spec("rpcnet._net.quic._native") else "aioquic")
 
 
 def measure(count: Counter) -> dict[str, int]:
-    """Return the instructions of one call, by case. The cases run beside each other, which does not change them."""
+    """Return the instructions of one call, by case. The cases run in parallel, which does not affect counts."""
     with ThreadPoolExecutor(os.cpu_count()) as threads:
         counted = threads.map(count, CASES)
         return {case.name: round(total / case.calls) for case, total in zip(CASES, counted, strict=True)}
@@ -219,13 +292,13 @@ def compare(counter: str, found: dict[str, int], *, update: bool) -> bool:
     entries = json.loads(BASELINE.read_text(encoding="utf-8")) if BASELINE.exists() else []
     key = key_of(counter)
     before: dict[str, int] = next((entry["instructions"] for entry in entries if entry["key"] == key), {})
-    print(f"instructions a call or message, client and server together, counted by {counter}")
+    print(f"instructions per call or value, client and server together, counted by {counter}")
     for name, instructions in found.items():
         known = before.get(name)
-        said = (
+        change = (
             f"{instructions / known - 1:+.1%} to the baseline's {known:,}" if known else "no baseline of these versions"
         )
-        print(f"  {name:<30}{instructions:>12,}   {said}")
+        print(f"  {name:<30}{instructions:>12,}   {change}")
     if update:
         entries = [entry for entry in entries if entry["key"] != key]
         entries.append({"key": key, "instructions": found})
