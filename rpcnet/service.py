@@ -35,6 +35,7 @@ from ._services.definitions import (
     Shape,
 )
 from ._services.direct import direct, is_covered, written
+from ._services.plain_lifetime import count_entries
 from ._services.signatures import Mark, both, check_name, check_override, define, is_ours, names_in
 from ._util.checks import is_whole_number
 from .errors import ApplicationError, ConfigError
@@ -244,6 +245,7 @@ def _declare(cls: Any, *, name: str | None, version: Any) -> type:
             if seen is not member:
                 setattr(cls, method, seen)
         vars(getattr(cls, method)).setdefault(_CONTRACTS, WeakSet()).add(cls)
+    count_entries(cls)
     setattr(cls, _DEFINITION, ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls))
     return cls
 

@@ -1,4 +1,4 @@
-"""Service objects that are async context managers: entered before the first call, left after the last one.
+"""Service objects that are context managers: entered before the first call, left after the last one.
 
 The rules of this file:
 
@@ -20,6 +20,7 @@ from typing import Any
 import trio
 from trio.lowlevel import current_task, enable_ki_protection
 
+from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.middleware import sole_error
 
 from .abandoning import end_tasks
@@ -31,12 +32,12 @@ class ServiceLifetimes:
     """Enters and leaves service objects.
 
     Args:
-        services: the service objects; those that are not async context managers are ignored.
+        services: the service objects; those that are not context managers are ignored.
         around: entered before them and left after them.
     """
 
     def __init__(self, services: Sequence[object], around: Sequence[AbstractAsyncContextManager[Any]] = ()) -> None:
-        own = [service for service in services if isinstance(service, AbstractAsyncContextManager)]
+        own = [lifetime for lifetime in map(lifetime_of, services) if lifetime is not None]
         self._managers = [*around, *own]
         self._leaving, self._left = trio.Event(), trio.Event()
         self._task: trio.lowlevel.Task | None = None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import nullcontext
 from typing import Any
 
 import attrs
@@ -22,6 +22,7 @@ from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._core.contracts.schema import describe_service
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._services.binding import by_position
+from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet.errors import ApplicationError, ConfigError, Internal, StatusError
 from rpcnet.service import Kind, MethodDefinition, ServiceDefinition, definition_of
 from rpcnet.testing._cluster import SimulatedCluster, SimulatedNode
@@ -92,8 +93,7 @@ def run_calls(calls: Calls, seed: int) -> None:
         await _check_told(calls, described, client, server)
         stub = client.node.stub(calls.service, node=server.name, wait_for_worker=_WITHIN)
         kinds = definition_of(served).methods
-        entered: Any = local if isinstance(local, AbstractAsyncContextManager) else nullcontext()
-        async with entered:
+        async with nullcontext() if (lifetime := lifetime_of(local)) is None else lifetime:
             for name, examples in calls.examples.items():
                 is_compared = calls.compares_direct and kinds[name].kind is not Kind.ASYNCIO
                 for example in examples:

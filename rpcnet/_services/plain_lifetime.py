@@ -1,0 +1,116 @@
+"""Service objects with ``__enter__`` and ``__exit__``, which run in a thread.
+
+The rules of this file:
+
+* Both methods run in the same thread, because a database connection may have to be closed where it was opened.
+* An object that also has ``__aenter__`` is only entered in that way.
+* An object that the application enters itself is left alone: one that is inside a ``with`` block already, and one whose
+  methods use ``with self``, as for a lock or a transaction.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+from collections import Counter
+from collections.abc import AsyncGenerator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from itertools import pairwise
+from typing import Any
+
+import trio
+
+from rpcnet._util.threads import Portal, run_with_portal
+
+_entered: Counter[int] = Counter()
+"""How often each service object, by its id, has been entered and not left."""
+
+
+def lifetime_of(service: object) -> AbstractAsyncContextManager[Any] | None:
+    """Return what a node enters to start and stop a service object; None if there is nothing."""
+    if isinstance(service, AbstractAsyncContextManager):
+        return service
+    return _in_thread(service) if isinstance(service, AbstractContextManager) and needs_entering(service) else None
+
+
+def needs_entering(service: object) -> bool:
+    """Return whether an object has ``__enter__`` and ``__exit__``, and the application does not call them itself."""
+    if not isinstance(service, AbstractContextManager) or id(service) in _entered:
+        return False
+    return not any(_enters_self(member) for cls in type(service).__mro__ for member in vars(cls).values())
+
+
+def count_entries(cls: Any) -> None:
+    """Make a service class record which of its objects are inside a ``with`` block."""
+    if not issubclass(cls, AbstractContextManager) or issubclass(cls, AbstractAsyncContextManager):
+        return
+    enter, leave = cls.__enter__, cls.__exit__
+
+    @functools.wraps(enter)
+    def counting_enter(self: Any) -> Any:
+        result = enter(self)
+        _entered[id(self)] += 1
+        return result
+
+    @functools.wraps(leave)
+    def counting_exit(self: Any, *error: Any) -> Any:
+        _entered[id(self)] -= 1
+        if _entered[id(self)] <= 0:
+            del _entered[id(self)]
+        return leave(self, *error)
+
+    cls.__enter__, cls.__exit__ = counting_enter, counting_exit  # type: ignore[method-assign]
+
+
+def _enters_self(member: object) -> bool:
+    """Return whether a method contains ``with self``."""
+    if not inspect.isfunction(member):
+        return False
+    code = getattr(inspect.unwrap(member), "__code__", member.__code__)
+    steps = [step for step in dis.get_instructions(code) if step.opname != "COPY"]
+    return any(
+        (then.opname == "BEFORE_WITH" or (then.opname == "LOAD_SPECIAL" and then.argrepr == "__exit__"))  # 3.14
+        and ("LOAD_FAST" in load.opname or load.opname == "LOAD_DEREF")
+        and (load.argval[-1] if isinstance(load.argval, tuple) else load.argval) in code.co_varnames[:1]
+        for load, then in pairwise(steps)
+    )
+
+
+@asynccontextmanager
+async def _in_thread(service: AbstractContextManager[Any]) -> AsyncGenerator[None, None]:
+    """Enter an object in a thread, which waits for the end of the block and then leaves it."""
+    entered, leaving = trio.Event(), trio.Event()
+    errors: list[BaseException] = []
+
+    async def stay() -> None:
+        entered.set()
+        with trio.CancelScope(shield=True):  # the objects that were entered later are left first
+            await leaving.wait()
+        if errors:
+            raise errors[0]
+
+    def live(portal: Portal) -> None:
+        with service:
+            portal.run(stay)
+
+    async def run() -> None:
+        try:
+            await run_with_portal(live)
+        except Exception as error:  # noqa: BLE001 - raised below, without a group
+            errors.append(error)
+        finally:
+            entered.set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, name=f"lifetime of {type(service).__name__}")
+        try:
+            await entered.wait()
+            if not errors:
+                yield
+        except Exception as error:  # noqa: BLE001 - as above
+            errors.append(error)
+        finally:
+            leaving.set()
+    if errors:
+        raise errors[-1]
