@@ -32,241 +32,150 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from ._assembly.broadcaster import QueryAnswers
-    from ._assembly.keys import ClusterKeys, KeyReport, KeyUse, NodeKeys
-    from ._builtin.admin_contract import (
-        Admin,
-        EventReport,
-        KeyRings,
-        MemberReport,
-        MethodReport,
-        NodeReport,
-        QueryReport,
-        RttReport,
+if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists the same names
+    # isort: off
+    from ._assembly.broadcaster import QueryAnswers as QueryAnswers
+    from ._assembly.keys import (
+        ClusterKeys as ClusterKeys,
+        KeyReport as KeyReport,
+        KeyUse as KeyUse,
+        NodeKeys as NodeKeys,
     )
-    from ._clients.middleware import ClientAttempt, ClientCall
-    from ._clients.nursery import ClusterNursery, RemoteTask
-    from ._clients.scatter import ScatterResults, scatter
-    from ._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, Random, RoundRobin, WorkerView
-    from ._core.balancing.breaker import CircuitBreaker
-    from ._core.balancing.hedging import HedgePolicy
-    from ._core.balancing.in_flight_limiter import LoadLimit
-    from ._core.balancing.resilience import RetryPolicy
-    from ._core.balancing.strategies import ConsistentHash, LatencyAware, PowerOfTwoChoices, PreferZone, Weighted
-    from ._core.balancing.warm_policy import WarmPolicy
-    from ._core.builtin_contracts import Health, HealthStatus, KeyInfo, KeyListing, Keys, Reflection, ServiceSummary
-    from ._core.detector.accrual import PhiAccrualDetector
-    from ._net.security.identity import Security
-    from ._net.seeds.seed_sources import SeedSource
-    from ._util.context import detached
-    from ._util.logs import LogFields
-    from ._util.middleware import Call, Middleware, Proceed
-    from .call import Peer, ServerCall, current_call
-    from .client import ClusterClient
-    from .cluster_connection import connect_cluster
-    from .config import DetectorConfig, GossipConfig, NodeConfig, PartitionConfig, RpcConfig, SupervisionConfig
-    from .connection import Connection, connect
+    from ._builtin.admin_contract import (
+        Admin as Admin,
+        EventReport as EventReport,
+        KeyRings as KeyRings,
+        MemberReport as MemberReport,
+        MethodReport as MethodReport,
+        NodeReport as NodeReport,
+        QueryReport as QueryReport,
+        RttReport as RttReport,
+    )
+    from ._clients.middleware import ClientAttempt as ClientAttempt, ClientCall as ClientCall
+    from ._clients.nursery import ClusterNursery as ClusterNursery, RemoteTask as RemoteTask
+    from ._clients.scatter import ScatterResults as ScatterResults, scatter as scatter
+    from ._core.balancing.balancing import (
+        LeastConnections as LeastConnections,
+        LoadBalancingStrategy as LoadBalancingStrategy,
+        Random as Random,
+        RoundRobin as RoundRobin,
+        WorkerView as WorkerView,
+    )
+    from ._core.balancing.breaker import CircuitBreaker as CircuitBreaker
+    from ._core.balancing.hedging import HedgePolicy as HedgePolicy
+    from ._core.balancing.in_flight_limiter import LoadLimit as LoadLimit
+    from ._core.balancing.resilience import RetryPolicy as RetryPolicy
+    from ._core.balancing.strategies import (
+        ConsistentHash as ConsistentHash,
+        LatencyAware as LatencyAware,
+        PowerOfTwoChoices as PowerOfTwoChoices,
+        PreferZone as PreferZone,
+        Weighted as Weighted,
+    )
+    from ._core.balancing.warm_policy import WarmPolicy as WarmPolicy
+    from ._core.builtin_contracts import (
+        Health as Health,
+        HealthStatus as HealthStatus,
+        KeyInfo as KeyInfo,
+        KeyListing as KeyListing,
+        Keys as Keys,
+        Reflection as Reflection,
+        ServiceSummary as ServiceSummary,
+    )
+    from ._core.detector.accrual import PhiAccrualDetector as PhiAccrualDetector
+    from ._net.security.identity import Security as Security
+    from ._net.seeds.seed_sources import SeedSource as SeedSource
+    from ._util.context import detached as detached
+    from ._util.logs import LogFields as LogFields
+    from ._util.middleware import Call as Call, Middleware as Middleware, Proceed as Proceed
+    from .call import Peer as Peer, ServerCall as ServerCall, current_call as current_call
+    from .client import ClusterClient as ClusterClient
+    from .cluster_connection import connect_cluster as connect_cluster
+    from .config import (
+        DetectorConfig as DetectorConfig,
+        GossipConfig as GossipConfig,
+        NodeConfig as NodeConfig,
+        PartitionConfig as PartitionConfig,
+        RpcConfig as RpcConfig,
+        SupervisionConfig as SupervisionConfig,
+    )
+    from .connection import Connection as Connection, connect as connect
     from .errors import (
-        Aborted,
-        AlreadyExists,
-        ApplicationError,
-        CallCancelled,
-        ConfigError,
-        DataLoss,
-        DeadlineExceeded,
-        FailedPrecondition,
-        Hop,
-        Internal,
-        InvalidArgument,
-        JoinError,
-        NameConflict,
-        NodeCrashed,
-        NotFound,
-        NoWorkers,
-        OutOfRange,
-        PermissionDenied,
-        ProtocolError,
-        ResourceExhausted,
-        RpcNetError,
-        SecurityError,
-        Status,
-        StatusError,
-        Unauthenticated,
-        Unavailable,
-        Unimplemented,
-        Unknown,
-        VersionMismatch,
+        Aborted as Aborted,
+        AlreadyExists as AlreadyExists,
+        ApplicationError as ApplicationError,
+        CallCancelled as CallCancelled,
+        ConfigError as ConfigError,
+        DataLoss as DataLoss,
+        DeadlineExceeded as DeadlineExceeded,
+        FailedPrecondition as FailedPrecondition,
+        Hop as Hop,
+        Internal as Internal,
+        InvalidArgument as InvalidArgument,
+        JoinError as JoinError,
+        NameConflict as NameConflict,
+        NodeCrashed as NodeCrashed,
+        NotFound as NotFound,
+        NoWorkers as NoWorkers,
+        OutOfRange as OutOfRange,
+        PermissionDenied as PermissionDenied,
+        ProtocolError as ProtocolError,
+        ResourceExhausted as ResourceExhausted,
+        RpcNetError as RpcNetError,
+        SecurityError as SecurityError,
+        Status as Status,
+        StatusError as StatusError,
+        Unauthenticated as Unauthenticated,
+        Unavailable as Unavailable,
+        Unimplemented as Unimplemented,
+        Unknown as Unknown,
+        VersionMismatch as VersionMismatch,
     )
     from .events import (
-        ClusterEvent,
-        EventsDropped,
-        LinkDegraded,
-        LocalDegraded,
-        NameConflictDetected,
-        NodeEvent,
-        NodeFailed,
-        NodeInfo,
-        NodeJoined,
-        NodeLeft,
-        NodeReaped,
-        NodeRecovered,
-        NodeReplaced,
-        NodeState,
-        NodeSuspected,
-        NodeUpdated,
-        PartitionDetected,
-        PartitionHealed,
-        PartitionStatus,
-        PartitionSuspected,
-        QueryReceived,
-        SelfIsolated,
-        UserEvent,
-        WritableChanged,
+        ClusterEvent as ClusterEvent,
+        EventsDropped as EventsDropped,
+        LinkDegraded as LinkDegraded,
+        LocalDegraded as LocalDegraded,
+        NameConflictDetected as NameConflictDetected,
+        NodeEvent as NodeEvent,
+        NodeFailed as NodeFailed,
+        NodeInfo as NodeInfo,
+        NodeJoined as NodeJoined,
+        NodeLeft as NodeLeft,
+        NodeReaped as NodeReaped,
+        NodeRecovered as NodeRecovered,
+        NodeReplaced as NodeReplaced,
+        NodeState as NodeState,
+        NodeSuspected as NodeSuspected,
+        NodeUpdated as NodeUpdated,
+        PartitionDetected as PartitionDetected,
+        PartitionHealed as PartitionHealed,
+        PartitionStatus as PartitionStatus,
+        PartitionSuspected as PartitionSuspected,
+        QueryReceived as QueryReceived,
+        SelfIsolated as SelfIsolated,
+        UserEvent as UserEvent,
+        WritableChanged as WritableChanged,
     )
-    from .files import partial_size, read_file, save_file
-    from .node import Node
-    from .quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
-    from .server import Server
-    from .service import rpc, service
-    from .slow_calls import LogSlowCalls
-    from .views import ClusterHealth, ClusterMembership, NodeRegistry, PartitionView, WorkerRegistry
-
-__all__ = [
-    "Aborted",
-    "Admin",
-    "AlreadyExists",
-    "ApplicationError",
-    "Call",
-    "CallCancelled",
-    "CircuitBreaker",
-    "ClientAttempt",
-    "ClientCall",
-    "ClusterClient",
-    "ClusterEvent",
-    "ClusterHealth",
-    "ClusterKeys",
-    "ClusterMembership",
-    "ClusterNursery",
-    "ConfigError",
-    "Connection",
-    "ConsistentHash",
-    "DataLoss",
-    "DeadlineExceeded",
-    "DetectorConfig",
-    "EventReport",
-    "EventsDropped",
-    "FailedPrecondition",
-    "GossipConfig",
-    "Health",
-    "HealthStatus",
-    "HedgePolicy",
-    "Hop",
-    "Internal",
-    "InvalidArgument",
-    "JoinError",
-    "KeepMajority",
-    "KeepOldest",
-    "KeyInfo",
-    "KeyListing",
-    "KeyReport",
-    "KeyRings",
-    "KeyUse",
-    "Keys",
-    "LatencyAware",
-    "LeaseQuorum",
-    "LeastConnections",
-    "LinkDegraded",
-    "LoadBalancingStrategy",
-    "LoadLimit",
-    "LocalDegraded",
-    "LogFields",
-    "LogSlowCalls",
-    "MemberReport",
-    "MethodReport",
-    "Middleware",
-    "NameConflict",
-    "NameConflictDetected",
-    "NoWorkers",
-    "Node",
-    "NodeConfig",
-    "NodeCrashed",
-    "NodeEvent",
-    "NodeFailed",
-    "NodeInfo",
-    "NodeJoined",
-    "NodeKeys",
-    "NodeLeft",
-    "NodeReaped",
-    "NodeRecovered",
-    "NodeRegistry",
-    "NodeReplaced",
-    "NodeReport",
-    "NodeState",
-    "NodeSuspected",
-    "NodeUpdated",
-    "NotFound",
-    "OutOfRange",
-    "PartitionConfig",
-    "PartitionDetected",
-    "PartitionHealed",
-    "PartitionStatus",
-    "PartitionSuspected",
-    "PartitionView",
-    "Peer",
-    "PermissionDenied",
-    "PhiAccrualDetector",
-    "PowerOfTwoChoices",
-    "PreferZone",
-    "Proceed",
-    "ProtocolError",
-    "QueryAnswers",
-    "QueryReceived",
-    "QueryReport",
-    "QuorumStrategy",
-    "Random",
-    "Reflection",
-    "RemoteTask",
-    "ResourceExhausted",
-    "RetryPolicy",
-    "RoundRobin",
-    "RpcConfig",
-    "RpcNetError",
-    "RttReport",
-    "ScatterResults",
-    "Security",
-    "SecurityError",
-    "SeedSource",
-    "SelfIsolated",
-    "Server",
-    "ServerCall",
-    "ServiceSummary",
-    "StaticQuorum",
-    "Status",
-    "StatusError",
-    "SupervisionConfig",
-    "Unauthenticated",
-    "Unavailable",
-    "Unimplemented",
-    "Unknown",
-    "UserEvent",
-    "VersionMismatch",
-    "WarmPolicy",
-    "Weighted",
-    "WorkerRegistry",
-    "WorkerView",
-    "WritableChanged",
-    "connect",
-    "connect_cluster",
-    "current_call",
-    "detached",
-    "partial_size",
-    "read_file",
-    "rpc",
-    "save_file",
-    "scatter",
-    "service",
-]
+    from .files import partial_size as partial_size, read_file as read_file, save_file as save_file
+    from .node import Node as Node
+    from .quorum import (
+        KeepMajority as KeepMajority,
+        KeepOldest as KeepOldest,
+        LeaseQuorum as LeaseQuorum,
+        QuorumStrategy as QuorumStrategy,
+        StaticQuorum as StaticQuorum,
+    )
+    from .server import Server as Server
+    from .service import rpc as rpc, service as service
+    from .slow_calls import LogSlowCalls as LogSlowCalls
+    from .views import (
+        ClusterHealth as ClusterHealth,
+        ClusterMembership as ClusterMembership,
+        NodeRegistry as NodeRegistry,
+        PartitionView as PartitionView,
+        WorkerRegistry as WorkerRegistry,
+    )
 
 _HOMES: dict[str, tuple[str, ...]] = {
     "_assembly.broadcaster": ("QueryAnswers",),
@@ -406,6 +315,10 @@ def _collector_paused() -> Iterator[None]:
 
 
 if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of rpcnet
+    __all__ = sorted(name for names in _HOMES.values() for name in names)  # noqa: PLE0605 - a list
+
+    def __dir__() -> list[str]:
+        return __all__
 
     def __getattr__(name: str) -> object:
         home = next((home for home, names in _HOMES.items() if name == home or name in names), None)
@@ -416,10 +329,6 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of r
         for each, names in _HOMES.items():  # names of modules that were imported along with it
             _publish(sys.modules.get(f"{__name__}.{each}"), names)
         return globals()[name] if name in _HOMES[home] else module  # a module, as in `rpcnet.errors`
-
-
-def __dir__() -> list[str]:
-    return __all__
 
 
 class _Facade(ModuleType):

@@ -55,11 +55,11 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("rpcnet._assembly", "rpcnet._builtin", "rpcnet._dashboard"),
     ),
     ("rpcnet",),  # the facade: rpcnet/__init__.py
-    ("rpcnet._simulator", "rpcnet._prometheus"),  # shared by packages of the top layer
-    ("rpcnet.testing", "rpcnet.cli", "rpcnet.ext"),
+    ("rpcnet._simulator", "rpcnet._prometheus", "rpcnet.ext"),
+    ("rpcnet.testing", "rpcnet.cli"),
     ("rpcnet.__main__",),
 )
-SEPARATE_PACKAGES = frozenset({"rpcnet.testing", "rpcnet.cli", "rpcnet.ext"})
+SEPARATE_PACKAGES = frozenset({"rpcnet.testing", "rpcnet.cli"})
 TASKS = frozenset(
     {
         "rpcnet._tasks.membership",
@@ -228,11 +228,6 @@ def test_every_file_follows_the_rules() -> None:
 PACKAGE = {path: (ROOT / path).read_text(encoding="utf-8") for path in FILES if path.startswith("rpcnet/")}
 ALLOWED_CYCLES = {
     ("rpcnet.call", "rpcnet.node"): "ServerCall.node is a Node, and a Node takes middleware for ServerCall",
-    ("rpcnet._net.quic.identity", "rpcnet._net.quic.link"): "an identity belongs to its connection",
-    ("rpcnet._net.rpc.liveness_check", "rpcnet._net.rpc.client_session"): "a check belongs to its session",
-    ("rpcnet._net.rpc.server_session", "rpcnet._net.rpc.reverse_session"): "each connection has a session both ways",
-    ("rpcnet._simulator.membership.streams", "rpcnet._simulator.membership.world"): "a stream belongs to its world",
-    ("rpcnet.testing._schedule_player", "rpcnet.testing._cluster"): "a player changes its cluster",
 }
 """Imports that may close a cycle, with the reason. All of them are only for type checkers."""
 
@@ -371,6 +366,7 @@ ACCEPTED = {
     "tasks on their bus": ("rpcnet/_tasks/registry.py", "from .bus import Bus\nfrom .._core import registry"),
     "a facade over the node": ("rpcnet/__init__.py", "from .node import Node as Node\nfrom .errors import JoinError"),
     "a command on the facade": ("rpcnet/cli/app.py", "import rpcnet\nfrom rpcnet import Node\nfrom .demo import run"),
+    "a command on an extension": ("rpcnet/cli/run.py", "from rpcnet.ext.prometheus import exporter"),
     "the entry on the command line": ("rpcnet/__main__.py", "from .cli.app import app"),
     "a function of sixty lines": ("tests/test_x.py", "def f():\n" + "    x = 1\n" * 59),
     "examples on anything": ("examples/x.py", "import asyncio, random, time"),

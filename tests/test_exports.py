@@ -5,6 +5,7 @@ CI compares the names and their signatures with the last release.
 
 from __future__ import annotations
 
+import ast
 import inspect
 from collections.abc import Iterator
 
@@ -35,6 +36,12 @@ def undocumented(name: str, value: object) -> list[str]:
 def test_every_public_name_can_be_imported_once() -> None:
     assert [name for name in rpcnet.__all__ if not hasattr(rpcnet, name)] == []
     assert len(rpcnet.__all__) == len(set(rpcnet.__all__))
+
+
+def test_type_checkers_see_the_names_that_programs_get() -> None:
+    block = next(node for node in ast.parse(inspect.getsource(rpcnet)).body if isinstance(node, ast.If))
+    declared = {(node.module, alias.asname) for node in block.body for alias in node.names}
+    assert declared == {(home, name) for home, names in rpcnet._HOMES.items() for name in names}
 
 
 def test_the_module_has_an_explanatory_docstring() -> None:

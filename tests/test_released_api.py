@@ -60,7 +60,9 @@ def read_package(folder: Path) -> griffe.Module:
     package = griffe.load("rpcnet", search_paths=[folder], try_relative_path=False, allow_inspection=False)
     if "cli" in package.members:
         package.del_member("cli")  # its commands are public, its functions are not
-    for name in map(str, package.exports or ()):
+    if not package.exports:  # __all__ is computed, so take the names that the package imports from its own modules
+        package.exports = [name for name, path in package.imports.items() if path.startswith("rpcnet.")]
+    for name in map(str, package.exports):
         found = package[name].final_target if package[name].is_alias else package[name]
         if found.is_class and any(str(decorator.value).startswith("attrs.") for decorator in found.decorators):
             add_constructor(found)

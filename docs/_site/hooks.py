@@ -32,8 +32,8 @@ API = {
     "services": (
         "Services and calls",
         (
-            *("service", "call", "_context", "_middleware", "_clients.middleware"),
-            *("_logs", "slow_calls", "_builtin_contracts", "_builtin"),
+            *("service", "call", "_util.context", "_util.middleware", "_clients.middleware"),
+            *("_util.logs", "slow_calls", "_core.builtin_contracts", "_builtin"),
         ),
     ),
     "balancing": ("Balancing and policies", ("_core",)),

@@ -29,8 +29,7 @@ from rpcnet._net.quic.endpoint import EndpointStatistics, QuicEndpoint, QuicLink
 from rpcnet._net.quic.engines import engine_name, open_endpoint, report_traffic
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.dialling import DialledSession, Dialler, Pause
-from rpcnet._net.rpc.reverse_session import TwoWay
-from rpcnet._net.rpc.server_session import IncomingCall, ServerSession, StateRequest
+from rpcnet._net.rpc.server_session import IncomingCall, ServerSession, StateRequest, TwoWay
 from rpcnet._net.rpc.session import CLOSE_GOING_AWAY, CLOSE_NORMAL, CLOSE_PEER_FAILED, Session
 from rpcnet._net.rpc.shared_links import SharedLinks
 from rpcnet._net.security.health_datagrams import HealthFlags, answer_health

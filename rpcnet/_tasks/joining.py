@@ -33,7 +33,7 @@ from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.signals import SeedsResolved
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.membership_port import ReceivedRecords
-from rpcnet._net.rpc.ends import UDP_HINT
+from rpcnet._net.rpc.client_session import UDP_HINT
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet.config import GossipConfig, NodeConfig

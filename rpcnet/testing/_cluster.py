@@ -10,23 +10,53 @@ The rules of this file:
   once, the first founds the cluster.
 * Operations on hosts are in ``_host_faults.py``, those on the network in ``_network_faults.py``.
 * After the run, operations raise RuntimeError; the recorded state can still be read.
+
+``play`` applies a schedule of faults:
+
+* Every fault uses the public operations of the cluster, so the trace shows it. At one moment, ends come before
+  beginnings, and earlier faults of the schedule before later ones.
+* A pause affects a process: if the process ends in the meantime, the next one runs. Lag, clock and links affect hosts.
+* A fault of a node that is down has no effect other than an entry in the trace. A host that is gone stays gone,
+  whatever restarts are scheduled.
+* A restarting node that reaches no seed tries again, as under a supervisor, until all faults are over. While no node
+  runs, one starts before the others, so that they find it.
+* Of several overlapping values for one setting, the strongest applies, including the value from before. When the last
+  fault is over, that earlier value is restored. If the scenario itself has changed a setting in the meantime, its value
+  is kept.
+* Cuts of links are collected, so that a partition takes two lines in the trace instead of one per link.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import heapq
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from itertools import combinations, count
+from typing import Any, TypeAlias, TypeVar
 
+import attrs
 import trio
 
 from rpcnet._net.addresses import format_address
 from rpcnet._net.environment import set_environment_here
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import SeedSource
+from rpcnet._simulator.membership.scenario import (
+    Block,
+    BusyLoop,
+    HostGone,
+    Leave,
+    Partition,
+    Pause,
+    ProcessKilled,
+    Restart,
+    UpdateTags,
+)
+from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet.config import NodeConfig
+from rpcnet.errors import ConfigError, JoinError
 from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
 from rpcnet.node import Node
 
@@ -35,8 +65,19 @@ from ._host_faults import HostFaults
 from ._killing import ShieldOpener
 from ._network_faults import NetworkFaults
 from ._nodes import Job, SimulatedNode, Start, differs
-from ._schedule_player import ActiveFaults, play
-from ._schedules import FaultSchedule
+from ._schedules import (
+    Bounce,
+    ClockDrift,
+    ClusterFault,
+    Duplication,
+    FaultSchedule,
+    Hold,
+    Lag,
+    Loss,
+    Reordering,
+    SlowLink,
+    end_of,
+)
 
 __all__ = ["SimulatedCluster", "SimulatedNode"]
 
@@ -44,6 +85,14 @@ T = TypeVar("T")
 _MAX_START = 10_000
 _MAX_WAIT = 1e9
 _SECRET = bytes.fromhex("6f1c1b7d2a93de4580c46b0e97f32a5d1e88c07b45f9a6d3")
+_RETRY_INTERVAL = 1.0
+_JITTER = 0.2
+_TAG = "updated"
+_DIGITS = 9
+
+End: TypeAlias = Callable[[], None]
+"""Ends a fault."""
+Step: TypeAlias = Callable[[], Awaitable[None]]
 
 
 def _describe(event: ClusterEvent) -> str:
@@ -340,3 +389,331 @@ class SimulatedCluster(HostFaults, NetworkFaults):
     def _disagreements(self) -> list[str]:
         expected = self._expected()
         return list(filter(None, (differs(node, expected) for node in self.running)))
+
+
+@attrs.define(eq=False)
+class _Setting:
+    """A setting that several faults can change, and its value without them."""
+
+    read: Callable[[], Any]
+    write: Callable[[Any], object]
+    strength: Callable[[Any], Any]
+    before: Any
+    active: dict[int, Any] = attrs.field(factory=dict)
+    """The value that each active fault wants."""
+
+    def change(self, number: int, *values: Any) -> None:
+        """Set the value that a fault wants, or remove it."""
+        old = self._strongest()
+        self.active.pop(number, None)
+        self.active.update((number, value) for value in values)
+        new = self._strongest()
+        if new != old and self.read() == old:
+            self.write(new)
+
+    def _strongest(self) -> Any:
+        return max([self.before, *self.active.values()], key=self.strength)
+
+
+class ActiveFaults:
+    """The active faults of one cluster that last for a while, from all schedules.
+
+    Args:
+        cluster: the cluster.
+    """
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._settings: dict[Hashable, _Setting] = {}
+        self._numbers = count()
+        self._cuts: dict[bool, dict[SimulatedNode, list[SimulatedNode]]] = {True: {}, False: {}}
+
+    def begin(self, fault: Pause | BusyLoop | Lag | ClockDrift, node: SimulatedNode) -> End:
+        """Begin a fault of a node."""
+        cluster = self._cluster
+        match fault:
+            case Pause() | BusyLoop():
+                process = node.task
+                return self._begin(
+                    ("pause", process),
+                    lambda: node.is_paused and node.task is process,
+                    lambda is_paused: (cluster.pause if is_paused else cluster.resume)(node),
+                    value=True,
+                )
+            case Lag(lag=seconds):
+                return self._begin(("lag", node), lambda: node.lag, partial(cluster.set_lag, node), value=seconds)
+            case ClockDrift(rate=rate):
+                return self._begin(
+                    ("drift", node),
+                    lambda: round(node.clock.rate - 1.0, _DIGITS),
+                    lambda drift: cluster.set_clock_skew(node, node.environment.offset, drift),
+                    value=round(rate, _DIGITS),
+                    strength=abs,
+                )
+
+    def begin_on_link(
+        self,
+        fault: Block | Partition | Loss | SlowLink | Hold | Duplication | Reordering,
+        source: SimulatedNode,
+        destination: SimulatedNode,
+    ) -> End:
+        """Begin a fault of the link from one node to another; a cut takes effect with :meth:`cut`."""
+        cluster, ends = self._cluster, (source, destination)
+        begin = partial(self._begin_on_link, source, destination)
+        match fault:
+            case Block() | Partition():
+                return begin("is_blocked", lambda is_cut: self._cuts[is_cut].setdefault(source, []).append(destination))
+            case Hold():
+                verbs = {True: cluster.hold_oneway, False: cluster.release_oneway}
+                return begin("is_held", lambda is_held: verbs[is_held](*ends))
+            case Loss(probability=probability):
+                return begin("loss", partial(cluster.set_loss, *ends), value=probability)
+            case Duplication(probability=probability):
+                return begin("duplication", partial(cluster.set_duplication, *ends), value=probability)
+            case Reordering(probability=probability, by=by):
+                return begin(
+                    "reordering",
+                    lambda value: cluster.set_reordering(*ends, value[0], by=value[1]),
+                    "reordered_by",
+                    value=(probability, by),
+                )
+            case SlowLink(latency=median):
+                latency = Latency(median, _JITTER)
+                return begin("latency", partial(cluster.set_latency, *ends), value=latency, strength=_median)
+
+    def _begin_on_link(
+        self,
+        source: SimulatedNode,
+        destination: SimulatedNode,
+        field: str,
+        write: Callable[[Any], object],
+        *others: str,
+        value: Any = True,
+        strength: Callable[[Any], Any] = lambda value: value,
+    ) -> End:
+        """Change one or several fields of the :class:`LinkSettings` of a link."""
+        network = source.environment.network
+
+        def read() -> Any:
+            settings = network.settings(source.host, destination.host)
+            values = tuple(getattr(settings, name) for name in (field, *others))
+            return values if others else values[0]
+
+        return self._begin((field, source, destination), read, write, value=value, strength=strength)
+
+    def _begin(
+        self,
+        key: Hashable,
+        read: Callable[[], Any],
+        write: Callable[[Any], object],
+        *,
+        value: Any,
+        strength: Callable[[Any], Any] = float,
+    ) -> End:
+        """Change a setting, and return a function that restores it; that has no effect the second time."""
+        setting = self._settings.get(key)
+        if setting is None:
+            setting = self._settings[key] = _Setting(read, write, strength, read())
+        number = next(self._numbers)
+        setting.change(number, value)
+
+        def end() -> None:
+            setting.change(number)
+            if not setting.active and self._settings.get(key) is setting:
+                del self._settings[key]
+
+        return end
+
+    def cut(self) -> None:
+        """Apply the collected cuts and repairs of links, with one entry in the trace for all with the same ends."""
+        for is_cut, verb in ((True, self._cluster.partition_oneway), (False, self._cluster.repair_oneway)):
+            sources: dict[tuple[SimulatedNode, ...], list[SimulatedNode]] = {}
+            for source, destinations in self._cuts[is_cut].items():
+                sources.setdefault(tuple(destinations), []).append(source)
+            for together, group in sources.items():
+                verb(group, together)
+            self._cuts[is_cut].clear()
+
+
+def _median(latency: AnyLatency) -> float:
+    return latency.median if isinstance(latency, Latency) else 0.0
+
+
+async def play(cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultSchedule) -> None:
+    """Apply a schedule; see :meth:`SimulatedCluster.play`."""
+    if not isinstance(schedule, FaultSchedule):
+        raise ConfigError(f"play: {schedule!r}: must be a FaultSchedule")
+    if len(cluster.nodes) < schedule.nodes:
+        raise ConfigError(f"the schedule is for {schedule.nodes} nodes, the cluster has {len(cluster.nodes)}")
+    async with trio.open_nursery() as nursery:
+        player = _Player(cluster, active, schedule, nursery)
+        await player.run()
+    if player.failure is not None:
+        raise player.failure
+
+
+class _Player:
+    def __init__(
+        self, cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultSchedule, nursery: trio.Nursery
+    ) -> None:
+        self.failure: JoinError | None = None
+        self._cluster = cluster
+        self._active = active
+        self._schedule = schedule
+        self._nursery = nursery
+        self._nodes = cluster.nodes
+        self._begun = trio.current_time()
+        self._steps: list[tuple[float, bool, int, int, Step]] = []
+        self._n_steps = 0
+        self._lasting: dict[int, list[End]] = {}
+        self._gone: dict[SimulatedNode, None] = {}
+        self._lives: dict[SimulatedNode, int] = {}
+        self._founding = trio.Lock()
+
+    # --- time
+
+    async def run(self) -> None:
+        """Run each step at its time, until the last fault is over."""
+        for place, fault in enumerate(self._schedule.faults):
+            self._plan(fault.at, place, partial(self._begin, place, fault))
+        try:
+            while self._steps:
+                at, _, _, _, step = heapq.heappop(self._steps)
+                await trio.sleep_until(self._begun + at)
+                await step()
+                self._active.cut()
+            await trio.sleep_until(self._begun + self._schedule.end)
+        finally:
+            for place in list(self._lasting):
+                self._end_now(place)
+            self._active.cut()
+
+    def _plan(self, at: float, place: int, step: Step, *, is_end: bool = False) -> None:
+        self._n_steps += 1
+        heapq.heappush(self._steps, (at, not is_end, place, self._n_steps, step))
+
+    def _last(self, place: int, until: float, ends: list[End]) -> None:
+        """Keep faults active until a given time."""
+        self._lasting.setdefault(place, []).extend(ends)
+        self._plan(until, place, partial(self._end, place), is_end=True)
+
+    async def _end(self, place: int) -> None:
+        self._end_now(place)
+
+    def _end_now(self, place: int) -> None:
+        for end in self._lasting.pop(place, ()):
+            end()
+
+    # --- faults
+
+    async def _begin(self, place: int, fault: ClusterFault) -> None:
+        nodes = self._nodes
+        match fault:
+            case HostGone() | ProcessKilled() | Leave() | Bounce() | UpdateTags():
+                await self._change_node(nodes[fault.node], fault)
+            case Restart():
+                self._restart(place, fault)
+            case BusyLoop():
+                await self._block_loop(place, fault, fault.at)
+            case Pause() | Lag() | ClockDrift():
+                if not self._is_down(nodes[fault.node], fault):
+                    self._last(place, end_of(fault), [self._active.begin(fault, nodes[fault.node])])
+            case Partition(groups=groups):
+                stops = [sum(groups[: number + 1]) for number in range(len(groups))]
+                parts = [nodes[stop - size : stop] for stop, size in zip(stops, groups, strict=True)]
+                links = [(a, b) for one, other in combinations(parts, 2) for a in one for b in other]
+                cuts = [self._active.begin_on_link(fault, *way) for a, b in links for way in ((a, b), (b, a))]
+                self._last(place, end_of(fault), cuts)
+            case _:
+                end = self._active.begin_on_link(fault, nodes[fault.source], nodes[fault.destination])
+                self._last(place, end_of(fault), [end])
+
+    async def _block_loop(self, place: int, fault: BusyLoop, at: float) -> None:
+        """Block an event loop for a while, and again after a rest."""
+        node = self._nodes[fault.node]
+        if at < end_of(fault) and not self._is_down(node, fault):
+            until = min(at + fault.hold, end_of(fault))
+            self._last(place, until, [self._active.begin(fault, node)])
+            again = until + fault.rest
+            self._plan(again, place, partial(self._block_loop, place, fault, again))
+
+    def _restart(self, place: int, fault: Restart) -> None:
+        """Restart all nodes at even intervals, so that the last one starts when the window closes."""
+        n = self._schedule.nodes
+        interval = max(0.0, fault.within - fault.down) / max(1, n - 1)
+        for number in range(n):
+            at = fault.at + number * interval
+            self._plan(at, place, partial(self._restart_one, self._nodes[number], fault, at))
+
+    async def _restart_one(self, node: SimulatedNode, fault: Restart, at: float) -> None:
+        if not self._is_down(node, fault):
+            await self._end_node(node, self._cluster.kill)
+            self._nursery.start_soon(self._start_again, node, at + fault.down)
+
+    async def _change_node(
+        self, node: SimulatedNode, fault: HostGone | ProcessKilled | Leave | Bounce | UpdateTags
+    ) -> None:
+        if isinstance(fault, HostGone):
+            self._gone[node] = None
+        if self._is_down(node, fault):
+            return
+        match fault:
+            case HostGone():
+                await self._end_node(node, self._cluster.crash)
+            case ProcessKilled():
+                await self._end_node(node, self._cluster.kill)
+            case Leave():
+                self._nursery.start_soon(self._end_node, node, self._cluster.stop)
+            case Bounce(wipe=wipe):
+                await self._end_node(node, self._cluster.crash)
+                self._nursery.start_soon(partial(self._start_again, wipe=wipe), node, end_of(fault))
+            case UpdateTags():
+                self._nursery.start_soon(self._update_tags, node, fault)
+
+    def _is_down(self, node: SimulatedNode, fault: ClusterFault) -> bool:
+        """Return whether a node is down; if so, record in the trace that the fault has no effect."""
+        if node.ended.is_set():
+            self._note(node, f"is down, so this has no effect: {fault}")
+        return node.ended.is_set()
+
+    async def _end_node(self, node: SimulatedNode, verb: Callable[[SimulatedNode], Awaitable[None]]) -> None:
+        self._lives[node] = self._lives.get(node, 0) + 1
+        await verb(node)
+
+    async def _update_tags(self, node: SimulatedNode, fault: UpdateTags) -> None:
+        try:
+            await self._cluster.run_on(node, node.node.update_tags, {_TAG: f"{fault.at:g}"})
+        except trio.BrokenResourceError:
+            self._note(node, f"is down, so this has no effect: {fault}")
+
+    # --- restarting
+
+    async def _start_again(self, node: SimulatedNode, at: float, *, wipe: bool = False) -> None:
+        life = self._lives[node]
+        await trio.sleep_until(self._begun + at)
+        while node not in self._gone:
+            begun = trio.current_time()
+            try:
+                await self._start(node, wipe=wipe)
+            except JoinError as error:
+                if begun >= self._begun + self._schedule.end:
+                    self.failure = error
+                    return
+                self._note(node, "reaches no seed and ends")
+                await trio.sleep(_RETRY_INTERVAL)
+            except trio.BrokenResourceError:
+                if self._lives[node] == life:
+                    raise
+                return  # another fault ended the node before it had started
+            else:
+                return
+
+    async def _start(self, node: SimulatedNode, *, wipe: bool) -> None:
+        async with self._founding:
+            if not self._cluster.running:
+                await self._cluster.bounce(node, wipe=wipe)
+                return
+        await self._cluster.bounce(node, wipe=wipe)
+
+    def _note(self, node: SimulatedNode, what: str) -> None:
+        self._cluster._note(node.name, what)  # noqa: SLF001 - part of the cluster, in a file of its own

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * A schedule is a frozen value that can be written as JSON. Together with the seed of the run, it determines all faults.
-  ``_schedule_player.py`` applies it.
+  ``_cluster.py`` applies it.
 * The faults of the membership simulator have the same meaning here. The faults defined below need the whole
   stack.
 * Nodes are numbered in the order in which they were first started. Times are seconds since the schedule began.

@@ -37,6 +37,7 @@ from rpcnet._core.signals import (
     Verdict,
 )
 from rpcnet._core.timers import earlier
+from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import GossipConfig
 from rpcnet.events import NodeInfo, NodeState
 
@@ -46,10 +47,10 @@ from .effects import AskOverStream, Deliver, Effect, Emit, FetchMetadata, OpenSy
 from .exchanges import MAX_AGE, AskerExchange, ReceivedRecord, answer
 from .gossip import GossipQueue, GossipRounds, RefreshQueue
 from .healing import Healing
-from .known_updates import KnownUpdates
 from .load_gossip import LoadGossip
-from .members import MemberRecord, check_address, check_metadata
+from .members import MemberRecord, check_address, check_metadata, supersedes
 from .message_codec import decode_datagram
+from .message_reader import ID_BYTES
 from .messages import (
     FIRST_CHECK_SEQ,
     FIRST_RELAY_SEQ,
@@ -92,6 +93,30 @@ _NOTIFY_INTERVAL = 1.0
 _MOST_LOSS = 0.5
 _REAP_LEASES = 4.0
 _LEASES_AT_ONCE = 8
+_MAX_KNOWN = 1024
+
+
+class KnownUpdates:
+    """Remembers the latest merged update about each node.
+
+    Args:
+        roster: the records of all nodes.
+    """
+
+    def __init__(self, roster: Roster) -> None:
+        self._roster = roster
+        self.encoded: BoundedDict[bytes, bytes] = BoundedDict(_MAX_KNOWN)
+        """The updates, without their age, by the id of their node."""
+
+    def remember(self, update: Update) -> None:
+        """Remember an update, if nothing in it is news any more."""
+        record, member = update.record, self._roster.get(update.record.id)
+        if member is not None and (member.record is record or not supersedes(record, member.record)):
+            self.encoded.renew(update.encoded[:ID_BYTES], update.encoded)
+
+    def forget(self, node_id: str) -> None:
+        """Forget the update about a node."""
+        self.encoded.pop(bytes.fromhex(node_id), None)
 
 
 class SwimMachine:

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * A connection does no I/O and has no clock: it gets the time and datagrams, and returns datagrams.
-* Nothing that it receives may be used before its peer is verified (``identity.py``): the engines only check that the
+* Nothing that it receives may be used before its peer is verified (``link.py``): the engines only check that the
   peer holds the key of its certificate.
 """
 

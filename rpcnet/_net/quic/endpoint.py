@@ -50,8 +50,16 @@ from .close import (
 from .closed_connections import ClosedConnections
 from .connection import Connection, Ended
 from .first import refusal
-from .identity import DialKey, EndpointIdentity
-from .link import NEVER, EarlyLinkHandler, LinkHandler, LinkStatistics, QuicLink, StreamsExhausted
+from .link import (
+    NEVER,
+    DialKey,
+    EarlyLinkHandler,
+    EndpointIdentity,
+    LinkHandler,
+    LinkStatistics,
+    QuicLink,
+    StreamsExhausted,
+)
 from .resets import StatelessResets
 from .statistics import EndpointCounters, EndpointStatistics
 from .tickets import Ticket

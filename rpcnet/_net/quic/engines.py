@@ -39,8 +39,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 
 from .endpoint import QuicEndpoint
-from .identity import EndpointIdentity
-from .link import EarlyLinkHandler, LinkHandler, QuicLink
+from .link import EarlyLinkHandler, EndpointIdentity, LinkHandler, QuicLink
 from .python_engine.endpoint import AioquicEndpoint
 from .python_engine.engine import configure
 

@@ -6,6 +6,13 @@ The rules of this file:
 * A waiting caller is woken directly, by rescheduling its task, without an event or a channel per call.
 * A caller that stops waiting tells the server, with CANCEL on a lane or a reset of the call's own stream.
 * When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent.
+
+While calls wait, ``LivenessCheck`` detects a server that no longer answers:
+
+* Only an acknowledgement counts as an answer. Data does not: if a path is broken in one direction, results may still
+  arrive while nothing reaches the server.
+* A host may report that the server's port is closed. Such reports can be forged, and a server may be restarting, so
+  they count only if they continue for a while without any acknowledgement.
 """
 
 from __future__ import annotations
@@ -33,12 +40,20 @@ from rpcnet._core.calls.framing import (
 )
 from rpcnet._core.contracts.compatibility import Limit
 from rpcnet._net.pump import PortPump
-from rpcnet._net.quic.endpoint import LinkClosed, QuicLink, StreamsExhausted
+from rpcnet._net.quic.endpoint import (
+    CLOSE_HANDSHAKE_TIMEOUT,
+    CLOSE_TOO_MANY,
+    CloseKind,
+    LinkClosed,
+    QuicLink,
+    StreamsExhausted,
+)
 from rpcnet.config import RpcConfig
 from rpcnet.errors import (
     ProtocolError,
     ResourceExhausted,
     RpcNetError,
+    Unauthenticated,
     Unavailable,
     Unimplemented,
     VersionMismatch,
@@ -47,16 +62,26 @@ from rpcnet.errors import (
 from .byte_semaphore import ByteSemaphore
 from .call_stream import CallStream
 from .cancelled_calls import CancelledCalls
-from .ends import error_of_end
-from .liveness_check import LivenessCheck
 from .long_bodies import IncompleteAnswers
 from .pending_call import Waiter
-from .session import CLOSE_NORMAL, CLOSE_PROTOCOL_ERROR, MAX_STATE_BYTES, STREAM_CANCELLED, InboundStream, Session
+from .session import (
+    CLOSE_NORMAL,
+    CLOSE_PROTOCOL_ERROR,
+    CLOSE_VERSION_MISMATCH,
+    MAX_STATE_BYTES,
+    STREAM_CANCELLED,
+    InboundStream,
+    Session,
+)
 
 _SOON = 0.05
 _MAX_LEFT_OUT = 7
 _MANY = 8
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
+UDP_HINT = "(rpcnet needs UDP, which a firewall may block and a TCP tunnel cannot carry)"
+"""Follows the message that an address has not answered at all."""
+_REFUSED_FOR = 0.3
+"""Seconds after which a closed port counts; QUIC tries several times meanwhile."""
 
 
 class ClientSession(Session):
@@ -592,3 +617,62 @@ class ClientSession(Session):
     def shut(self) -> None:
         """Close the connection gracefully."""
         self.close(CLOSE_NORMAL, "closed by the client")
+
+
+def error_of_end(reason: LinkClosed | None, failure: Exception | None, peer: str, *, never_ran: bool) -> RpcNetError:
+    """Return the error of a call on a connection that has ended.
+
+    Args:
+        reason: how it ended; None if it is about to be closed.
+        failure: why this side closed it, if the peer violated the protocol.
+        peer: names the peer.
+        never_ran: whether the call was not sent.
+    """
+    if isinstance(failure, VersionMismatch):
+        return failure
+    if reason is None:
+        return Unavailable(f"connection with {peer} ended: {failure or 'it is not open'}", never_ran=never_ran)
+    if reason.kind is CloseKind.UNAUTHENTICATED:
+        return Unauthenticated(reason.message, never_ran=True)
+    if reason.code == CLOSE_HANDSHAKE_TIMEOUT and reason.kind is CloseKind.HANDSHAKE_FAILED and not reason.by_peer:
+        return Unavailable(f"{reason.message} {UDP_HINT}", never_ran=never_ran)
+    if reason.code == CLOSE_VERSION_MISMATCH:
+        return VersionMismatch(reason.message)
+    if reason.code == CLOSE_TOO_MANY and reason.kind is CloseKind.CLOSED:
+        return ResourceExhausted(f"{peer} takes no further connection: {reason.message}", never_ran=never_ran)
+    return Unavailable(f"connection with {peer} ended: {reason.message or reason.kind.name}", never_ran=never_ran)
+
+
+class LivenessCheck:
+    """The acknowledgements on one connection since the last check."""
+
+    __slots__ = ("_last", "_refused", "_silent_ticks")
+
+    def __init__(self) -> None:
+        self._silent_ticks = 0
+        self._last: tuple[float, int] | None = None
+        self._refused: tuple[float, tuple[float, int]] | None = None
+
+    def look(self, session: ClientSession) -> int:
+        """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
+        if not session.calls_in_flight:
+            self._silent_ticks, self._last = 0, None
+            return 0
+        state = session.link.statistics()
+        last, self._last = self._last, (state.rtt, session.progress)
+        is_answered = last is None or self._last != last or not state.bytes_in_flight
+        self._silent_ticks = 0 if is_answered else self._silent_ticks + 1
+        session.link.ping()
+        return self._silent_ticks
+
+    def is_refused(self, session: ClientSession, now: float) -> bool:
+        """Record a report that the server's port is closed, and return whether it is certain by now."""
+        if not session.calls_in_flight:
+            self._refused = None
+            return False
+        state = (session.link.statistics().rtt, session.progress)
+        if self._refused is None or self._refused[1] != state:
+            self._refused = (now, state)
+            session.link.ping()
+            return False
+        return now - self._refused[0] >= _REFUSED_FOR

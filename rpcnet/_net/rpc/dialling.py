@@ -41,11 +41,9 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 
-from .client_session import ClientSession
+from .client_session import UDP_HINT, ClientSession
 from .early import EarlyClientSession
-from .ends import UDP_HINT
-from .reverse_session import ReverseClientSession
-from .server_session import ServerSession
+from .server_session import ReverseClientSession, ServerSession
 from .session import CLOSE_PEER_FAILED, Session
 from .shared_links import SharedLinks
 

@@ -14,7 +14,7 @@ from aioquic.quic.connection import MAX_EARLY_DATA
 
 from _pki import GOSSIP_KEY, Files, root
 from rpcnet._net.quic.endpoint import CloseKind, QuicEndpoint, QuicLink
-from rpcnet._net.quic.identity import EndpointIdentity
+from rpcnet._net.quic.link import EndpointIdentity
 from rpcnet._net.quic.tickets import Proof, Ticket, TicketStore
 from rpcnet._net.security.certificates import parse_certificate
 from rpcnet.config import RpcConfig
