@@ -22,9 +22,10 @@ import trio
 import typer
 
 import rpcnet
+from rpcnet._json.descriptions import Unreadable
+from rpcnet._json.misfit import Misfit
 from rpcnet.selectors import Selector
 
-from ._description import Unreadable
 from ._lines import print_json, print_text, wait_reader_gone
 from ._options import (
     LOCAL,
@@ -36,7 +37,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
-from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, Misfit, keep_log_quiet, report_error
+from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, keep_log_quiet, report_error
 from ._running import beside, ending_signals
 from ._versions import Member, Members, StubMaker
 

@@ -1,10 +1,6 @@
 """Call a method from a node's description, and print its results.
 
-The rules of this file:
-
-* Arguments are sent by position, without the stream. Omitted trailing arguments are not sent, so that the node's own
-  defaults apply; a gap before a given argument is filled with the default from the node's description.
-* An error names the method, the parameter, and the expected type.
+An error names the method, the parameter, and the expected type.
 """
 
 from __future__ import annotations
@@ -21,15 +17,16 @@ import trio
 import rpcnet
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._core.contracts.contracts import described_service
-from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
+from rpcnet._core.contracts.schema import MethodDescription, TypeDescription
+from rpcnet._json.arguments import arguments
+from rpcnet._json.descriptions import Unreadable, read_method, read_service
+from rpcnet._json.values import Misfit, Values, read_json
 from rpcnet._util.text import decode_text
 from rpcnet.service import Shape
 
-from ._description import Unreadable, read_method, read_service, show, signature
 from ._lines import InputLines, input_blocks, print_json, read_input, to_line, write_output
 from ._outcomes import Declared
 from ._transfers import PIPE, ProgressOf, Transfer, counted
-from ._values import Misfit, Values, read_json
 from ._versions import StubMaker, described
 
 
@@ -47,79 +44,6 @@ async def read_data(data: str) -> str:
         raise Misfit(f"--data {data}: {error.strerror or error}") from None
     except ValueError as error:
         raise Misfit(f"--data {data}: {error}") from None
-
-
-def arguments(method: MethodDescription, values: Values, words: Sequence[str], data: str | None = None) -> list[Any]:
-    """Return the arguments of a call, ready to be sent.
-
-    Args:
-        method: the method to call.
-        values: converts values of its types.
-        words: ``key=value`` texts.
-        data: JSON: an object by name or an array by position.
-
-    Raises:
-        Misfit: they do not fit the method; the message names method and parameter.
-    """
-    try:
-        given = {} if data is None else _from_data(data, values, method)
-        _add_words(given, words, values, method)
-        return in_order(given, method.parameters)
-    except Misfit as misfit:
-        raise Misfit(f"{method.full_name}: {misfit}") from None
-
-
-def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, method: MethodDescription) -> None:
-    for word in words:
-        name, equals, text = word.partition("=")
-        if not equals:
-            raise Misfit(f"{word!r}: write key=value")
-        if name in given:
-            raise Misfit("is given twice", f".{name}")
-        given[name] = _converted(values.from_text, text, name, method)
-
-
-def _from_data(data: str, values: Values, method: MethodDescription) -> dict[str, Any]:
-    found = read_json(data)
-    if isinstance(found, list):
-        if len(found) > len(method.parameters):
-            raise Misfit(f"takes {len(method.parameters)} arguments, got {len(found)}")
-        found = {field.name: value for field, value in zip(method.parameters, found, strict=False)}
-    if not isinstance(found, dict):
-        raise Misfit("the data must be an object by name, or an array by position")
-    return {name: _converted(values.from_json, value, name, method) for name, value in found.items()}
-
-
-def _converted(convert: Any, value: Any, name: str, method: MethodDescription) -> Any:
-    if method.requests is not None and name == method.requests_name:
-        raise Misfit("is a stream: it comes from standard input, a JSON value per line", f".{name}")
-    parameter = next((parameter for parameter in method.parameters if parameter.name == name), None)
-    if parameter is None:
-        raise Misfit(f"has no parameter {name!r}; it is {signature(method)}")
-    try:
-        return convert(value, parameter.type)
-    except Misfit as misfit:
-        raise misfit.inside(f".{name}") from None
-
-
-def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription]) -> list[Any]:
-    """Return arguments in the order of the parameters, without omitted trailing ones.
-
-    Raises:
-        Misfit: one is missing; the message names it.
-    """
-    last = max((number for number, parameter in enumerate(parameters) if parameter.name in given), default=-1)
-    ordered: list[Any] = []
-    for number, parameter in enumerate(parameters):
-        if parameter.name in given:
-            ordered.append(given[parameter.name])
-        elif parameter.required:
-            raise Misfit(f"is missing: {show(parameter.type)}", f".{parameter.name}")
-        elif number < last and parameter.default is ABSENT:
-            raise Misfit("must be given too: its default is known to the node alone", f".{parameter.name}")
-        elif number < last:
-            ordered.append(parameter.default)
-    return ordered
 
 
 async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, progress_of: ProgressOf) -> None:

@@ -23,6 +23,7 @@ from typing import Any
 
 import attrs
 
+from rpcnet._json.misfit import Misfit
 from rpcnet.errors import ApplicationError, ConfigError, SecurityError, StatusError
 
 _NOWHERE = logging.NullHandler()
@@ -81,22 +82,6 @@ class Declared(Exception):
     error: ApplicationError
     fields: Mapping[str, Any]
     """Its fields as JSON data."""
-
-
-class Misfit(Exception):
-    """A value does not fit a type; ``path`` leads to it."""
-
-    def __init__(self, problem: str, path: str = "") -> None:
-        super().__init__(problem, path)
-        self.problem = problem
-        self.path = path
-
-    def inside(self, step: str) -> Misfit:
-        """Return the same problem with a path that starts one level further out."""
-        return Misfit(self.problem, step + self.path)
-
-    def __str__(self) -> str:
-        return f"{self.path.lstrip('.')}: {self.problem}" if self.path else self.problem
 
 
 def may_pass(error: Exception) -> bool:

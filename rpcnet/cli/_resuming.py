@@ -27,12 +27,14 @@ import typer
 
 import rpcnet
 from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._json.arguments import in_order
+from rpcnet._json.descriptions import show
+from rpcnet._json.misfit import Misfit
 from rpcnet.files import partial_path
 from rpcnet.service import Shape
 
-from ._description import show
-from ._method import DescribedMethod, in_order
-from ._outcomes import Misfit, printable
+from ._method import DescribedMethod
+from ._outcomes import printable
 from ._transfers import Transfer
 
 POSITIONS = ("start", "offset", "position")

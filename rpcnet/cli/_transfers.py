@@ -10,11 +10,12 @@ from typing import TypeAlias
 import attrs
 
 from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._json.descriptions import show
+from rpcnet._json.misfit import Misfit
 from rpcnet.errors import DataLoss
 from rpcnet.service import Shape
 
-from ._description import show
-from ._outcomes import Misfit, printable
+from ._outcomes import printable
 
 ProgressOf: TypeAlias = Callable[..., Callable[[int], None] | None]
 PIPE = Path("-")

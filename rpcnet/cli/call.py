@@ -10,11 +10,11 @@ from typing import Annotated, Any, TypeAlias
 import typer
 
 import rpcnet
+from rpcnet._json.misfit import Misfit
 
 from ._asking import Question, asking
 from ._method import DescribedMethod, read_data
 from ._options import pairs
-from ._outcomes import Misfit
 from ._resuming import Resumption, can_resume, position_of
 from ._transfers import PIPE, Transfer
 from ._versions import Members, StubMaker

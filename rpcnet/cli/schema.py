@@ -11,9 +11,9 @@ import typer
 import rpcnet
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import changes
+from rpcnet._json.descriptions import Unreadable, read_service, service_text
 
 from ._asking import Question, asking
-from ._description import Unreadable, read_service, service_text
 from ._lines import print_json, print_text
 from ._versions import Members, Version, described
 

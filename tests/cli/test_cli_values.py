@@ -22,7 +22,8 @@ from rpcnet._core.contracts.schema import (
     NamedDescription,
     TypeDescription,
 )
-from rpcnet.cli._description import (
+from rpcnet._json.arguments import arguments
+from rpcnet._json.descriptions import (
     ServiceDescription,
     Unreadable,
     read_method,
@@ -31,9 +32,8 @@ from rpcnet.cli._description import (
     show,
     signature,
 )
-from rpcnet.cli._method import arguments
+from rpcnet._json.values import Misfit, Values, plain, read_json
 from rpcnet.cli._outcomes import Declared, error_data, error_line, exit_code
-from rpcnet.cli._values import Misfit, Values, plain, read_json
 
 INT, STR, FLOAT, BYTES, NONE, ANY = map(TypeDescription, ("int", "str", "float", "bytes", "none", "any"))
 BOOL, UUID, DATE, DATETIME, DECIMAL = map(TypeDescription, ("bool", "uuid", "date", "datetime", "decimal"))

@@ -12,22 +12,25 @@ The rules of this file:
   string, whichever is expected.
 * Outgoing values must fit their type; errors name the place, the expected and the actual value. Incoming values are
   shown even if they do not fit: the node may be newer than its description.
+* JSON may come from the web, so the time and memory for a conversion are proportional to its size.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 import contextlib
+import copy
 import datetime as dt
 import decimal
 import functools
 import importlib
+import itertools
 import json
 import math
 import operator
+import re
+import sys
 import uuid
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -35,9 +38,10 @@ from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side
 from rpcnet._services.arrays import ELEMENTS, is_array
+from rpcnet._services.fields import UNSET_KEY
 
-from ._description import show
-from ._outcomes import Misfit
+from .descriptions import show
+from .misfit import Misfit
 
 __all__ = ["Misfit", "Values", "plain", "read_json"]
 
@@ -46,18 +50,36 @@ class TooDeep(Misfit):
     """JSON is nested too deeply to be read. Other invalid JSON is treated as plain text; this is an error."""
 
 
-def read_json(text: str) -> Any:
+def read_json(text: str, max_depth: int | None = None) -> Any:
     """Parse JSON; numbers with a point become Decimals, so that no digit is lost.
 
+    Args:
+        text: the JSON.
+        max_depth: how deep lists and objects may nest; None for Python's own limit.
+
     Raises:
-        Misfit: it is not valid JSON, or an object has a key twice.
+        Misfit: it is not valid JSON, nests too deeply, or an object has a key twice.
     """
+    too_deep = "JSON that nests too deeply" + ("" if max_depth is None else f"; the limit is {max_depth} levels")
     try:
-        return json.loads(text, parse_float=decimal.Decimal, object_pairs_hook=_object)
+        found = _DECODER.decode(text)
     except RecursionError:
-        raise TooDeep("JSON that nests too deeply") from None
+        raise TooDeep(too_deep) from None
     except ValueError as error:
         raise Misfit(f"not valid JSON: {error}") from None
+    except ArithmeticError:
+        raise Misfit("not valid JSON: the exponent of a number is too large") from None
+    if max_depth is not None and text.count("[") + text.count("{") > max_depth and _is_deeper(found, max_depth):
+        raise TooDeep(too_deep)
+    return found
+
+
+def _is_deeper(value: Any, max_depth: int) -> bool:
+    level = [value]
+    for _ in range(max_depth):
+        containers = (one.values() if type(one) is dict else one for one in level if type(one) in (list, dict))
+        level = list(itertools.chain.from_iterable(containers))
+    return any(type(one) in (list, dict) for one in level)
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -65,6 +87,9 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found) < len(pairs):
         raise ValueError("an object has a key twice")
     return found
+
+
+_DECODER = json.JSONDecoder(parse_float=decimal.Decimal, object_pairs_hook=_object)
 
 
 def plain(value: Any) -> Any:
@@ -86,6 +111,8 @@ def _plain_array(value: Any) -> Any:
     with contextlib.suppress(AttributeError):  # an array.array has no such types
         if value.dtype.kind in "cmM":  # complex numbers, durations and dates
             value = value.astype(str)
+        elif sys.modules["numpy"].isfinite(value).all():
+            return value.tolist()
     return plain(value.tolist())
 
 
@@ -94,10 +121,14 @@ class Values:
 
     Args:
         method: the node's description of the method.
+        for_programs: whether programs write and read the JSON. The elements of float arrays are then rounded, because
+            most languages only have 64-bit floats, and fields that the description lacks are left out of results.
     """
 
-    def __init__(self, method: MethodDescription) -> None:
+    def __init__(self, method: MethodDescription, *, for_programs: bool = False) -> None:
         self._side = Side("server", method)
+        self._for_programs = for_programs
+        self._attempts: dict[tuple[int, int], tuple[Any, list[Any]]] | None = None
         if any(found.exact_type == "array" for found in every_type(method)):
             with contextlib.suppress(ImportError):  # an array that arrives is an error then
                 importlib.import_module("numpy")
@@ -158,6 +189,8 @@ class Values:
                 }
             case "union":
                 return self._union_from_json(value, kind)
+            case "str" if kind.format == "array":
+                return _array(value, kind, rounds=self._for_programs)
             case "class":
                 return self._class_from_json(value, kind)
             case "enum" | "literal":
@@ -186,6 +219,7 @@ class Values:
         if self._side.is_flag(kind):
             return self._flag(value, kind)
         members = self._side.finite(kind) or ()
+        value = float(value) if isinstance(value, decimal.Decimal) else value
         for member in members:
             written = plain(member)
             if type(written) is type(value) and written == value:
@@ -207,6 +241,10 @@ class Values:
         raise Misfit(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
 
     def _union_from_json(self, value: Any, kind: TypeDescription) -> Any:
+        if self._attempts is None and type(value) in (list, dict):
+            remembering = copy.copy(self)  # other threads may use this object
+            remembering._attempts = {}  # noqa: SLF001 - the same class
+            return remembering._union_from_json(value, kind)  # noqa: SLF001
         if not kind.tags:
             return self._first_that_fits(value, kind)
         tagged = {tag: member for tag, member in zip(kind.tags, kind.items, strict=True) if tag}
@@ -231,10 +269,18 @@ class Values:
         raise _misfit(value, kind)
 
     def _attempt(self, value: Any, kind: TypeDescription) -> list[Any]:
-        try:
-            return [self._from_json(value, kind)]
-        except Misfit:
-            return []
+        """Return a list with the converted value, or an empty list if the value does not fit.
+
+        Outcomes are remembered. Otherwise each level of nested unions would double the work.
+        """
+        attempts = self._attempts if self._attempts is not None and type(value) in (list, dict) else {}
+        key = id(value), id(kind)
+        if key not in attempts:
+            try:
+                attempts[key] = value, [self._from_json(value, kind)]  # with the value, whose id must not be reused
+            except Misfit:
+                attempts[key] = value, []
+        return attempts[key][1]
 
     # --- from the network
 
@@ -258,7 +304,9 @@ class Values:
             case "class":
                 types = {field.name: field.type for field in self._side.named(kind).fields}
                 return {
-                    _key_text(plain(name)): self.to_json(item, types.get(name, _ANY)) for name, item in value.items()
+                    _key_text(plain(name)): self.to_json(item, types.get(name, _ANY))
+                    for name, item in value.items()
+                    if name in types or not (self._for_programs or name == UNSET_KEY)
                 }
             case "union":
                 return self._union_to_json(value, kind)
@@ -279,6 +327,8 @@ class Values:
 
 _ANY = TypeDescription("any")
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
+_ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")
+"""An element of an array that is text: a date or time without a zone, or a complex number."""
 _LOOSE = {"str": 1, "bytes": 2, "any": 3}
 """Members of a union to try last, in this order, because they accept almost any text."""
 
@@ -306,9 +356,8 @@ def _key_text(key: Any) -> str:
 
 
 def _got(value: Any) -> str:
-    return {dict: "an object", list: "a list", type(None): "null", decimal.Decimal: f"{value}"}.get(
-        type(value), f"{json.dumps(value, default=str):.60}"
-    )
+    word = {dict: "an object", list: "a list"}.get(type(value))
+    return word or (str(value) if isinstance(value, decimal.Decimal) else json.dumps(value, default=str))[:60]
 
 
 def _misfit(value: Any, kind: TypeDescription) -> Misfit:
@@ -351,11 +400,11 @@ def _duration(value: Any, kind: TypeDescription) -> str:
 def _bytes(value: Any, kind: TypeDescription) -> bytes:
     try:
         return base64.b64decode(_of_type(str, value, kind), validate=True)
-    except binascii.Error:
+    except ValueError:
         raise Misfit(f"expected bytes in base64, got {_got(value)}") from None
 
 
-def _array(value: Any, kind: TypeDescription) -> Any:
+def _array(value: Any, kind: TypeDescription, *, rounds: bool) -> Any:
     try:
         numpy = importlib.import_module("numpy")
     except ImportError:
@@ -368,12 +417,11 @@ def _array(value: Any, kind: TypeDescription) -> Any:
         raise _misfit(value, kind) from None
     elements = sorted(kind.elements or ("int64", "uint64", "float64"), key=lambda name: -numpy.dtype(name).itemsize)
     for element in (usual, *elements) if usual in (kind.elements or ELEMENTS) else elements:
-        with (
-            contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning),
-            warnings.catch_warnings(action="error"),
-        ):
+        errors = numpy.errstate(all="raise", under="ignore")
+        with contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning), errors:
             found = numpy.array(numbers, element)
-            if found.dtype.kind in "mM" or all(map(_holds, found, numbers)):
+            is_rounded = rounds and found.dtype.kind == "f" and not any(isinstance(one, str) for one in numbers)
+            if is_rounded or found.dtype.kind in "mM" or found.tolist() == numbers or all(map(_holds, found, numbers)):
                 return found.reshape(typed.shape)
     raise Misfit(f"expected {show(kind)}, got elements that it cannot hold")
 
@@ -382,9 +430,9 @@ def _element(value: Any) -> Any:
     """Return an element of an array as a number, or as the text of a date or of a complex number."""
     if isinstance(value, decimal.Decimal) or value in _NOT_FINITE.values():
         return _float(value, TypeDescription("float"))
-    if not isinstance(value, (int, float, str)):
-        raise TypeError("not an element")
-    return value
+    if isinstance(value, (int, float)) or (isinstance(value, str) and len(value) <= 64 and _ELEMENT.fullmatch(value)):
+        return value  # numpy would give every element the size of the longest text
+    raise TypeError("not an element")
 
 
 def _holds(stored: Any, typed: Any) -> bool:
@@ -436,6 +484,5 @@ _SCALARS: dict[str, Callable[[Any, TypeDescription], Any]] = {
     "time": _read_with(lambda value, kind: dt.time.fromisoformat(_of_type(str, value, kind)).isoformat()),
     "timedelta": _duration,
     "decimal": _read_with(_decimal),
-    "array": _array,
     "uuid": _read_with(lambda value, kind: uuid.UUID(_of_type(str, value, kind)).bytes),
 }
