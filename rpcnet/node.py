@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ._assembly.broadcaster import QueryAnswers
     from ._assembly.keys import ClusterKeys
     from ._assembly.node import NodeAssembly
-    from ._builtin.health import HealthBoard
+    from ._builtin.health import HealthState
     from ._clients.middleware import ClientCall
     from ._clients.nursery import ClusterNursery
     from ._net.security.identity import Security
@@ -37,7 +37,7 @@ if not TYPE_CHECKING:
         late_types(
             "_assembly.node",
             *("ClientCall", "ClientHost", "ClusterClient", "ClusterKeys", "ClusterMembership", "ClusterNursery"),
-            *("EventStream", "HealthBoard", "NodeAssembly", "NodeRegistry", "NodeStatistics", "QueryAnswers"),
+            *("EventStream", "HealthState", "NodeAssembly", "NodeRegistry", "NodeStatistics", "QueryAnswers"),
             *("Security", "SeedSource", "ServerCall", "WorkerRegistry"),
         )
     )
@@ -165,7 +165,7 @@ class Node(Lifecycle):
         return self._assembly.registry
 
     @property
-    def health(self) -> HealthBoard:
+    def health(self) -> HealthState:
         """Where the application reports its health; clients read it from the service :class:`rpcnet.Health`."""
         return self._assembly.health
 

@@ -13,7 +13,7 @@ from .config import NodeConfig, RpcConfig
 
 if TYPE_CHECKING:
     from ._assembly.server import ServerAssembly
-    from ._builtin.health import HealthBoard
+    from ._builtin.health import HealthState
     from ._core.calls.call_meter import MethodCalls
     from ._net.ports import PortStatistics
     from ._net.pump import PumpStatistics
@@ -28,7 +28,7 @@ if not TYPE_CHECKING:
     globals().update(
         late_types(
             "_assembly.server",
-            *("EndpointStatistics", "HealthBoard", "MethodCalls", "PortStatistics", "PumpStatistics"),
+            *("EndpointStatistics", "HealthState", "MethodCalls", "PortStatistics", "PumpStatistics"),
             *("SealingStatistics", "Security", "ServerAssembly", "ServerCall"),
         )
     )
@@ -130,7 +130,7 @@ class Server(Lifecycle):
         return self._assembly.config.rpc
 
     @property
-    def health(self) -> HealthBoard:
+    def health(self) -> HealthState:
         """Where the application reports its health; clients read it from the service :class:`rpcnet.Health`."""
         return self._assembly.health
 

@@ -251,7 +251,7 @@ class ClusterKeys:
         """
 
         def check(before: KeyReport) -> None:
-            in_use = self._host.exchange.desk.listing().keys[0]
+            in_use = self._host.exchange.ring_sync.listing().keys[0]
             late = [name for name, node in before.nodes.items() if node.keys[:1] != (in_use,)]
             if late and not force:
                 raise FailedPrecondition(
@@ -271,34 +271,34 @@ class ClusterKeys:
     ) -> KeyReport:
         """Apply a step on all nodes, and repeat it until no other change has replaced it."""
         host, seconds = self._host, self._timeout(timeout)
-        desk = host.exchange.desk
+        ring_sync = host.exchange.ring_sync
         async with self._changing:
             deadline = trio.current_time() + seconds
             for attempt in range(_MAX_ATTEMPTS):
                 now = trio.current_time()
                 before = await self._settle(now + (deadline - now) / 2)
-                ring = step(desk.ring)
+                ring = step(ring_sync.ring)
                 if check is not None:
                     check(before)
-                desk.change(ring)
+                ring_sync.change(ring)
                 report = await self._ask_all(deadline, is_given=True, last=before.errors)
-                if step(desk.ring) is desk.ring:
+                if step(ring_sync.ring) is ring_sync.ring:
                     return report
                 await trio.sleep(_PAUSE * (attempt + host.rng.random()))
         raise Aborted(f"other nodes keep changing the keys; gave up after {_MAX_ATTEMPTS} attempts")
 
     async def _settle(self, deadline: float) -> KeyReport:
         """Give all nodes the newest ring that any of them has, and return their keys after that."""
-        desk = self._host.exchange.desk
+        ring_sync = self._host.exchange.ring_sync
         for _ in range(_MAX_PASSES):
-            version = desk.version
+            version = ring_sync.version
             report = await self._ask_all(deadline, is_given=True)
-            if desk.version == version:
+            if ring_sync.version == version:
                 break
         return report
 
     def _key(self, key_id: int) -> KeyInfo | None:
-        return next((key for key in self._host.exchange.desk.listing().keys if key.key_id == key_id), None)
+        return next((key for key in self._host.exchange.ring_sync.listing().keys if key.key_id == key_id), None)
 
     # --- asking
 
@@ -328,7 +328,7 @@ class ClusterKeys:
                 others.sort(key=lambda node: node.name in last)
                 await self._ask_each(others, answers, is_given=is_given)
         await trio.lowlevel.checkpoint()
-        return KeyReport({host.name: _answer(host.exchange.desk.listing()), **answers})
+        return KeyReport({host.name: _answer(host.exchange.ring_sync.listing()), **answers})
 
     def _is_to_be_asked(self, node: NodeInfo, asked: Collection[str]) -> bool:
         return node.is_usable and node.name != self._host.name and node.name not in asked
@@ -384,12 +384,12 @@ class KeysService(Keys):
     """The implementation of ``rpcnet.Keys``, which lists the keys of one node.
 
     Args:
-        desk: returns the owner of the node's key ring.
+        ring_sync: returns the owner of the node's key ring.
     """
 
-    def __init__(self, desk: Callable[[], KeyRingSync]) -> None:
-        self._desk = desk
+    def __init__(self, ring_sync: Callable[[], KeyRingSync]) -> None:
+        self._ring_sync = ring_sync
 
     @rpc(idempotent=True)
     async def list(self) -> KeyListing:
-        return self._desk().listing()
+        return self._ring_sync().listing()

@@ -14,7 +14,7 @@ from rpcnet._builtin.admin import AdminService, check_admins
 from rpcnet._builtin.admin_contract import Admin
 from rpcnet._builtin.cluster import ClusterService
 from rpcnet._builtin.followers import Followers
-from rpcnet._builtin.health import HealthBoard
+from rpcnet._builtin.health import HealthState
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.nursery import ClusterNursery
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
@@ -59,7 +59,7 @@ __all__ = [
     "ClusterMembership",
     "ClusterNursery",
     "EventStream",
-    "HealthBoard",
+    "HealthState",
     "NodeAssembly",
     "NodeRegistry",
     "NodeStatistics",
@@ -103,7 +103,7 @@ class NodeAssembly(Assembly[NodeParts]):
         self.membership = ClusterMembership(bus)
         builtin = [
             ClusterService(self._followers, self.registry.nodes, self._reported_loads),
-            KeysService(lambda: self.running.endpoint.keys.desk),
+            KeysService(lambda: self.running.endpoint.keys.ring_sync),
             AdminService(self._followers, lambda: self.running),
         ]
         super().__init__(node, config, bus, builtin=builtin, find_node=self.registry.get, **settings)

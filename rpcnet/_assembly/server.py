@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack
 
 import trio
 
-from rpcnet._builtin.health import HealthBoard, HealthService
+from rpcnet._builtin.health import HealthService, HealthState
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.call_meter import MethodCalls
@@ -45,7 +45,7 @@ from .server_parts import ServerParts
 __all__ = [
     "Assembly",
     "EndpointStatistics",
-    "HealthBoard",
+    "HealthState",
     "MethodCalls",
     "PortStatistics",
     "PumpStatistics",
@@ -103,7 +103,7 @@ class Assembly(ABC, Generic[P]):
             check_setting("advertise", self._advertise, is_dialled=True)
         self._security = checked_security(settings["security"])
         self._services = list(checked("services", settings["services"], Iterable))
-        self.health = HealthBoard(self._draining)
+        self.health = HealthState(self._draining)
         everywhere = [HealthService(self.health), ReflectionService(lambda: self._table.definitions)]
         host = CallHost(owner, find_node, self._draining, config.rpc)
         self._table = HandlerTable([*self._services, *everywhere, *builtin], config.rpc, host, settings["middleware"])

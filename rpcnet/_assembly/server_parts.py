@@ -16,7 +16,7 @@ from random import Random
 import attrs
 import trio
 
-from rpcnet._builtin.health import HealthBoard
+from rpcnet._builtin.health import HealthState
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._net.endpoint import Endpoint
@@ -41,7 +41,7 @@ class ServerParts:
     endpoint: Endpoint
     table: HandlerTable
     lifetimes: ServiceLifetimes
-    health: HealthBoard
+    health: HealthState
     config: NodeConfig
     rng: Random
     is_killed: bool = False
@@ -57,7 +57,7 @@ class ServerParts:
         """Enter the service objects, and run the port and the tasks until cancelled; then close the port."""
         try:
             async with (
-                self.lifetimes.entered(on_crash, self._patience, self._answer_while_starting),
+                self.lifetimes.entered(on_crash, self._exit_timeout, self._answer_while_starting),
                 trio.open_nursery() as nursery,
             ):
                 await nursery.start(self.endpoint.run)
@@ -92,7 +92,7 @@ class ServerParts:
             )
         }
 
-    def _patience(self) -> float:
+    def _exit_timeout(self) -> float:
         return 0.0 if self.is_killed else self.config.drain_timeout
 
     async def _supervise(

@@ -112,7 +112,7 @@ class AdminService(Admin):
             state=local.state,
             draining=node.health.status().draining,
             age=self._age(local),
-            active_calls=self._calls_in_hand(),
+            active_calls=self._active_calls(),
             tags=dict(node.tags),
             services=list(local.services),
             cluster=node.membership.health,
@@ -123,7 +123,7 @@ class AdminService(Admin):
     async def members(self, where: str = "") -> AsyncIterator[MemberReport]:
         with _refusals():
             selector = Selector.parse(where)
-        own_load = self._calls_in_hand()
+        own_load = self._active_calls()
         for node in current_call().node.registry.nodes():
             if selector.matches(node.tags):
                 yield self._report(node, own_load)
@@ -145,7 +145,7 @@ class AdminService(Admin):
             services=list(node.services),
         )
 
-    def _calls_in_hand(self) -> int:
+    def _active_calls(self) -> int:
         """Return the number of active calls on the node, without this one, which has not waited for anything yet.
 
         Calls of built-in services do not count while they wait, because watching a node is no load.
@@ -246,7 +246,7 @@ class AdminService(Admin):
     @rpc
     async def install_key(self) -> KeyRings:
         with self._permitted():
-            ring = self._parts().endpoint.keys.desk.ring
+            ring = self._parts().endpoint.keys.ring_sync.ring
             while True:  # an id has only one byte, so it may be taken
                 key = GossipKey.of(current_environment().token_bytes(_KEY_BYTES))
                 if ring.get(key.key_id) is None:

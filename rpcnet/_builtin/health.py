@@ -14,7 +14,7 @@ from rpcnet.errors import ConfigError, NotFound
 from rpcnet.service import rpc
 
 
-class HealthBoard:
+class HealthState:
     """Where an application reports its health; ``node.health``.
 
     Args:
@@ -112,23 +112,23 @@ class HealthService(Health):
     """The implementation of ``rpcnet.Health``.
 
     Args:
-        board: where the application reports its health.
+        state: where the application reports its health.
     """
 
-    def __init__(self, board: HealthBoard) -> None:
-        self._board = board
+    def __init__(self, state: HealthState) -> None:
+        self._state = state
 
     @rpc(idempotent=True)
     async def check(self, service: str = "") -> HealthStatus:
-        return self._board.status(service)
+        return self._state.status(service)
 
     @rpc(idempotent=True)
     async def watch(self, service: str = "") -> AsyncIterator[HealthStatus]:
-        last = self._board.status(service)
+        last = self._state.status(service)
         yield last
         while not last.draining:
-            await self._board.wait_changed()
-            status = self._board.status(service)
+            await self._state.wait_changed()
+            status = self._state.status(service)
             if status != last:
                 last = status
                 yield last

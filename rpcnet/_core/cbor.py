@@ -102,7 +102,7 @@ class _PacedInput(io.BytesIO):
         return super().read(size)
 
 
-class Room:
+class MessageSizer:
     """Measures a message while it is built.
 
     Two threads may share an instance: the count only decides when to measure.

@@ -52,7 +52,7 @@ async def end_tasks(running: Running, ended: trio.Event) -> None:
         return
     for task, name in running().items():
         log.warning("%s has not ended within %g s after it was cancelled, and is ended by force", name, CLEANUP_TIMEOUT)
-        for member in _family(task):
+        for member in _task_tree(task):
             _unshield(member, task)
     if await _is_set(ended, _GRACE):
         return
@@ -60,7 +60,7 @@ async def end_tasks(running: Running, ended: trio.Event) -> None:
     if await _is_set(ended, _GRACE):
         return
     for task in running():
-        for member in _family(task):
+        for member in _task_tree(task):
             _stop_resuming(member)
 
 
@@ -70,11 +70,11 @@ async def _is_set(event: trio.Event, timeout: float) -> bool:  # noqa: ASYNC109 
     return event.is_set()
 
 
-def _family(task: Task) -> Iterator[Task]:
+def _task_tree(task: Task) -> Iterator[Task]:
     """Iterate over a task and its descendants, children first."""
     for nursery in task.child_nurseries:
         for child in nursery.child_tasks:
-            yield from _family(child)
+            yield from _task_tree(child)
     yield task
 
 
@@ -93,7 +93,7 @@ def _unshield(task: Task, root: Task) -> None:
 def _release(running: Mapping[Task, str], *, asyncio_too: bool) -> None:
     """Resume cancelled tasks that wait for a thread or an asyncio task."""
     for task, name in running.items():
-        for member in _family(task):
+        for member in _task_tree(task):
             kind, wait = _found_waiting(member)
             if kind == _FOR_THREAD:
                 log.warning("%s still runs in a thread, which is abandoned", name)

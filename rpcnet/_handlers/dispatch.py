@@ -136,7 +136,7 @@ class Dispatcher:
             timeout=DEFAULT_QUEUE_TIMEOUT if queue_timeout is None else queue_timeout,
             refuse=self.refuse,
             drop=self.drop,
-            may_pass=self._is_builtin,
+            is_exempt=self._is_builtin,
             let_pass=self._start_worker,
             max_running=max_running,
             running=self._suspended_calls,
@@ -175,7 +175,7 @@ class Dispatcher:
         self._has_leader = True
         return True
 
-    def pass_on(self) -> None:
+    def hand_over_lead(self) -> None:
         """Make another worker the leader, because the current leader's handler has suspended."""
         self._has_leader = False
         self.pump.busy = False
@@ -211,7 +211,7 @@ class Dispatcher:
         """Count a suspended handler; built-in services have their own limit and do not count as load."""
         if handler.is_builtin:
             self.queue.in_hand -= 1
-            self.queue.set_aside += 1
+            self.queue.suspended_builtin += 1
         else:
             self._running += 1
 
@@ -219,7 +219,7 @@ class Dispatcher:
         """Count the end of a suspended handler."""
         if handler.is_builtin:
             self.queue.in_hand += 1
-            self.queue.set_aside -= 1
+            self.queue.suspended_builtin -= 1
         else:
             self._running -= 1
 
@@ -570,7 +570,7 @@ class _Worker:
         pool.suspend(handler)
         if self._leads:
             self._leads = False
-            pool.pass_on()
+            pool.hand_over_lead()
         try:
             if pool.shedder.has_seen_deadline and not handler.is_builtin:
                 self.slot = (call.number, pool.now())

@@ -35,12 +35,12 @@ from .handlers import (
     encoding_bulky_results,
     end_of_results,
     guard_of,
-    in_turn,
     limited,
     sending_own_memory,
     streaming,
     streaming_in_thread,
     threaded,
+    waiting_for_thread,
     with_middleware,
 )
 from .thread_pool import ThreadPool
@@ -133,7 +133,7 @@ class HandlerTable:
         else:
             plain, invoke = function, direct(function)
         if method.kind is Kind.THREAD:
-            invoke = in_turn(invoke, method, self.threads)
+            invoke = waiting_for_thread(invoke, method, self.threads)
         handler = Handler(method, codec, plain, invoke, guard_of(method, self._host))
         if method.shape.streams_results:
             handler = attrs.evolve(handler, encode=end_of_results)

@@ -159,7 +159,7 @@ def threaded(function: Callable[..., Any], limiter: trio.CapacityLimiter) -> Inv
     return invoke
 
 
-def in_turn(run: Invoke, definition: MethodDefinition, threads: ThreadPool) -> Invoke:
+def waiting_for_thread(run: Invoke, definition: MethodDefinition, threads: ThreadPool) -> Invoke:
     """Return a function that waits for a thread before it runs a plain ``def``, or accepts its streams."""
     name, is_stream = definition.full_name, definition.shape is not Shape.UNARY
 
@@ -337,13 +337,13 @@ def streaming(definition: MethodDefinition, codec: MethodCodec, method: Callable
         method: the original bound method.
         window: bytes of requests that may be buffered.
     """
-    place = definition.requests_index
+    index = definition.requests_index
     streams_results = definition.shape.streams_results
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-        stream = call.open_channel(window if place is not None else 0)
-        if place is not None:
-            arguments.insert(place, ReceivedValues(stream, codec.decode_request))
+        stream = call.open_channel(window if index is not None else 0)
+        if index is not None:
+            arguments.insert(index, ReceivedValues(stream, codec.decode_request))
         outcome = method(*arguments)
         if inspect.isawaitable(outcome):
             outcome = await outcome
@@ -377,15 +377,15 @@ def streaming_in_thread(
         window: bytes of requests that may be buffered.
         limiter: limits how many threads run.
     """
-    place = definition.requests_index
+    index = definition.requests_index
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-        stream = call.open_channel(window if place is not None else 0)
+        stream = call.open_channel(window if index is not None else 0)
         requests = ReceivedValues(stream, codec.decode_request)
 
         def start(portal: Portal) -> object:
-            if place is not None:
-                arguments.insert(place, ValuesForThread(portal, requests.batch))
+            if index is not None:
+                arguments.insert(index, ValuesForThread(portal, requests.batch))
             return method(*arguments)
 
         if not definition.shape.streams_results:

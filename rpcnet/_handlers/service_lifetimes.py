@@ -46,14 +46,14 @@ class ServiceLifetimes:
     async def entered(
         self,
         on_crash: Callable[[Exception], None],
-        patience: Callable[[], float],
+        exit_timeout: Callable[[], float],
         meanwhile: Callable[[], Awaitable[None]],
     ) -> AsyncGenerator[None, None]:
         """Enter all for the duration of a block. Not a checkpoint if there is nothing to enter.
 
         Args:
             on_crash: called with later errors.
-            patience: called at the end of the block; returns the seconds that they have for leaving.
+            exit_timeout: called at the end of the block; returns the seconds that they have for leaving.
             meanwhile: runs while they are entered, and is then cancelled.
 
         Raises:
@@ -66,7 +66,7 @@ class ServiceLifetimes:
         async with trio.open_nursery() as nursery:
             async with trio.open_nursery() as beside:
                 beside.start_soon(meanwhile)
-                outcome = await nursery.start(self._live, on_crash, patience)
+                outcome = await nursery.start(self._hold_open, on_crash, exit_timeout)
                 beside.cancel_scope.shield = True  # once they are entered, a cancellation has to leave them too
                 beside.cancel_scope.cancel()
             if outcome is None:
@@ -76,23 +76,23 @@ class ServiceLifetimes:
                     outcome = error
                 self._leaving.set()
                 with trio.CancelScope(shield=True):
-                    await self._wait_left(patience())
+                    await self._wait_exited(exit_timeout())
             nursery.cancel_scope.shield = True
         if outcome is not None:
             raise outcome
 
-    async def _wait_left(self, patience: float) -> None:
+    async def _wait_exited(self, exit_timeout: float) -> None:
         """Wait until all have been left, and cancel those that take longer."""
-        with trio.move_on_after(patience):
+        with trio.move_on_after(exit_timeout):
             await self._left.wait()
         if not self._left.is_set() and self._task is not None:
             await end_tasks({self._task: "leaving the service objects"}.copy, self._left)
 
     @enable_ki_protection
-    async def _live(
+    async def _hold_open(
         self,
         on_crash: Callable[[Exception], None],
-        patience: Callable[[], float],
+        exit_timeout: Callable[[], float],
         *,
         task_status: trio.TaskStatus[Exception | None],
     ) -> None:
@@ -114,12 +114,12 @@ class ServiceLifetimes:
                         raise
                     finally:
                         scope.shield = True
-                        scope.deadline = trio.current_time() + patience()
+                        scope.deadline = trio.current_time() + exit_timeout()
         except Exception as error:  # noqa: BLE001 - reported through the callback
             failure = failure or error
         self._left.set()
-        if scope.cancelled_caught and patience():
-            log.warning("leaving the service objects took longer than %s s, and was cancelled", patience())
+        if scope.cancelled_caught and exit_timeout():
+            log.warning("leaving the service objects took longer than %s s, and was cancelled", exit_timeout())
         if failure is None:
             return
         if are_entered:

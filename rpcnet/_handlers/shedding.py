@@ -62,7 +62,7 @@ class Shedder:
         timeout: seconds that each of them may wait.
         refuse: answers a call with an error.
         drop: ends a call that its caller has cancelled.
-        may_pass: returns whether a call need not wait for a handler to end.
+        is_exempt: returns whether a call need not wait for a handler to end.
         let_pass: runs such a call.
         max_running: handlers that may be suspended at once.
         running: returns the method number and the start of each suspended handler.
@@ -78,7 +78,7 @@ class Shedder:
         timeout: float,
         refuse: Callable[[IncomingCall, ResourceExhausted], None],
         drop: Callable[[IncomingCall], None],
-        may_pass: Callable[[IncomingCall], bool],
+        is_exempt: Callable[[IncomingCall], bool],
         let_pass: Callable[[IncomingCall], None],
         max_running: int,
         running: Callable[[], Iterable[tuple[int, float]]],
@@ -90,8 +90,8 @@ class Shedder:
         self._timeout = timeout
         self._refuse = refuse
         self._drop = drop
-        self._may_pass = may_pass
-        self._let_pass = let_pass
+        self._is_exempt = is_exempt
+        self._run_now = let_pass
         self._is_watching = False
         self._running, self._max_running = running, max_running
         self._refuses_late = refuses_late
@@ -121,7 +121,7 @@ class Shedder:
 
     def on_behind(self, now: float) -> None:
         """Check the queue; called while calls wait for the event loop."""
-        self._note_new(now)
+        self._admit_new(now)
         self._review(self.loop, (), "the event loop", now)
 
     def on_empty(self, now: float) -> None:
@@ -138,38 +138,38 @@ class Shedder:
             waiting.clear()
             waiting.extend(kept)
             for call, wait in late.items():
-                self._turn_away(call, too_late(resource, wait, call.deadline - now))
+                self._shed_call(call, too_late(resource, wait, call.deadline - now))
 
     def on_full(self) -> None:
         """Check the queue; called while no handler can be started."""
         waiting, now = self._queue.waiting, trio.current_time()
-        self._note_new(now)
+        self._admit_new(now)
         self.is_behind = True
         if self.has_seen_deadline and now >= self.slots.review_at:
             self._review(self.slots, self._running(), "a handler to end (max_running_handlers)", now)
         while len(waiting) > self._max_waiting and waiting[0].is_cancelled:
             self._drop(waiting.popleft())
         while len(waiting) > self._max_waiting:
-            self._turn_away(
+            self._shed_call(
                 waiting.pop(), f"the node is full: {self._max_waiting} calls wait already (max_waiting_calls)"
             )
         if waiting and not self._is_watching:
             self._is_watching = True
             contextvars.Context().run(self._nursery.start_soon, self._watch)
 
-    def _note_new(self, now: float) -> None:
+    def _admit_new(self, now: float) -> None:
         """Run those of the new calls that need not wait, and record when the others started to wait."""
         waiting, new = self._queue.waiting, list[IncomingCall]()
         while waiting and waiting[-1].waits_since is None:
             new.append(waiting.pop())
         for call in reversed(new):
-            if self._may_pass(call):
-                self._let_pass(call)
+            if self._is_exempt(call):
+                self._run_now(call)
             else:
                 call.waits_since = now
                 waiting.append(call)
 
-    def _turn_away(self, call: IncomingCall, why: str) -> None:
+    def _shed_call(self, call: IncomingCall, why: str) -> None:
         if call.is_cancelled:
             self._drop(call)
             return
@@ -188,6 +188,6 @@ class Shedder:
                     await trio.sleep(left)
                 else:
                     why = f"the node is full: no handler ended within {self._timeout:g} s (queue_timeout)"
-                    self._turn_away(waiting.popleft(), why)
+                    self._shed_call(waiting.popleft(), why)
         finally:
             self._is_watching = False

@@ -76,7 +76,7 @@ class CallQueue:
         """Calls that were rejected because the node was full."""
         self.in_hand: int = 0
         """Active calls, without those of built-in services that wait for something, perhaps indefinitely."""
-        self.set_aside: int = 0
+        self.suspended_builtin: int = 0
         """The number of those of built-in services."""
         self.was_called: bool = False
         """Set by every call that arrives, and cleared when the load is measured."""
@@ -87,7 +87,7 @@ class CallQueue:
     @property
     def active(self) -> int:
         """Calls that have arrived and not ended."""
-        return self.in_hand + self.set_aside
+        return self.in_hand + self.suspended_builtin
 
     def accept(self, calls: Sequence[IncomingCall]) -> None:
         """Queue calls."""

@@ -44,7 +44,7 @@ class KeyExchange:
     """
 
     def __init__(self, sealer: Sealer, security: Security, name: str, wall_clock: Callable[[], float]) -> None:
-        self.desk: KeyRingSync = KeyRingSync(sealer, security.cluster, name)
+        self.ring_sync: KeyRingSync = KeyRingSync(sealer, security.cluster, name)
         """Changes the ring."""
         self._security = security
         self._wall_clock = wall_clock
@@ -54,17 +54,17 @@ class KeyExchange:
         """Load the key file if there is one and it has changed; problems are logged."""
         self._security.refresh(trio.current_time(), self._wall_clock())
         try:
-            has_changed = self.desk.follow(self._security.gossip_keys)
+            has_changed = self.ring_sync.follow(self._security.gossip_keys)
         except SecurityError as error:
             self._warn(f"the file of gossip keys is not followed: {error}")
             return
         if has_changed:
-            listed = ", ".join(f"{key.key_id} ({key.fingerprint})" for key in self.desk.ring.list())
+            listed = ", ".join(f"{key.key_id} ({key.fingerprint})" for key in self.ring_sync.ring.list())
             log.info("the file of gossip keys has changed; the node has these now, the first one seals: %s", listed)
 
     def hash(self) -> int:
         """Return a hash of the ring, 32 bits."""
-        return int.from_bytes(self.desk.version.hash[:4])
+        return int.from_bytes(self.ring_sync.version.hash[:4])
 
     async def exchange_state(self, session: ClientSession, request: bytes) -> bytes:
         """Exchange state with a node, and compare key rings if they differ. A checkpoint.
@@ -73,8 +73,8 @@ class KeyExchange:
             RpcNetError: the connection was lost.
         """
         self.look()
-        version, reply = self.desk.untag(await session.exchange_state(self.desk.tag(request)))
-        if version is not None and self.desk.should_compare(version) and self._is_node(session):
+        version, reply = self.ring_sync.untag(await session.exchange_state(self.ring_sync.tag(request)))
+        if version is not None and self.ring_sync.should_compare(version) and self._is_node(session):
             try:
                 with trio.move_on_after(_COMPARE_TIMEOUT):
                     await self.compare(session)
@@ -95,12 +95,12 @@ class KeyExchange:
         peer = session.peer_name or ""
         if not self._is_node(session):
             raise Unavailable(f"{peer} is no node of a cluster", never_ran=True)
-        note = self.desk.ask()
+        note = self.ring_sync.ask()
         for _ in range(_MAX_ROUNDS):
             answer = await session.exchange_state(note)
-            before = self.desk.version
+            before = self.ring_sync.version
             try:
-                more = self.desk.handle_answer(answer, peer)
+                more = self.ring_sync.handle_answer(answer, peer)
             except MessageError as error:
                 raise Unavailable(f"{peer} answered what cannot be read: {error}") from None
             self._tell(before, peer)
@@ -118,18 +118,18 @@ class KeyExchange:
             return None
         if not self._is_node(session):
             return None
-        version, payload = self.desk.untag(request.payload)
+        version, payload = self.ring_sync.untag(request.payload)
         if version is None:
             return request
-        return StateRequest(payload, lambda reply: request.reply(self.desk.tag(reply)))
+        return StateRequest(payload, lambda reply: request.reply(self.ring_sync.tag(reply)))
 
     def _answer(self, note: bytes, session: Session) -> bytes:
         if not self._is_node(session):
             return b""
         self.look()
-        peer, before = session.peer_name or "", self.desk.version
+        peer, before = session.peer_name or "", self.ring_sync.version
         try:
-            answer = self.desk.answer(note, peer)
+            answer = self.ring_sync.answer(note, peer)
         except MessageError as error:
             self._warn(f"{peer} sent a note about keys that cannot be read: {error}")
             return b""
@@ -141,8 +141,8 @@ class KeyExchange:
         return hello is not None and name is not None and hello.node_id == node_id_of(self._security.cluster, name)
 
     def _tell(self, before: RingVersion, peer: str) -> None:
-        if self.desk.version != before:
-            key = self.desk.ring.in_use
+        if self.ring_sync.version != before:
+            key = self.ring_sync.ring.in_use
             log.info("took over the key ring of %s; the key in use is %d (%s)", peer, key.key_id, key.fingerprint)
 
     def _warn(self, message: str) -> None:

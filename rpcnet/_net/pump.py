@@ -109,7 +109,7 @@ class PortPump:
         self._writers: list[Writer] = []
         self._quic_dirty = False
         self._before_start: deque[tuple[bytes, Address]] = deque(maxlen=_MAX_BEFORE_START)
-        self._strangers = UnknownSourceLimiter(connected, quic.awaits)
+        self._unknown_sources = UnknownSourceLimiter(connected, quic.awaits)
         self._burst = _MIN_BURST
         self._is_crowded = False
         self._read = self._dropped = self._flushes = 0
@@ -117,7 +117,7 @@ class PortPump:
         self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None
         self._expects_writers = self._is_patient = False
-        self._alarm = DeadlineTimer(quic.next_timer, self._on_timer)
+        self._timer = DeadlineTimer(quic.next_timer, self._on_timer)
         self.thread: int = get_ident()
         """The thread of the Trio run that the port belongs to."""
         self._clock = trio.lowlevel.current_clock()  # as trio.current_time(), in a third of the time
@@ -135,7 +135,7 @@ class PortPump:
         return PumpStatistics(
             datagrams_read=self._read + self._quic.read_directly,
             datagrams_dropped=self._dropped,
-            strangers_dropped=self._strangers.dropped,
+            strangers_dropped=self._unknown_sources.dropped,
             flushes=self._flushes,
         )
 
@@ -145,7 +145,7 @@ class PortPump:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._read_by_default, name="rpcnet port reader")
             nursery.start_soon(self._flush_on_request, name="rpcnet port flusher")
-            nursery.start_soon(self._alarm.run, name="rpcnet port timer")
+            nursery.start_soon(self._timer.run, name="rpcnet port timer")
             if self._before_start:
                 self._deliver_kept()
             task_status.started()
@@ -191,8 +191,8 @@ class PortPump:
             self.flush()
         elif self._quic_dirty:
             self._wake_flusher()
-        if self._quic.next_due < self._alarm.at:
-            self._alarm.rearm()
+        if self._quic.next_due < self._timer.at:
+            self._timer.rearm()
 
     def read_burst(self) -> None:
         """Read and deliver waiting datagrams, up to a limit that adapts."""
@@ -206,9 +206,9 @@ class PortPump:
 
     def _read_others(self, now: float) -> None:
         receive, quic_receive, held = self._quic.reader(now), self._quic.receive, self._quic.held
-        is_crowded, admits = self._is_crowded, self._strangers.admits
+        is_crowded, admits = self._is_crowded, self._unknown_sources.admits
         if is_crowded:
-            self._strangers.begin(now)
+            self._unknown_sources.begin(now)
         count = 0
         limit, most = self._burst, self._burst + _MAX_DROPPED
         while count < limit or held:
@@ -226,7 +226,7 @@ class PortPump:
             elif _SEALED_FIRST <= first <= _SEALED_LAST:
                 payload = self._sealer.open(data)
                 if payload is not None:
-                    self._strangers.know(source)
+                    self._unknown_sources.know(source)
                     self._on_membership(payload, source, now)
             else:
                 self._receive_other(data, source)
@@ -307,8 +307,8 @@ class PortPump:
         ):
             return False
         self._flushes += 1
-        if self._quic.next_due < self._alarm.at:
-            self._alarm.rearm()
+        if self._quic.next_due < self._timer.at:
+            self._timer.rearm()
         return True
 
     def flush(self) -> None:
@@ -329,8 +329,8 @@ class PortPump:
         if self._quic_dirty:
             self._quic_dirty = False
             quic.flush(now)
-        if quic.next_due < self._alarm.at:
-            self._alarm.rearm()
+        if quic.next_due < self._timer.at:
+            self._timer.rearm()
 
     @property
     def has_output(self) -> bool:
@@ -339,7 +339,7 @@ class PortPump:
 
     def send_sealed(self, payload: bytes, address: Address) -> None:
         """Seal a membership payload and send it immediately."""
-        self._strangers.know(address)
+        self._unknown_sources.know(address)
         self._port.send([(self._sealer.seal(payload), address)])
 
     def _on_quic_dirty(self) -> None:

@@ -136,9 +136,9 @@ def _resolve(
         word = re.compile(rf"\b{re.escape(str(error.name))}\b")
         texts = own_annotations(function).items()
         holders = [name for name, text in texts if word.search(str(text))]
-        place = _place(where, holders[0]) if holders else where
+        location = _location(where, holders[0]) if holders else where
         raise ConfigError(
-            f"{place}: {error.name!r} is not defined at module level, so its annotation cannot be read"
+            f"{location}: {error.name!r} is not defined at module level, so its annotation cannot be read"
         ) from None
     except (TypeError, SyntaxError) as error:
         raise ConfigError(f"{where}: its annotations cannot be read: {error}") from None
@@ -149,35 +149,35 @@ def _constrained(function: Callable[..., Any], names: Mapping[str, type], where:
     parameters = signature_of(function).parameters
     found = {}
     for name, hint in _resolve(function, names, where, include_extras=True).items():
-        place, parameter = _place(where, name), parameters.get(name)
+        location, parameter = _location(where, name), parameters.get(name)
         declared, default = (None, None) if parameter is None else (parameter.default, default_of(parameter))
         if any(map(is_dependency, (declared, *getattr(hint, "__metadata__", ())))):
-            logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", place)
+            logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", location)
         full = typing.Annotated[hint, declared] if is_field_info(declared) else hint
         try:
-            found[name] = with_constraints(full, place, converts=name != "return", default=default)
+            found[name] = with_constraints(full, location, converts=name != "return", default=default)
         except Unsupported as error:
-            raise ConfigError(f"{place}: {show(hint)} is not supported: {error}") from None
+            raise ConfigError(f"{location}: {show(hint)} is not supported: {error}") from None
     return {name: annotation for name, annotation in found.items() if annotation is not None}
 
 
-def _place(where: str, name: str) -> str:
+def _location(where: str, name: str) -> str:
     return f"{where}: the result" if name == "return" else f"{where}: parameter {name!r}"
 
 
 def _result(function: Callable[..., Any], hints: Mapping[str, Any], where: str) -> tuple[Any, bool]:
     """Return the annotation of the result, or of one of its items, and whether it is a stream."""
-    place = _place(where, "return")
+    location = _location(where, "return")
     if "return" not in hints:
-        raise ConfigError(f"{place} has no annotation; write -> None if there is none, or -> Any for plain data")
+        raise ConfigError(f"{location} has no annotation; write -> None if there is none, or -> Any for plain data")
     annotation = hints["return"]
     streams = is_stream(annotation)
     if inspect.isasyncgenfunction(function) and not streams:
-        raise ConfigError(f"{place}: an async generator returns a stream; write AsyncIterator[{show(annotation)}]")
+        raise ConfigError(f"{location}: an async generator returns a stream; write AsyncIterator[{show(annotation)}]")
     if inspect.isgeneratorfunction(function) and not streams:
-        raise ConfigError(f"{place}: a generator returns a stream; write Iterator[{show(annotation)}]")
-    result = stream_item(annotation, place) if streams else annotation
-    check_annotation(result, place)
+        raise ConfigError(f"{location}: a generator returns a stream; write Iterator[{show(annotation)}]")
+    result = stream_item(annotation, location) if streams else annotation
+    check_annotation(result, location)
     return result, streams
 
 
@@ -196,10 +196,10 @@ def _check_streams(hints: Mapping[str, Any], kind: Kind, where: str) -> None:
     for name, annotation in hints.items():
         if not is_stream(annotation) or is_plain_stream(annotation) is (kind is Kind.THREAD):
             continue
-        place, item = _place(where, name), show(stream_item(annotation, _place(where, name)))
+        location, item = _location(where, name), show(stream_item(annotation, _location(where, name)))
         if kind is Kind.THREAD:
-            raise ConfigError(f"{place}: a plain def runs in a thread; write Iterator[{item}], or async def")
-        raise ConfigError(f"{place}: a plain iterator would block the event loop; write AsyncIterator[{item}]")
+            raise ConfigError(f"{location}: a plain def runs in a thread; write Iterator[{item}], or async def")
+        raise ConfigError(f"{location}: a plain iterator would block the event loop; write AsyncIterator[{item}]")
 
 
 # --- parameters
@@ -236,29 +236,29 @@ def _parameters(
         if not is_stream(hints[parameter.name]):
             values.append(read)
         elif not all(value.is_required for value in values):
-            raise ConfigError(f"{_place(where, read.name)}: a stream must come before the parameters with defaults")
+            raise ConfigError(f"{_location(where, read.name)}: a stream must come before the parameters with defaults")
         elif stream is None:
             stream = index, read
         else:
             raise ConfigError(
-                f"{_place(where, read.name)}: {stream[1].name!r} is already a stream, and only one is allowed"
+                f"{_location(where, read.name)}: {stream[1].name!r} is already a stream, and only one is allowed"
             )
     return tuple(values), stream
 
 
 def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: str) -> Parameter:
-    place = _place(where, parameter.name)
+    location = _location(where, parameter.name)
     if parameter.kind in _KIND_RULES:
-        raise ConfigError(f"{place}: {_KIND_RULES[parameter.kind]}")
+        raise ConfigError(f"{location}: {_KIND_RULES[parameter.kind]}")
     if parameter.name not in hints:
-        raise ConfigError(f"{place} has no annotation")
+        raise ConfigError(f"{location} has no annotation")
     annotation = hints[parameter.name]
     default = default_of(parameter)
     if is_stream(annotation):
-        annotation = stream_item(annotation, place)
+        annotation = stream_item(annotation, location)
         if default is not Requirement.REQUIRED:
-            raise ConfigError(f"{place}: a stream cannot have a default")
-    check_annotation(annotation, place)
+            raise ConfigError(f"{location}: a stream cannot have a default")
+    check_annotation(annotation, location)
     return Parameter(parameter.name, annotation, default)
 
 
@@ -271,17 +271,17 @@ def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
         if error.__name__ in names:
             raise ConfigError(f"{where}: raises: two errors are called {error.__name__}")
         names[error.__name__] = None
-        place = f"{where}: raises {error.__name__}"
+        location = f"{where}: raises {error.__name__}"
         try:
             fields = class_fields(error)
             if error.__init__ is not ApplicationError.__init__ and not any(field.argument for field in fields.values()):
                 fields = read_fields(error)  # the attributes set by its __init__ are all its data, so all must be sent
         except Unsupported as problem:
-            raise ConfigError(f"{place}: {problem}") from None
+            raise ConfigError(f"{location}: {problem}") from None
         for name, field in fields.items():
             if name == "message" and field.annotation is not str:
-                raise ConfigError(f"{place}: field 'message' must be a str")
-            check_annotation(field.annotation, f"{place}, field {name!r}")
+                raise ConfigError(f"{location}: field 'message' must be a str")
+            check_annotation(field.annotation, f"{location}, field {name!r}")
 
 
 # --- overrides
@@ -312,7 +312,7 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     if name is not None:
         order = ", ".join(method.names)
         raise ConfigError(
-            f"{_place(where, name)} is at another position than in {contract.__name__}, which has {order}"
+            f"{_location(where, name)} is at another position than in {contract.__name__}, which has {order}"
         )
     mark = marks[0] if marks else Mark(asyncio=method.kind is Kind.ASYNCIO)
     _check_promises(mark, method, contract.__name__, where)

@@ -27,7 +27,7 @@ class CommandChannel:
 
     def __init__(self) -> None:
         self._put, self._get = trio.open_memory_channel[Command[Any]](0)
-        self._in_hand: Command[Any] | None = None
+        self._current: Command[Any] | None = None
         self._results: dict[trio.MemorySendChannel[Result[Any]], None] = {}
 
     async def request(self, command: Command[T]) -> T | None:
@@ -47,21 +47,21 @@ class CommandChannel:
             raise RuntimeError("the node has stopped") from None
         finally:
             del self._results[put]
-            if self._in_hand is command:
-                self._in_hand = None
+            if self._current is command:
+                self._current = None
         if result.error is not None:
             raise result.error
         return result.value
 
     async def get(self) -> Command[Any]:
         """Return the command in hand, or wait for the next one."""
-        if self._in_hand is None:
-            self._in_hand = await self._get.receive()
-        return self._in_hand
+        if self._current is None:
+            self._current = await self._get.receive()
+        return self._current
 
     def done(self) -> None:
         """Let go of the command in hand: its effect is recorded, so a restarted task must not process it again."""
-        self._in_hand = None
+        self._current = None
 
     def close(self) -> None:
         """Accept no more commands, and let all waiting callers fail."""

@@ -72,16 +72,16 @@ class FailureDetectorTask:
         async with trio.open_nursery() as nursery:
             self._bus.post(self._machine.snapshot())
             nursery.start_soon(self._read_inbox, name="rpcnet detector inbox")
-            nursery.start_soon(self._keep_time, name="rpcnet detector timer")
+            nursery.start_soon(self._run_timer, name="rpcnet detector timer")
             task_status.started()
 
     @enable_ki_protection
     async def _read_inbox(self) -> None:
-        hear = self._bus.membership_time.measured(self._hear)
+        hear = self._bus.membership_time.measured(self._handle_event)
         while True:
             hear(await self._mailbox.get())
 
-    def _hear(self, event: ClusterEvent | None) -> None:
+    def _handle_event(self, event: ClusterEvent | None) -> None:
         """Process an event and all others that wait."""
         now = trio.current_time()
         found: list[ClusterEvent] = []
@@ -94,7 +94,7 @@ class FailureDetectorTask:
         self._publish(found)
 
     @enable_ki_protection
-    async def _keep_time(self) -> None:
+    async def _run_timer(self) -> None:
         on_timer = self._bus.membership_time.measured(self._on_timer)
         on_tick = self._bus.membership_time.measured(self._on_tick)
         while True:

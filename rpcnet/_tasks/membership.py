@@ -214,11 +214,11 @@ class MembershipTask:
 
     @enable_ki_protection
     async def _read_inbox(self) -> None:
-        hear = self._bus.membership_time.measured(self._hear)
+        hear = self._bus.membership_time.measured(self._handle_event)
         while True:
             hear(await self._mailbox.get())
 
-    def _hear(self, event: ClusterEvent) -> None:
+    def _handle_event(self, event: ClusterEvent) -> None:
         now = trio.current_time()
         self._perform(self._handle(event, now), now)
 

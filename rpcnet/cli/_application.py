@@ -5,7 +5,7 @@ The rules of this file:
 * ``app`` may be a service object, a service class without required arguments, a sequence of these, a server that has
   not been entered (such as :class:`rpcnet.Node`), or a function without required arguments, async or not, that returns
   one of these. An object that is a service is always treated as one.
-* A mistake in the name or in the object is an :class:`ApplicationMistake`, which names the value, its place and the
+* A mistake in the name or in the object is an :class:`ApplicationConfigError`, which names the value, its place and the
   rule. An exception from user code is an :class:`ApplicationFailure`, whose text is the traceback without our own
   frames.
 """
@@ -56,7 +56,7 @@ class Server(Protocol):
         ...
 
 
-class ApplicationMistake(Exception):
+class ApplicationConfigError(Exception):
     """The application does not exist or cannot be served; the message names the value, its place and the rule."""
 
 
@@ -71,20 +71,20 @@ def import_application(spec: str) -> object:
         spec: a module and an attribute of it; both may have dots.
 
     Raises:
-        ApplicationMistake: the text is malformed, or the object does not exist.
+        ApplicationConfigError: the text is malformed, or the object does not exist.
         ApplicationFailure: the module raised an exception.
     """
     module_name, colon, path = spec.partition(":")
     if not colon or not all(part.isidentifier() for part in (*module_name.split("."), *path.split("."))):
-        raise ApplicationMistake(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'")
+        raise ApplicationConfigError(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'")
     found: object = _import(module_name)
-    place = module_name
+    origin = module_name
     for part in path.split("."):
         try:
             found = getattr(found, part)
         except AttributeError:
-            raise ApplicationMistake(f"{spec!r}: {place} has no attribute {part!r}") from None
-        place = f"{place}.{part}"
+            raise ApplicationConfigError(f"{spec!r}: {origin} has no attribute {part!r}") from None
+        origin = f"{origin}.{part}"
     return found
 
 
@@ -98,7 +98,7 @@ def _import(name: str) -> ModuleType:
     except ApplicationFailure as failure:
         missing = failure.__cause__.name if isinstance(failure.__cause__, ModuleNotFoundError) else None
         if missing is not None and f"{name}.".startswith(f"{missing}."):
-            raise ApplicationMistake(
+            raise ApplicationConfigError(
                 f"{name!r}: there is no module {missing!r} in {directory}, nor elsewhere on sys.path"
             ) from None
         raise
@@ -112,7 +112,7 @@ async def make_application(spec: str, found: object) -> Server | list[object]:
         found: the result of :func:`import_application`.
 
     Raises:
-        ApplicationMistake: it cannot be served.
+        ApplicationConfigError: it cannot be served.
         ApplicationFailure: the function, or the constructor of a service, raised an exception.
     """
     if _is_function(found):
@@ -126,20 +126,20 @@ async def make_application(spec: str, found: object) -> Server | list[object]:
         return cast("Server", found)
     if isinstance(found, Sequence) and not isinstance(found, (str, bytes)) and not _is_service(found):
         if not found:
-            raise ApplicationMistake(f"{spec}: is empty: {_RULE}")
+            raise ApplicationConfigError(f"{spec}: is empty: {_RULE}")
         return [_service(f"{spec}[{number}]", each) for number, each in enumerate(found)]
     return [_service(spec, found)]
 
 
-def _service(place: str, found: object) -> object:
+def _service(origin: str, found: object) -> object:
     if not _is_service(found):
         kind = f"the class {found.__name__}" if isinstance(found, type) else f"of type {type(found).__name__}"
-        raise ApplicationMistake(f"{place}: is {kind}: {_RULE}")
+        raise ApplicationConfigError(f"{origin}: is {kind}: {_RULE}")
     if not isinstance(found, type):
         return found
     if inspect.isabstract(found) or getattr(found, "_is_protocol", False):
-        raise ApplicationMistake(f"{place}: the class {found.__name__} is only a contract: {_RULE}")
-    _check_no_arguments(f"{place}: the class {found.__name__}", found)
+        raise ApplicationConfigError(f"{origin}: the class {found.__name__} is only a contract: {_RULE}")
+    _check_no_arguments(f"{origin}: the class {found.__name__}", found)
     with _users_code():
         return found()
 
@@ -156,7 +156,7 @@ def _check_no_arguments(what: str, function: Callable[..., Any]) -> None:
         and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]
     if required:
-        raise ApplicationMistake(f"{what} requires {', '.join(required)}: {_RULE}")
+        raise ApplicationConfigError(f"{what} requires {', '.join(required)}: {_RULE}")
 
 
 def _is_service(found: object) -> bool:

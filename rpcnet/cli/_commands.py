@@ -105,7 +105,7 @@ class AllCommands(TyperGroup):
         **extra: Any,
     ) -> Any:
         """Run a command and end the process."""
-        words = _usual_words(sys.argv[1:] if args is None else args)
+        words = _normalize_arguments(sys.argv[1:] if args is None else args)
         if not standalone_mode:
             return super().main(words, prog_name, complete_var, False, windows_expand_args, **extra)  # noqa: FBT003
         try:
@@ -113,11 +113,11 @@ class AllCommands(TyperGroup):
         except typer.Abort:
             code = 130
         except Exception as error:  # noqa: BLE001 - this is the last place that can report it
-            code = _tell(error)
+            code = _report(error)
         sys.exit(code if isinstance(code, int) else 0)
 
 
-def _usual_words(words: Sequence[str]) -> list[str]:
+def _normalize_arguments(words: Sequence[str]) -> list[str]:
     """Accept ``rpcnet help COMMAND`` and ``rpcnet version``, as other tools do."""
     match list(words):
         case ["help", *others]:
@@ -128,7 +128,7 @@ def _usual_words(words: Sequence[str]) -> list[str]:
             return others
 
 
-def _tell(error: Exception) -> int:
+def _report(error: Exception) -> int:
     from rpcnet import ConfigError, SecurityError  # noqa: PLC0415 - only errors need these
 
     from ._outcomes import exit_code, show_traceback  # noqa: PLC0415

@@ -163,10 +163,10 @@ def _gossip_secret() -> bytes | None:
 
 
 def _wait_for_answer(port: socket.socket, question: HealthQuestion, ends: float) -> tuple[HealthFlags, float] | None:
-    for patience in _RESEND_AFTER:
+    for resend_after in _RESEND_AFTER:
         begun = time.monotonic()
         port.send(question.datagram)
-        while (left := min(begun + patience, ends) - time.monotonic()) > 0:
+        while (left := min(begun + resend_after, ends) - time.monotonic()) > 0:
             port.settimeout(left)
             try:
                 flags = question.read(port.recv(_MAX_DATAGRAM_BYTES))

@@ -67,12 +67,12 @@ async def beside(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, No
         task_status.started()
         await task()
 
-    async with started_beside(run):
+    async with started_in_background(run):
         yield
 
 
 @asynccontextmanager
-async def started_beside(task: Callable[..., Awaitable[object]]) -> AsyncGenerator[Any, None]:
+async def started_in_background(task: Callable[..., Awaitable[object]]) -> AsyncGenerator[Any, None]:
     """Start a task, yield the value that it reports as started, and cancel it at the end of the block."""
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:

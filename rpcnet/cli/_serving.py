@@ -42,13 +42,13 @@ from rpcnet._builtin.event_forms import as_data, as_line, timed
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._prometheus import metrics_endpoint
 
-from ._application import ApplicationFailure, ApplicationMistake, Server, users_traceback
+from ._application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from ._lines import Output
 from ._options import LOCAL, is_taken
 from ._outcomes import may_pass
-from ._running import beside, ending_signals, started_beside
+from ._running import beside, ending_signals, started_in_background
 
-__all__ = ["Server", "run_until_signal", "serve", "tell_service_manager"]
+__all__ = ["Server", "notify_service_manager", "run_until_signal", "serve"]
 
 log = logging.getLogger("rpcnet.cli")
 _SLOW_START = 2.0
@@ -79,10 +79,10 @@ async def serve(
     async with endpoint as serve_metrics:
         with ending_signals() as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
-            async with beside(output.run), beside(partial(serving.listen, signals)), beside(serving.say_starting):
+            async with beside(output.run), beside(partial(serving.listen, signals)), beside(serving.notify_starting):
                 try:
                     await serving.run()
-                    serving.say_stopped()
+                    serving.notify_stopped()
                 finally:
                     await output.finish()
     return serving.exit_code
@@ -127,13 +127,13 @@ class _Serving:
                 if self.serve_metrics is None:
                     await self._serve()
                 else:
-                    async with started_beside(partial(self.serve_metrics, self.server)) as url:
+                    async with started_in_background(partial(self.serve_metrics, self.server)) as url:
                         await self._serve(url)
 
     async def _serve(self, metrics: str | None = None) -> None:
-        self._say_ready(metrics)
-        telling = partial(tell_service_manager, self._asked)
-        async with beside(self._tell_events), beside(self._notice_leaving), beside(telling):
+        self._notify_ready(metrics)
+        telling = partial(notify_service_manager, self._asked)
+        async with beside(self._print_events), beside(self._notice_leaving), beside(telling):
             await self._asked.wait()
             if self._signal is not None:
                 await self._drain(self._signal)
@@ -159,7 +159,7 @@ class _Serving:
             await self.server.drain()
             self._is_drained = True
 
-    async def _tell_events(self) -> None:
+    async def _print_events(self) -> None:
         if self.shows_events and isinstance(self.server, rpcnet.Node):
             async with self.server.events() as events:
                 async for event in events:
@@ -167,13 +167,13 @@ class _Serving:
                     data = timed(type(event).__name__, as_data(event), age=age, now=dt.datetime.now(dt.UTC))
                     await self.output.tell(as_line(event), data)
 
-    async def say_starting(self) -> None:
+    async def notify_starting(self) -> None:
         """Print that the services are still being entered, if that takes long."""
         await trio.sleep(_SLOW_START)
         if isinstance(self.server, (rpcnet.Node, rpcnet.Server)) and self.server.health.is_starting:
             self._say("starting: live, but not ready until the services' __aenter__ returns", "starting")
 
-    def _say_ready(self, metrics: str | None) -> None:
+    def _notify_ready(self, metrics: str | None) -> None:
         address, name = self.server.address, getattr(self.server, "name", None)
         text = f"ready at {address}" if name is None else f"ready: {name} at {address}"
         details = {"name": name, "address": address, "metrics": metrics}
@@ -188,7 +188,7 @@ class _Serving:
             **{key: value for key, value in details.items() if value is not None},
         )
 
-    def say_stopped(self) -> None:
+    def notify_stopped(self) -> None:
         """Print how the server ended."""
         text = (
             "stopped" if self._is_drained else f"stopped; calls that took longer than {self.drain_timeout:g} s were cut"
@@ -208,7 +208,7 @@ def run_until_signal(serve: Callable[[], Awaitable[int]]) -> None:
     """
     try:
         code = trio.run(serve)
-    except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationMistake) as error:
+    except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError) as error:
         code = _say(f"rpcnet: {error}", 1 if may_pass(error) else 2)
     except rpcnet.RpcNetError as error:
         code = _say(f"rpcnet: {type(error).__name__}: {error}", 1)
@@ -229,7 +229,7 @@ def _say(text: str, code: int) -> int:
 log = logging.getLogger("rpcnet.cli")
 
 
-async def tell_service_manager(asked_to_stop: trio.Event) -> None:
+async def notify_service_manager(asked_to_stop: trio.Event) -> None:
     """Notify systemd that the service is ready, feed its watchdog, and report when it stops. Runs until cancelled.
 
     Args:

@@ -127,19 +127,19 @@ class _File:
             else:
                 yield f"{prefix}{key}", self._as_written(value, "tags", key)
 
-    def _as_written(self, value: Any, *place: str) -> str:
+    def _as_written(self, value: Any, *origin: str) -> str:
         """Return a value as it is written in the file."""
-        if isinstance(self._single(value, *place), str):
+        if isinstance(self._single(value, *origin), str):
             return str(value)
-        for written in re.findall(rf"{re.escape(place[-1])}[\"']?[ \t]*=[ \t]*([^#\n]+)", self._text, re.IGNORECASE):
+        for written in re.findall(rf"{re.escape(origin[-1])}[\"']?[ \t]*=[ \t]*([^#\n]+)", self._text, re.IGNORECASE):
             with contextlib.suppress(tomllib.TOMLDecodeError):
                 if tomllib.loads(f"value = {written}")["value"] == value:  # 0x1F, 1_000, a time with a zone
                     return str(written).strip()
         return str(value).lower() if isinstance(value, bool) else str(value)
 
-    def _single(self, value: Any, *place: str) -> Any:
+    def _single(self, value: Any, *origin: str) -> Any:
         if isinstance(value, (list, dict)):
-            self._refuse(f"{place[-1]} must be one value: text in quotes, or a number", *place)
+            self._refuse(f"{origin[-1]} must be one value: text in quotes, or a number", *origin)
         return value
 
     def configured(self, config: rpcnet.NodeConfig) -> rpcnet.NodeConfig:
@@ -154,12 +154,12 @@ class _File:
                 changes[part] = self._changed(old, table, part)
         return self._changed(config, changes)
 
-    def _changed(self, old: C, changes: Mapping[str, Any], *place: str) -> C:
+    def _changed(self, old: C, changes: Mapping[str, Any], *origin: str) -> C:
         try:
             return attrs.evolve(old, **changes)  # type: ignore[misc]  # every part is an attrs class
         except rpcnet.ConfigError as error:
             named = re.match(r"\w+\.(\w+)", str(error))
-            self._refuse(str(error), *place, *(named.groups() if named else ()))
+            self._refuse(str(error), *origin, *(named.groups() if named else ()))
 
     def _strategy(self, value: Any) -> rpcnet.QuorumStrategy | None:
         """Return a strategy from its name, or from a table with its name and settings."""
@@ -195,13 +195,13 @@ class _File:
             found[name] = value
         return found
 
-    def _refuse(self, problem: str, *place: str) -> NoReturn:
-        raise rpcnet.ConfigError(f"{self._path}: {self._line(*place)}{problem}")
+    def _refuse(self, problem: str, *origin: str) -> NoReturn:
+        raise rpcnet.ConfigError(f"{self._path}: {self._line(*origin)}{problem}")
 
-    def _line(self, *place: str) -> str:
+    def _line(self, *origin: str) -> str:
         """Return ``line 3: `` for a setting, given the names of its tables and its own."""
         number = 0
-        for name in place:
+        for name in origin:
             words = re.compile(rf"(?<![\w-]){re.escape(name).replace('_', '[-_]')}(?![\w-])", re.IGNORECASE)
             lines = enumerate(self._lines[max(0, number - 1) :], max(1, number))
             number = next((at for at, line in lines if words.search(re.split("[=#]", line)[0])), 0)

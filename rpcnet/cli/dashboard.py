@@ -12,7 +12,7 @@ import rpcnet
 from rpcnet._dashboard import ClusterSource, dashboard_task
 
 from ._asking import Question, StubMaker, asking
-from ._running import started_beside
+from ._running import started_in_background
 
 __all__ = ["dashboard"]
 
@@ -50,7 +50,7 @@ def dashboard(
                 await serve(ClusterSource(here, admin_of), task_status=task_status)
                 stopped.set()
 
-            async with started_beside(run) as url:
+            async with started_in_background(run) as url:
                 await question.show({"url": url, "node": seen.name}, f"{url} shows the cluster as {seen.name} sees it")
                 await stopped.wait()
 

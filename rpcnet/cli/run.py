@@ -30,7 +30,7 @@ import typer
 
 import rpcnet
 
-from ._application import ApplicationMistake, Server, import_application, make_application
+from ._application import ApplicationConfigError, Server, import_application, make_application
 from ._node_options import NodeOptions, running_node
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
@@ -96,7 +96,7 @@ def _refuse_options(context: typer.Context, application: str, server: Server) ->
         source = context.get_parameter_source(option)
         if source is not None and source.name == "COMMANDLINE":
             flag = _FLAGS.get(option, f"--{option.replace('_', '-')}")
-            raise ApplicationMistake(
+            raise ApplicationConfigError(
                 f"{flag}: {application} is a {type(server).__name__}, whose settings are its own: set it there"
             )
 

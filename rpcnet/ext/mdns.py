@@ -135,7 +135,7 @@ class LocalNetwork:
         self._interfaces = list(interfaces)
         self._listening: _Listening | None = None
         self._has_one = trio.Event()
-        self._patience = math.inf
+        self._wait_until = math.inf
         self._found: _Found | None = None
 
     def __repr__(self) -> str:
@@ -155,7 +155,7 @@ class LocalNetwork:
 
         found = _Found(self._cluster, None if self._about is None else self._about.name, tell)
 
-        def open_it() -> _Listening:
+        def start_listening() -> _Listening:
             opened = _Listening(self._interfaces)
             try:
                 if self._about is not None:
@@ -166,8 +166,8 @@ class LocalNetwork:
                 raise
             return opened
 
-        self._listening = await trio.to_thread.run_sync(open_it)
-        self._found, self._patience = found, trio.current_time() + _FIRST_ANSWERS
+        self._listening = await trio.to_thread.run_sync(start_listening)
+        self._found, self._wait_until = found, trio.current_time() + _FIRST_ANSWERS
         return self
 
     async def __aexit__(
@@ -190,7 +190,7 @@ class LocalNetwork:
         found = self._found
         if found is None:
             raise rpcnet.ConfigError(f"{self!r} is a block: use it inside of 'async with'")
-        with trio.move_on_at(self._patience):
+        with trio.move_on_at(self._wait_until):
             await self._has_one.wait()
         await trio.lowlevel.checkpoint()
         heard = (address for addresses in list(found.nodes.values()) for address in addresses)

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet.cli._application import ApplicationFailure, ApplicationMistake, import_application, make_application
+from rpcnet.cli._application import ApplicationConfigError, ApplicationFailure, import_application, make_application
 
 pytestmark = pytest.mark.quick
 
@@ -73,7 +73,7 @@ async def test_a_function_may_return_a_node() -> None:
     ],
 )
 def test_an_unknown_name_is_reported_with_the_part_that_does_not_exist(spec: str, words: list[str]) -> None:
-    with pytest.raises(ApplicationMistake) as caught:
+    with pytest.raises(ApplicationConfigError) as caught:
         import_application(spec)
     assert all(word in str(caught.value) for word in words), str(caught.value)
 
@@ -92,7 +92,7 @@ def test_an_unknown_name_is_reported_with_the_part_that_does_not_exist(spec: str
     ],
 )
 async def test_an_object_that_cannot_be_served_is_reported_with_the_rule(attribute: str, words: list[str]) -> None:
-    with pytest.raises(ApplicationMistake) as caught:
+    with pytest.raises(ApplicationConfigError) as caught:
         await served(attribute)
     assert all(word in str(caught.value) for word in words), str(caught.value)
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 import trio.testing
 
-from rpcnet.cli._serving import tell_service_manager
+from rpcnet.cli._serving import notify_service_manager
 
 
 class Manager:
@@ -48,7 +48,7 @@ async def test_systemd_is_notified_that_a_service_is_ready_alive_and_stopping(
     monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()))
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(tell_service_manager, stop)
+        nursery.start_soon(notify_service_manager, stop)
         await trio.testing.wait_all_tasks_blocked()
         assert manager.heard() == [b"READY=1"]
         await trio.sleep(11)
@@ -66,7 +66,7 @@ async def test_without_a_watchdog_no_keepalives_are_sent(
     for name, value in settings.items():
         monkeypatch.setenv(name, value)
     with trio.move_on_after(100):
-        await tell_service_manager(trio.Event())
+        await notify_service_manager(trio.Event())
     assert manager.heard() == [b"READY=1"]
 
 
@@ -79,7 +79,7 @@ async def test_an_unreachable_service_manager_does_not_end_the_service(
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "nobody"))
     monkeypatch.setenv("WATCHDOG_USEC", "10000000")
     with trio.move_on_after(100):
-        await tell_service_manager(trio.Event())
+        await notify_service_manager(trio.Event())
     assert caplog.text.count("NOTIFY_SOCKET=") == 1
 
 
@@ -92,7 +92,7 @@ async def test_a_full_queue_delays_keepalives(manager: Manager, monkeypatch: pyt
             while other.send(b"X"):
                 pass
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(tell_service_manager, trio.Event())
+        nursery.start_soon(notify_service_manager, trio.Event())
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert set(manager.heard()) == {b"X"}
         heard: list[bytes] = []
@@ -106,4 +106,4 @@ async def test_a_full_queue_delays_keepalives(manager: Manager, monkeypatch: pyt
 
 async def test_without_a_service_manager_nothing_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    await tell_service_manager(trio.Event())
+    await notify_service_manager(trio.Event())

@@ -249,11 +249,11 @@ async def test_a_signal_cancels_a_server_that_is_still_starting() -> None:
 
 
 async def test_a_slow_start_is_reported_before_the_server_is_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_entering, has_said, say_starting = trio.Event(), trio.Event(), _Serving.say_starting
+    is_entering, has_said, notify_starting = trio.Event(), trio.Event(), _Serving.notify_starting
 
     async def say_while_entering(serving: _Serving) -> None:
         await is_entering.wait()
-        await say_starting(serving)
+        await notify_starting(serving)
         has_said.set()
 
     @rpcnet.service
@@ -269,7 +269,7 @@ async def test_a_slow_start_is_reported_before_the_server_is_ready(monkeypatch: 
         async def predict(self) -> None: ...
 
     monkeypatch.setattr("rpcnet.cli._serving._SLOW_START", 0.0)
-    monkeypatch.setattr(_Serving, "say_starting", say_while_entering)
+    monkeypatch.setattr(_Serving, "notify_starting", say_while_entering)
     _, said = await served(Brief("slow", services=[Model()]))
     assert [line.partition(":")[0] for line in said[:2]] == ["starting", "ready"]
 

@@ -21,7 +21,7 @@ from rpcnet._core.bulky import (
     is_bulky,
     paced,
 )
-from rpcnet._core.cbor import Room, reader
+from rpcnet._core.cbor import MessageSizer, reader
 from rpcnet._core.typed_arrays import LongBody, ReceivedParts
 
 SCALARS = st.one_of(
@@ -90,7 +90,7 @@ def test_abandoned_work_stops(work: str) -> None:
         elif work == "read":
             reader(max_depth=4, other_keys=False)(MANY)
         else:
-            Room(1 << 30).size_of([1.5] * 200_000)
+            MessageSizer(1 << 30).size_of([1.5] * 200_000)
 
     with pytest.raises(Abandoned):
         contextvars.copy_context().run(convert)

@@ -116,7 +116,7 @@ async def test_a_node_needs_gossip_keys(tmp_path: Path) -> None:
 
 
 def ring(node: rpcnet.Node) -> list[int]:
-    return [key.key_id for key in node._running.endpoint.keys.desk.ring.list()]
+    return [key.key_id for key in node._running.endpoint.keys.ring_sync.ring.list()]
 
 
 async def test_gossip_keys_changed_in_one_nodes_file_are_adopted_by_all_nodes(tmp_path: Path) -> None:

@@ -73,8 +73,10 @@ def sealing(handle: SimulatedNode) -> dict[str, int]:
 
 def rings(handles: list[SimulatedNode]) -> set[tuple[int, ...]]:
     """Return the different rings that nodes have, as ids."""
-    desks = [handle.node._running.endpoint.keys.desk for handle in handles]
-    return {(desk.ring.in_use.key_id, *sorted(key.key_id for key in desk.ring.keys[1:])) for desk in desks}
+    desks = [handle.node._running.endpoint.keys.ring_sync for handle in handles]
+    return {
+        (ring_sync.ring.in_use.key_id, *sorted(key.key_id for key in ring_sync.ring.keys[1:])) for ring_sync in desks
+    }
 
 
 async def agreed(handles: list[SimulatedNode], *, within: float) -> None:
@@ -329,7 +331,7 @@ def test_secrets_are_never_shown(caplog: pytest.LogCaptureFixture) -> None:
             with pytest.raises(rpcnet.SecurityError) as caught:
                 await keys.install(wrong)
             shown.append(repr(caught.value))
-        shown += [repr(await keys.list()), repr(keys), repr(handles[0].node._running.endpoint.keys.desk.ring)]
+        shown += [repr(await keys.list()), repr(keys), repr(handles[0].node._running.endpoint.keys.ring_sync.ring)]
         text = "\n".join((*shown, caplog.text))
         assert "took over the key ring of n0" in caplog.text
         for hidden in (secret(1).hex(), repr(secret(1))[2:12], base64.b64encode(secret(1)).decode()[:16]):
@@ -407,10 +409,10 @@ def test_a_client_may_list_the_keys_but_not_read_or_change_them() -> None:
             listing = await client.stub(rpcnet.Keys).list()
             endpoint = client._parts.endpoint
             session = await endpoint.connect(handle.address)
-            desk = KeyRingSync(Sealer("simulation", [first], b"a salt.."), "simulation", client.name)
-            assert await session.exchange_state(desk.ask()) == b""
-            desk.change(desk.ring.install(GossipKey.of(secret(1))))
-            assert await session.exchange_state(desk._note(has_keys=True)) == b""
+            ring_sync = KeyRingSync(Sealer("simulation", [first], b"a salt.."), "simulation", client.name)
+            assert await session.exchange_state(ring_sync.ask()) == b""
+            ring_sync.change(ring_sync.ring.install(GossipKey.of(secret(1))))
+            assert await session.exchange_state(ring_sync._note(has_keys=True)) == b""
             with pytest.raises(RuntimeError, match="is no node"):
                 _ = endpoint.keys
         assert listing == rpcnet.KeyListing(0, [rpcnet.KeyInfo(first.key_id, first.fingerprint, is_in_use=True)])
@@ -424,10 +426,10 @@ def test_a_key_that_only_one_node_has_spreads_in_an_idle_cluster() -> None:
         handles = await cluster.start(3)
         await cluster.converged()
         await trio.sleep(120)  # the member lists are equal, so there is nothing else to exchange
-        desk = handles[0].node._running.endpoint.keys.desk
-        desk.change(desk.ring.install(GossipKey.of(secret(1))))
+        ring_sync = handles[0].node._running.endpoint.keys.ring_sync
+        ring_sync.change(ring_sync.ring.install(GossipKey.of(secret(1))))
         await agreed(handles, within=120)
-        assert all(len(handle.node._running.endpoint.keys.desk.ring.keys) == 2 for handle in handles)
+        assert all(len(handle.node._running.endpoint.keys.ring_sync.ring.keys) == 2 for handle in handles)
 
     run(scenario)
 
@@ -449,15 +451,15 @@ def test_no_order_of_partial_changes_disconnects_nodes_permanently(seed: int) ->
                 some = rng.sample(handles, 2)
                 cluster.partition(some, [handle for handle in handles if handle not in some])
             handle, number = rng.choice(handles), rng.randrange(4)
-            desk = handle.node._running.endpoint.keys.desk
+            ring_sync = handle.node._running.endpoint.keys.ring_sync
             with suppress(rpcnet.RpcNetError):
                 match rng.choice(STEPS):
                     case "install":
-                        desk.change(desk.ring.install(GossipKey.of(secret(number))))
+                        ring_sync.change(ring_sync.ring.install(GossipKey.of(secret(number))))
                     case "use":
                         await handle.node.keys.use(id_of(number), force=True, timeout=1.0)
                     case "remove":
-                        desk.change(desk.ring.remove(rng.choice(desk.ring.keys).key_id))
+                        ring_sync.change(ring_sync.ring.remove(rng.choice(ring_sync.ring.keys).key_id))
             await trio.sleep(rng.random() * 3)
             if rng.random() < 0.3:
                 cluster.repair()

@@ -40,7 +40,7 @@ def class_conversion(
         "same_classes": same_classes(cls),
         "content": model.content,
         "make": rebuilder.make,
-        "try_out": rebuilder.try_out,
+        "check_round_trip": rebuilder.check_round_trip,
         "Mismatch": Mismatch,
         "refusal": _refusal,
         "unset_names": _unset_names,
@@ -102,7 +102,7 @@ def _pack_source(fields: Mapping[str, Field], model: Model, *, is_dict: bool, li
     if {UNSET_KEY!r} in found:
         packed[{UNSET_KEY!r}] = found[{UNSET_KEY!r}]"""
     if model.is_validated:
-        end += _guarded("try_out(value, found, packed)")
+        end += _guarded("check_round_trip(value, found, packed)")
     if model.knows_unset and not lists_unset:
         end += f"""
     packed.pop({UNSET_KEY!r}, None)"""

@@ -46,7 +46,7 @@ class Limit:
 
 
 @attrs.define(eq=False)
-class _Known:
+class _KnownLimits:
     """The known limits of workers under one contract."""
 
     limits: dict[str, tuple[int, Limit]] = attrs.field(factory=dict)
@@ -67,7 +67,7 @@ class Compatibility:
     """Remembers which workers do not accept the calls of one client."""
 
     def __init__(self) -> None:
-        self.known: BoundedDict[Contracted, _Known] = BoundedDict(MAX_CONTRACTS)
+        self.known: BoundedDict[Contracted, _KnownLimits] = BoundedDict(MAX_CONTRACTS)
         """Limits by contract; empty while every worker accepts every call, which is nearly always."""
 
     def learn(self, contract: Contracted, node: NodeInfo, boot_id: int, limit: Limit, *, here: Iterable[str]) -> None:
@@ -82,7 +82,7 @@ class Compatibility:
         """
         known = self.known.get(contract)
         if known is None:
-            known = self.known[contract] = _Known()
+            known = self.known[contract] = _KnownLimits()
         same = next((other for _, other in known.limits.values() if other == limit), limit)
         known.limits[node.id] = (max(boot_id, node.boot_id), same)
         present = frozenset(here)
@@ -114,10 +114,10 @@ def explain(limits: Mapping[str, Limit]) -> str:
     names: dict[Limit, list[str]] = {}
     for name, limit in limits.items():
         names.setdefault(limit, []).append(name)
-    return "; ".join([_sentence(named, limit) for limit, named in names.items()])
+    return "; ".join([_describe_limit(named, limit) for limit, named in names.items()])
 
 
-def _sentence(names: list[str], limit: Limit) -> str:
+def _describe_limit(names: list[str], limit: Limit) -> str:
     more = len(names) - _MAX_NAMED
     listed = ", ".join(names[:_MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
     verb = "serves" if len(names) == 1 else "serve"

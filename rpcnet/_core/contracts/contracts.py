@@ -60,13 +60,13 @@ def schema_hash(description: Mapping[str, Any]) -> str:
     """
     method = read_description(description)
     try:
-        text = json.dumps(_Canon(method).method(), separators=(",", ":"), sort_keys=True)
+        text = json.dumps(_Canonicalizer(method).method(), separators=(",", ":"), sort_keys=True)
     except RecursionError:
         raise ValueError("not the description of a method: it nests too deep") from None
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-class _Canon:
+class _Canonicalizer:
     """Converts a description to its canonical form."""
 
     def __init__(self, method: MethodDescription) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from rpcnet._core.bulky import Bulky, paced
-from rpcnet._core.cbor import Room
+from rpcnet._core.cbor import MessageSizer
 from rpcnet._services.annotations import (
     COLLECTIONS,
     Description,
@@ -69,7 +69,7 @@ class Conversions:
     def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
         self.lists_unset = lists_unset
         self._max_depth = max_depth
-        self.room = Room(max_bytes)
+        self.sizer = MessageSizer(max_bytes)
         """Measures the packed data."""
         self._made: dict[Any, Conversion] = {}
 
@@ -101,7 +101,7 @@ class Conversions:
     def _make(self, described: Description) -> Conversion:
         match described.form:
             case Form.ANY:
-                return any_conversion(self._max_depth, self.room)
+                return any_conversion(self._max_depth, self.sizer)
             case Form.PLAIN | Form.LEAF | Form.BUFFER:
                 return SCALARS.get(described.type) or text_conversion(described.type)
             case Form.ARRAY:
@@ -114,16 +114,16 @@ class Conversions:
                 return class_conversion(described.type, fields_of(described), self.of, lists_unset=self.lists_unset)
             case Form.LIST:
                 accepted = list if described.type is list else (list, tuple)
-                return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.room)
+                return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)
             case Form.SET:
-                return _set(described.type, self._hashable(described.arguments[0]), self.room)
+                return _set(described.type, self._hashable(described.arguments[0]), self.sizer)
             case Form.RUN:
-                return _run(self.of(described.arguments[0]), self.room)
+                return _variadic_tuple(self.of(described.arguments[0]), self.sizer)
             case Form.TUPLE:
                 return _tuple([self.of(argument) for argument in described.arguments])
             case Form.DICT:
                 key, value = described.arguments
-                return _dict(described.type, self._hashable(key), self.of(value), self.room)
+                return _dict(described.type, self._hashable(key), self.of(value), self.sizer)
             case Form.UNION:  # pragma: no branch: mypy knows that no other form is left
                 return _union(described, {strip(member): self.of(member) for member in union_members(described.type)})
 
@@ -145,33 +145,33 @@ def _elements(values: Collection[Any]) -> Iterable[Any]:
     return values if len(values) <= _HUGE else paced(values)
 
 
-def _pack_each(values: Collection[Any], element: Conversion, room: Room) -> list[Any]:
+def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer) -> list[Any]:
     packed: list[Any] = []
     pack = element.pack
-    if room.count + len(values) > room.max_count:
+    if sizer.count + len(values) > sizer.max_count:
         raise Bulky
-    if room.is_for_bulky:
+    if sizer.is_for_bulky:
         values = list(values)
     try:
         if len(values) > _LONG:
-            _pack_long(values, packed, pack, room)
+            _pack_long(values, packed, pack, sizer)
         else:
             for value in values:
                 packed.append(pack(value))  # noqa: PERF401 - in case of an error, the length is the index
-            room.count += len(packed)
+            sizer.count += len(packed)
     except Mismatch as mismatch:
         raise mismatch.inside(f"[{len(packed)}]") from None
     return packed
 
 
-def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, room: Room) -> None:
-    start = room.count
+def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: MessageSizer) -> None:
+    start = sizer.count
     due = start + _MEASURED
-    for value in paced(values) if room.is_for_bulky else values:
+    for value in paced(values) if sizer.is_for_bulky else values:
         packed.append(pack(value))
-        room.count += 1
-        if room.count > due:
-            due = room.check(packed, start)
+        sizer.count += 1
+        if sizer.count > due:
+            due = sizer.check(packed, start)
 
 
 def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
@@ -202,21 +202,21 @@ def _unpack_long(values: list[Any], element: Conversion) -> list[Any]:
     return values
 
 
-def _list(name: str, accepted: Any, element: Conversion, room: Room) -> Conversion:
+def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
     def pack(value: Any) -> Any:
         if type(value) is not list:
             if not isinstance(value, accepted):
                 raise Mismatch.of(name, value)
             without_state(list if isinstance(value, list) else tuple, value)
-        count = room.count + len(value)
-        if count > room.max_count:
+        count = sizer.count + len(value)
+        if count > sizer.max_count:
             raise Bulky
-        if room.is_for_bulky:
+        if sizer.is_for_bulky:
             value = list(value)
         if element.exact.issuperset(map(type, value if count <= _HUGE else _elements(value))):
-            room.count = count
+            sizer.count = count
             return value
-        return _pack_each(value, element, room)
+        return _pack_each(value, element, sizer)
 
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is not list:
@@ -235,11 +235,11 @@ def _check_hashes(keys: list[Any], key: Conversion) -> list[Any]:
     return keys
 
 
-def _set(kind: Any, element: Conversion, room: Room) -> Conversion:
+def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
     def pack(value: Any) -> Any:
         if not isinstance(value, kind):
             raise Mismatch.of(kind.__name__, value)
-        packed = _pack_each(without_state(kind, value), element, room)
+        packed = _pack_each(without_state(kind, value), element, sizer)
         if len(packed) > _HUGE:
             return packed
         try:
@@ -262,11 +262,11 @@ def _set(kind: Any, element: Conversion, room: Room) -> Conversion:
     return Conversion(frozenset(), pack, unpack)
 
 
-def _run(element: Conversion, room: Room) -> Conversion:
+def _variadic_tuple(element: Conversion, sizer: MessageSizer) -> Conversion:
     def pack(value: Any) -> Any:
         if not isinstance(value, tuple):
             raise Mismatch.of("tuple", value)
-        return _pack_each(without_state(tuple, value), element, room)
+        return _pack_each(without_state(tuple, value), element, sizer)
 
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is not list:
@@ -318,26 +318,26 @@ def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -
     return {new: _at(name, value.unpack, inner, None) for new, (name, inner) in items}
 
 
-def _dict(kind: Any, key: Conversion, value: Conversion, room: Room) -> Conversion:
+def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) -> Conversion:
     def pack(mapping: Any) -> Any:
         if not isinstance(mapping, kind):
             raise Mismatch.of(kind.__name__, mapping)
         if type(mapping) is not dict and isinstance(mapping, dict):
             without_state(dict, mapping)
-        start = room.count
-        if start + len(mapping) > room.max_count:
+        start = sizer.count
+        if start + len(mapping) > sizer.max_count:
             raise Bulky
-        mapping = dict(mapping) if room.is_for_bulky else mapping
+        mapping = dict(mapping) if sizer.is_for_bulky else mapping
         if _is_exact(mapping, key, value):
-            room.count += len(mapping)
+            sizer.count += len(mapping)
             return dict(mapping)
         packed: dict[Any, Any] = {}
         due = start + _MEASURED
         for name, inner in mapping.items():
             packed[_key(key.pack, name)] = _at(name, value.pack, inner)
-            room.count += 1
-            if room.count > due:
-                due = room.check(packed, start)
+            sizer.count += 1
+            if sizer.count > due:
+                due = sizer.check(packed, start)
         if len(packed) != len(mapping):
             raise Mismatch(f"expected {kind.__name__}, got two keys with the same encoding")
         return packed

@@ -135,7 +135,7 @@ def _is_single(found: TypeDescription) -> bool:
     return found.type == "tuple" and len(found.items) <= 1
 
 
-def _array_fits(written: TypeDescription, read: TypeDescription) -> bool:
+def _is_array_compatible(written: TypeDescription, read: TypeDescription) -> bool:
     has_elements = not read.elements or (written.elements and frozenset(read.elements).issuperset(written.elements))
     if read.shape is None or written.shape is None:
         return bool(has_elements) and read.shape is None
@@ -161,54 +161,56 @@ class _Comparison:
         sent, taken = self._writer.method.parameters, self._reader.method.parameters
         positions = {parameter.name: index for index, parameter in enumerate(taken)}
         for index, parameter in enumerate(sent):
-            place = f"parameter {parameter.name!r}"
+            path = f"parameter {parameter.name!r}"
             if positions.get(parameter.name, index) != index:
                 there = positions[parameter.name] + 1
-                self._say(f"{place} is number {index + 1} at the client and number {there} at the server")
+                self._add_problem(f"{path} is number {index + 1} at the client and number {there} at the server")
             elif index >= len(taken):
                 if parameter.required:
-                    self._say(f"{place} is sent by the client, the server does not know it")
+                    self._add_problem(f"{path} is sent by the client, the server does not know it")
             else:
                 if taken[index].required and not parameter.required:
-                    self._say(f"{place} may be left out by the client, the server requires it")
+                    self._add_problem(f"{path} may be left out by the client, the server requires it")
                 if taken[index].name != parameter.name:
-                    self._warn(f"{place} arrives as {taken[index].name!r} at the server")
+                    self._warn(f"{path} arrives as {taken[index].name!r} at the server")
                 if not parameter.required:
-                    self._defaults(place, parameter, taken[index])
-                self.compare(place, parameter.type, taken[index].type)
+                    self._defaults(path, parameter, taken[index])
+                self.compare(path, parameter.type, taken[index].type)
         for parameter in taken[len(sent) :]:
             if parameter.required:
-                self._say(f"parameter {parameter.name!r} is required by the server, the client does not know it")
+                self._add_problem(
+                    f"parameter {parameter.name!r} is required by the server, the client does not know it"
+                )
 
-    def compare(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+    def compare(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
         if len(self.problems) >= MAX_PROBLEMS:
             return
         if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
-            self._retyped(place, written, read)
+            self._retyped(path, written, read)
         if read.type != "any":
             for one in alternatives(written):
-                self._alternative(place, one, read)
+                self._alternative(path, one, read)
 
-    def _alternative(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _alternative(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
         values = self._writer.finite(written)
         if values is not None:
-            self._values(place, written, read, values)
+            self._values(path, written, read, values)
             return
         (kind,) = self._writer.kinds(written)
         readers = self._reader.readers(read, kind)
         if read.tags and kind == "list":
             readers = [one for one in readers if tag_of(one) == tag_of(written)]
-        if not readers or not self._one(place, written, readers[0]):
+        if not readers or not self._one(path, written, readers[0]):
             unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
-            self._say(f"{place}: {self._sides(written, read)}{unknown}")
+            self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
 
-    def _values(self, place: str, written: TypeDescription, read: TypeDescription, values: tuple[Any, ...]) -> None:
+    def _values(self, path: str, written: TypeDescription, read: TypeDescription, values: tuple[Any, ...]) -> None:
         """Compare a type whose values can be listed."""
         if not all(self._reader.takes(read, value) for value in values):
-            self._say(f"{place}: {self._sides(written, read)}{self._unknown_members(written, read)}")
+            self._add_problem(f"{path}: {self._sides(written, read)}{self._unknown_members(written, read)}")
             return
         for kind in dict.fromkeys(self._writer.kinds(written)):
-            self._meaning(place, written, self._reader.readers(read, kind)[0])
+            self._meaning(path, written, self._reader.readers(read, kind)[0])
 
     def _unknown_members(self, written: TypeDescription, read: TypeDescription) -> str:
         """Return the end of a sentence that names the members which the reader's enum lacks."""
@@ -218,36 +220,38 @@ class _Comparison:
         unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
         return f", which does not have {', '.join(unknown)[:_MAX_SHOWN]}" if unknown else ""
 
-    def _one(self, place: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _one(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
         """Compare two types of the same kind, neither of them a union; return False if the types themselves differ."""
         kind = KINDS.get(read.exact_type)
         if kind == "list":
-            return self._lists(place, written, read)
+            return self._lists(path, written, read)
         if kind == "map":
-            return self._maps(place, written, read)
+            return self._maps(path, written, read)
         if kind == "array":
-            return _array_fits(written, read)
+            return _is_array_compatible(written, read)
         if self._reader.is_flag(read):
-            fits = self._reader.named(read).open or (self._writer.is_flag(written) and self._flag_fits(written, read))
+            fits = self._reader.named(read).open or (
+                self._writer.is_flag(written) and self._is_flag_compatible(written, read)
+            )
         else:
             written_type = "int" if self._writer.is_flag(written) else written.exact_type
             fits = written_type in _SCALARS_READ.get(read.exact_type, ())
         if fits:
-            self._meaning(place, written, read)
+            self._meaning(path, written, read)
         return fits
 
-    def _flag_fits(self, written: TypeDescription, read: TypeDescription) -> bool:
+    def _is_flag_compatible(self, written: TypeDescription, read: TypeDescription) -> bool:
         flag = self._writer.named(written)
         return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
 
-    def _meaning(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _meaning(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
         """Compare two types of single values, if the reader accepts the encoding of the writer."""
         if written.type == read.type == "enum":
-            self._members(place, written, read)
+            self._members(path, written, read)
         elif written.exact_type != read.exact_type and not (_is_plain_data(written) and _is_plain_data(read)):
-            self._retyped(place, written, read)
+            self._retyped(path, written, read)
 
-    def _members(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _members(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
         """Compare the members of two enums by their names."""
         if (written.name, read.name) in self._seen:
             return
@@ -255,104 +259,108 @@ class _Comparison:
         known, writer, reader = self._reader.named(read).values, self._writer.who, self._reader.who
         names = {value: name for name, value in reversed(known.items())}
         for name, value in self._writer.named(written).values.items():
-            member = f"{place}: {written.name}.{name}"
+            member = f"{path}: {written.name}.{name}"
             if known.get(name, value) != value:
-                self._say(f"{member} is {value!r:.60} at the {writer} and {known[name]!r:.60} at the {reader}")
+                self._add_problem(f"{member} is {value!r:.60} at the {writer} and {known[name]!r:.60} at the {reader}")
             elif name not in known:
                 arrives = f"{read.name}.{names[value]}" if value in names else f"{value!r:.60}, without a name,"
                 self._warn(f"{member} arrives as {arrives} at the {reader}")
 
-    def _lists(self, place: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _lists(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
         if written.type == "tuple" and read.type == "tuple":
             if len(written.items) != len(read.items):
                 return False
             tag = tag_of(read)
             for number, (one, other) in enumerate(zip(written.items, read.items, strict=True), 1):
                 step = f"as {tag}" if tag is not None and number == 2 else f"element {number}"
-                self.compare(f"{place}, {step}", one, other)
+                self.compare(f"{path}, {step}", one, other)
             return True
         if read.type == "tuple" or (read.type == "set" and written.type != "set" and not _is_single(written)):
             return False
         for number, one in enumerate(written.items, 1):
             step = f"element {number}" if written.type == "tuple" else "each element"
-            self.compare(f"{place}, {step}", one, read.items[0])
+            self.compare(f"{path}, {step}", one, read.items[0])
         return True
 
-    def _maps(self, place: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _maps(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
         if written.type == "class" and read.type == "class":
             pair = written.name, read.name
             if pair not in self._seen:
                 self._seen[pair] = None
                 own = self._reader.named(read).fields
-                self.fields(place, read.name, self._writer.named(written).fields, own)
+                self.fields(path, read.name, self._writer.named(written).fields, own)
             return True
         if read.type == "dict":
             names, values = read.items
             if written.type == "dict":
-                self.compare(f"{place}, each key", written.items[0], names)
-                self.compare(f"{place}, each value", written.items[1], values)
+                self.compare(f"{path}, each key", written.items[0], names)
+                self.compare(f"{path}, each value", written.items[1], values)
                 return True
             fields = self._writer.named(written).fields
             for field in fields:
-                self.compare(f"{place}, field {written.name}.{field.name}", field.type, values)
-            self._retyped(place, written, read)
+                self.compare(f"{path}, field {written.name}.{field.name}", field.type, values)
+            self._retyped(path, written, read)
             return all(self._reader.takes(names, field.name) for field in fields)
-        return self._dict_as_class(place, written, read)
+        return self._dict_as_class(path, written, read)
 
-    def _dict_as_class(self, place: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _dict_as_class(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
         """Compare a dict with a class: any field may be missing, and any may be present whose name is a valid key."""
         fields = self._reader.named(read).fields
         if any(field.required for field in fields) or (
             not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
         ):
             return False
-        self._warn(f"{place}: {self._sides(written, read)}, and ignores keys that are not its fields")
+        self._warn(f"{path}: {self._sides(written, read)}, and ignores keys that are not its fields")
         for field in fields:
             if self._writer.takes(written.items[0], field.name):
-                self.compare(f"{place}, field {read.name}.{field.name}", written.items[1], field.type)
+                self.compare(f"{path}, field {read.name}.{field.name}", written.items[1], field.type)
         return True
 
     def fields(
         self,
-        place: str,
+        path: str,
         name: str,
         written: tuple[FieldDescription, ...],
         read: tuple[FieldDescription, ...],
     ) -> None:
         sent = {field.name: field for field in written}
         for field in read:
-            step = f"{place}, field {name}.{field.name}"
+            step = f"{path}, field {name}.{field.name}"
             if field.name in sent:
                 other = sent.pop(field.name)
                 self.compare(step, other.type, field.type)
                 if other.may_be_absent:
                     self._defaults(step, other, field)
                 if other.may_be_absent and field.required:
-                    self._say(f"{step} may be left out by the {self._writer.who}, the {self._reader.who} requires it")
+                    self._add_problem(
+                        f"{step} may be left out by the {self._writer.who}, the {self._reader.who} requires it"
+                    )
             elif field.required:
-                self._say(f"{step} is required by the {self._reader.who}, the {self._writer.who} does not know it")
+                self._add_problem(
+                    f"{step} is required by the {self._reader.who}, the {self._writer.who} does not know it"
+                )
         for left, unknown in sent.items():
-            step = f"{place}, field {name}.{left} is not known to the {self._reader.who}"
+            step = f"{path}, field {name}.{left} is not known to the {self._reader.who}"
             if not self._reads_keys and self._writer.has_other_keys(unknown.type, self._classes_with_keys):
-                self._say(f"{step}, which reads no dict with such keys")
+                self._add_problem(f"{step}, which reads no dict with such keys")
             else:
                 self._warn(f"{step}, which ignores its value")
 
-    def _defaults(self, place: str, written: FieldDescription, read: FieldDescription) -> None:
+    def _defaults(self, path: str, written: FieldDescription, read: FieldDescription) -> None:
         """Compare the defaults of a value that the writer may leave out."""
         if not read.required and repr(written.default) != repr(read.default):
             ours, theirs = ("unknown" if one.default is ABSENT else f"{one.default!r:.60}" for one in (written, read))
             sides = f"{ours} at the {self._writer.who} and {theirs} at the {self._reader.who}"
-            self._warn(f"{place}: its default is {sides}, whose default applies")
+            self._warn(f"{path}: its default is {sides}, whose default applies")
 
-    def _retyped(self, place: str, written: TypeDescription, read: TypeDescription) -> None:
-        self._warn(f"{place}: {self._sides(written, read)}")
+    def _retyped(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+        self._warn(f"{path}: {self._sides(written, read)}")
 
     def _sides(self, written: TypeDescription, read: TypeDescription) -> str:
         sent, taken = show(written)[:_MAX_SHOWN], show(read)[:_MAX_SHOWN]
         return f"the {self._writer.who} sends {sent}, the {self._reader.who} reads {taken}"
 
-    def _say(self, problem: str) -> None:
+    def _add_problem(self, problem: str) -> None:
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(f"{self._name}: {problem}")
 

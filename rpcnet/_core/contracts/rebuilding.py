@@ -40,7 +40,7 @@ class Rebuilder:
         self.make: Callable[[dict[str, Any]], Any] = self._rebuild if restores else model.build
         """Returns the object with these fields; raises Mismatch, or any exception from the class's own code."""
 
-    def try_out(self, value: Any, content: dict[str, Any], packed: Mapping[str, Any]) -> None:
+    def check_round_trip(self, value: Any, content: dict[str, Any], packed: Mapping[str, Any]) -> None:
         """Check at the sender that an object will arrive as it is; raises like ``make``.
 
         Args:

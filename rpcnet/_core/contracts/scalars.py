@@ -32,7 +32,7 @@ from typing import Any, cast
 import attrs
 
 from rpcnet._core.bulky import Bulky, paced
-from rpcnet._core.cbor import Room
+from rpcnet._core.cbor import MessageSizer
 from rpcnet._core.typed_arrays import LONG_STRING, LongBuffer
 from rpcnet._services.annotations import PLAIN_TYPES, Description, sent_literal, show
 from rpcnet._services.arrays import TypedArray, is_array, make_array, pack_array
@@ -335,7 +335,7 @@ _LONG = 5000
 """Plain data with more elements than this is measured before they are checked."""
 
 
-def any_conversion(max_depth: int, room: Room) -> Conversion:
+def any_conversion(max_depth: int, sizer: MessageSizer) -> Conversion:
     def check(value: Any, depth: int, *, is_sent: bool) -> Any:
         kind = type(value)
         if kind in PLAIN_TYPES:
@@ -346,9 +346,9 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
         if is_sent:
-            room.count += len(value)
-            if room.count > room.max_count or room.is_for_bulky or len(value) > _LONG:
-                value = _large_plain(value, room)
+            sizer.count += len(value)
+            if sizer.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
+                value = _large_plain(value, sizer)
         if kind is dict and not _PLAIN.issuperset(map(type, value if len(value) <= _LONG else paced(value))):
             value = _with_plain_keys(value)
         if not is_sent and kind is dict and UNSET_KEY in value:
@@ -373,14 +373,14 @@ def any_conversion(max_depth: int, room: Room) -> Conversion:
     )
 
 
-def _large_plain(value: Any, room: Room) -> Any:
+def _large_plain(value: Any, sizer: MessageSizer) -> Any:
     """Return the container to send for one that is long, or belongs to a bulky message."""
-    if room.count > room.max_count:
+    if sizer.count > sizer.max_count:
         raise Bulky
-    if room.is_for_bulky:
+    if sizer.is_for_bulky:
         value = copy.copy(value)
     if len(value) > _LONG:
-        room.check_plain(value)
+        sizer.check_plain(value)
     return value
 
 

@@ -48,7 +48,7 @@ class ErrorCodec:
         max_bytes: the size limit of a body.
     """
 
-    __slots__ = ("_classes", "_conversions", "_fields", "_max_bytes", "_name", "_read", "_room")
+    __slots__ = ("_classes", "_conversions", "_fields", "_max_bytes", "_name", "_read", "_sizer")
 
     def __init__(
         self, definition: MethodDefinition, conversions: Conversions, read: Callable[[bytes], Any], max_bytes: int
@@ -58,7 +58,7 @@ class ErrorCodec:
         self._conversions = {error: conversions.of(error) for error in definition.raises}
         self._fields = {error: class_fields(error) for error in definition.raises}
         self._read = read
-        self._room = conversions.room
+        self._sizer = conversions.sizer
         self._max_bytes = max_bytes
 
     def encode(self, error: ApplicationError) -> tuple[str, bytes] | None:
@@ -72,9 +72,9 @@ class ErrorCodec:
             return None
         name = declared.__name__
         try:
-            self._room.count = 0
+            self._sizer.count = 0
             packed = self._conversions[declared].pack(_as(declared, error))
-            fields = self._room.encode(packed)
+            fields = self._sizer.encode(packed)
         except Mismatch as mismatch:
             problem = f"{name}{mismatch.path}: {mismatch.problem}"
         except TooLarge:
@@ -191,10 +191,10 @@ class MethodCodec:
         "_required",
         "_result",
         "_result_exact",
-        "_room",
         "_short_argument",
         "_short_result",
         "_signature",
+        "_sizer",
         "definition",
         "returns_buffers",
         "returns_containers",
@@ -204,7 +204,7 @@ class MethodCodec:
         self, definition: MethodDefinition, conversions: Conversions, *, max_depth: int, max_bytes: int
     ) -> None:
         self.definition: MethodDefinition = definition
-        self._room = conversions.room
+        self._sizer = conversions.sizer
         self._conversions = [conversions.of(parameter.annotation) for parameter in definition.parameters]
         self._exact = [conversion.exact for conversion in self._conversions]
         self._is_plain = all(self._exact)
@@ -254,7 +254,7 @@ class MethodCodec:
 
     def _variant(self, *, lists_unset: bool, is_for_bulky: bool = False) -> MethodCodec:
         conversions = Conversions(self._max_depth, self._max_bytes, lists_unset=lists_unset)
-        conversions.room.is_for_bulky = is_for_bulky
+        conversions.sizer.is_for_bulky = is_for_bulky
         return MethodCodec(self.definition, conversions, max_depth=self._max_depth, max_bytes=self._max_bytes)
 
     def encode_arguments(
@@ -278,13 +278,13 @@ class MethodCodec:
         try:
             if len(args) == 1 and not kwargs and type(args[0]) in self._first:
                 is_short = type(argument) is not bytes and (type(argument) is not str or len(argument) < _SHORT)
-                only: bytes | Parts = dumps(argument) if is_short else self._room.encode(argument)
+                only: bytes | Parts = dumps(argument) if is_short else self._sizer.encode(argument)
                 body = _ONE + only if type(only) is bytes else cast(bytes, cast(Parts, only).after(_ONE))
             else:
-                room = self._room
-                room.count = 0
+                sizer = self._sizer
+                sizer.count = 0
                 packed = self._pack(args, kwargs)
-                found: bytes | Parts = room.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
+                found: bytes | Parts = sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
                 if isinstance(found, Parts):
                     found = found.without_resizable() if len(found) <= self._max_bytes else found
                     body = cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
@@ -356,10 +356,10 @@ class MethodCodec:
                 parameter.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
-        self._room.count = 0
+        self._sizer.count = 0
         try:
             packed = item if type(item) in self._request_exact else self._request.pack(item)
-            body = self._room.encode(packed)
+            body = self._sizer.encode(packed)
         except Bulky:
             return self._for_bulky(may_block=may_block).encode_request(item)
         except TooLarge:
@@ -429,10 +429,10 @@ class MethodCodec:
         """
         if type(value) is bytes and len(value) < self._short_result:
             return HEADS[len(value)] + value
-        self._room.count = 0
+        self._sizer.count = 0
         try:
             packed = value if type(value) in self._result_exact else self._result.pack(value)
-            body = self._room.encode(packed, may_change=may_change)
+            body = self._sizer.encode(packed, may_change=may_change)
         except Bulky:
             return self._for_bulky(may_block=may_block).encode_result(value, may_change=may_change)
         except TooLarge:
@@ -545,7 +545,7 @@ class MethodCodec:
 
     def _why_unwritable(self, value: object) -> BaseException | None:
         try:
-            self._room.encode(value)
+            self._sizer.encode(value)
         except CBOR_ERRORS as error:
             return error
         return None
@@ -591,7 +591,7 @@ class MethodCodec:
 def _quick_conversions(max_depth: int, max_bytes: int) -> Conversions:
     """Return conversions that stop at a bulky value."""
     conversions = Conversions(max_depth, max_bytes)
-    conversions.room.max_count = BULKY_ELEMENTS
+    conversions.sizer.max_count = BULKY_ELEMENTS
     return conversions
 
 

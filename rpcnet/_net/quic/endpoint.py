@@ -150,7 +150,7 @@ class QuicEndpoint(ABC):
         self._touched: list[QuicLink] = []
         self._dirty: list[QuicLink] = []
         self._timers = Timers[QuicLink]()
-        self._goodbyes = ClosedConnections(config.idle_timeout)
+        self._closed_connections = ClosedConnections(config.idle_timeout)
         self._resets = StatelessResets(identity.security.reset_key(f"{machine} {port.local_address}"))
         self._is_closed = False
         self._log_at: dict[str, float] = {}
@@ -273,7 +273,7 @@ class QuicEndpoint(ABC):
                 self._wake(link, now)
             else:
                 if link.proof is not None:
-                    self._goodbyes.keep(link.cids, link.goodbye, now)
+                    self._closed_connections.keep(link.cids, link.goodbye, now)
                 self._forget(link)
         self.settle(now)
 
@@ -304,13 +304,13 @@ class QuicEndpoint(ABC):
     def _answer_unknown(self, connection_id: bytes, reset: bytes | None, source: Address, now: float) -> None:
         """Tell the sender of a datagram with a short header that its connection is over, if it was one of this port."""
         self._count.unknown_connection += 1
-        if again := self._goodbyes.again(connection_id, now):
+        if again := self._closed_connections.again(connection_id, now):
             self._port.send(again)
         elif reset is not None and self._resets.may_send(now):
             self._count.resets += 1
             self._port.send([(reset, source)])
 
-    def _turn_away(self, data: bytes, source: Address, now: float, *, is_patient: bool) -> None:
+    def _refuse_connection(self, data: bytes, source: Address, now: float, *, is_patient: bool) -> None:
         """Tell a rejected client which limit it has reached; if retrying may help, only after a while."""
         reason = self._admission.reason
         self._warn(_NO_ROOM, format_address(source), reason)
@@ -500,7 +500,7 @@ class QuicEndpoint(ABC):
                 return
             try:
                 if link.proof is not None and engine.is_idle(now):
-                    self._goodbyes.keep(link.cids, engine.end_idle(now), now)
+                    self._closed_connections.keep(link.cids, engine.end_idle(now), now)
                 else:
                     engine.handle_timer(now)
             except Exception:  # noqa: BLE001 - an error in the engine affects only this link

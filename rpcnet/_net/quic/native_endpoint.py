@@ -303,7 +303,7 @@ class NativeEndpoint(QuicEndpoint):
             self._native.ignore(incoming)
             self._count.refused += 1
             if not self._is_closed:
-                self._turn_away(data, source, now, is_patient=verdict is Verdict.DELAY)
+                self._refuse_connection(data, source, now, is_patient=verdict is Verdict.DELAY)
 
     def _begin(self, incoming: native.Incoming, source: Address, now: float) -> None:
         max_bytes = self._port.max_datagram_bytes(source[0])

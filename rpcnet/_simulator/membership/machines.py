@@ -28,7 +28,7 @@ from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, NodeInfo
 
 Outcome = Effect | ClusterEvent
-Hearer = Callable[..., Sequence[Outcome]]
+Listener = Callable[..., Sequence[Outcome]]
 
 _TICKS_AFTER_STALL = 300.0
 
@@ -78,14 +78,14 @@ class Machines:
         )
         if nodes:
             self.partition.reset(nodes, now)
-        self._routes: dict[type[ClusterEvent], tuple[Hearer, ...]] = {}
+        self._routes: dict[type[ClusterEvent], tuple[Listener, ...]] = {}
         self._tick_at = self._ticks_until = math.inf
         self._measures_ticks = False
         self._swim_at = self._detector_at = self._partition_at = math.inf
         if nodes:
-            self._be_anywhere(now)
+            self._randomize_sync_phase(now)
 
-    def _be_anywhere(self, now: float) -> None:
+    def _randomize_sync_phase(self, now: float) -> None:
         """Move the next exchange to a random point of its period, as in a cluster that has run for a long time."""
         swim, random = self.swim, self._rng.random
         swim._syncs.at = now + (swim._syncs.at - now) * _sync_scale(swim) * random()  # noqa: SLF001
@@ -102,17 +102,17 @@ class Machines:
 
     def route(self, event: ClusterEvent, now: float) -> list[Outcome]:
         """Deliver an event to the state machines that listen for it; return their effects."""
-        hearers = self._routes.get(type(event))
-        if hearers is None:
-            hearers = self._routes[type(event)] = tuple(self._hearers(event))
+        listeners = self._routes.get(type(event))
+        if listeners is None:
+            listeners = self._routes[type(event)] = tuple(self._listeners(event))
         outcomes: list[Outcome] = []
-        for hear in hearers:
+        for hear in listeners:
             outcomes += hear(event, now)
         return outcomes
 
-    def _hearers(self, event: ClusterEvent) -> list[Hearer]:
+    def _listeners(self, event: ClusterEvent) -> list[Listener]:
         route = membership_routes(self.swim).get(type(event))
-        found: list[Hearer] = [] if route is None else [route]
+        found: list[Listener] = [] if route is None else [route]
         if isinstance(event, DETECTOR_EVENTS):
             found.append(self.detector.handle)
         if isinstance(event, PARTITION_EVENTS):

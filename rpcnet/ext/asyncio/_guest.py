@@ -4,9 +4,9 @@ The rules of this file:
 
 * Each thread has at most one such run. It starts with the first context manager that needs it and ends with the last
   one, so nothing remains when rpcnet is no longer used.
-* Work for Trio is an errand: one Trio task, for which one asyncio task waits. Cancelling the asyncio task cancels the
-  errand, but the wait continues until the errand has ended, so that nothing keeps running unnoticed.
-* However the run ends, every errand ends first, so that no task waits for a run that is gone.
+* Work for Trio is a GuestTask: one Trio task, for which one asyncio task waits. Cancelling the asyncio task cancels the
+  Trio task, but the wait continues until that has ended, so that nothing keeps running unnoticed.
+* However the run ends, every Trio task ends first, so that no task waits for a run that is gone.
 * Signals belong to the host.
 """
 
@@ -27,15 +27,15 @@ from rpcnet import NodeCrashed
 T = TypeVar("T")
 
 
-class Errand(Generic[T]):
+class GuestTask(Generic[T]):
     """One Trio task, and its connection to asyncio.
 
     Args:
-        function: the function to run; it is called with the errand.
+        function: the function to run; it is called with this object.
         deadline: when to cancel it, in Trio time.
     """
 
-    def __init__(self, function: Callable[[Errand[T]], Awaitable[T]], deadline: float) -> None:
+    def __init__(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float) -> None:
         self._function = function
         self._scope = trio.CancelScope(deadline=deadline)
         self._is_cancelled = False
@@ -44,7 +44,7 @@ class Errand(Generic[T]):
         """Whether the task has reached the point for which its starter waits."""
         self.outcome: Outcome[T] | None = None
         """The result or error, once the task has ended."""
-        self.when_over: Callable[[], object] = bool
+        self.on_done: Callable[[], object] = bool
         """Called when the task ends."""
 
     @property
@@ -55,7 +55,7 @@ class Errand(Generic[T]):
     def result(self) -> T:
         """Return the result of a finished task, or raise its error."""
         if self.outcome is None:
-            raise RuntimeError("the errand is not over")
+            raise RuntimeError("the task has not ended")
         return self.outcome.unwrap()
 
     async def run(self) -> None:
@@ -96,7 +96,7 @@ class Errand(Generic[T]):
         """Store the outcome and wake the waiting task."""
         if self.outcome is None:
             self.outcome = outcome
-            self.when_over()
+            self.on_done()
             self._wake()
 
     def cancel(self) -> None:
@@ -141,7 +141,7 @@ class Guest:
         self.loop = loop
         self._users = 0
         self._leaving = trio.Event()
-        self._errands: set[Errand[Any]] = set()
+        self._guest_tasks: set[GuestTask[Any]] = set()
         self._end: asyncio.Future[None] = loop.create_future()
         self._crash: BaseException | None = None
 
@@ -198,7 +198,7 @@ class Guest:
         """Whether the run has ended, or is about to."""
         return self._leaving.is_set() or self._end.done()
 
-    def start(self, function: Callable[[Errand[T]], Awaitable[T]], deadline: float = float("inf")) -> Errand[T]:
+    def start(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = float("inf")) -> GuestTask[T]:
         """Start a task in Trio, with a copy of the current context.
 
         Raises:
@@ -212,26 +212,26 @@ class Guest:
             )
         if self.is_ending:
             raise _closed() if self._crash is None else _crashed(self._crash)
-        errand = Errand(function, deadline)
-        self._errands.add(errand)
+        guest_task = GuestTask(function, deadline)
+        self._guest_tasks.add(guest_task)
         name = getattr(function, "__qualname__", repr(function))
-        trio.lowlevel.spawn_system_task(self._run, errand, name=f"{name} for asyncio", context=copy_context())
-        return errand
+        trio.lowlevel.spawn_system_task(self._run, guest_task, name=f"{name} for asyncio", context=copy_context())
+        return guest_task
 
-    async def run(self, function: Callable[[Errand[T]], Awaitable[T]], deadline: float = float("inf")) -> T:
+    async def run(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = float("inf")) -> T:
         """Run a function in Trio and return its result, or raise its error. Called from asyncio.
 
         Cancellation is passed on to the function, waits until it has ended, and takes precedence over its outcome.
         """
-        errand = self.start(function, deadline)
-        cancelled = await errand.wait()
+        guest_task = self.start(function, deadline)
+        cancelled = await guest_task.wait()
         if cancelled is not None:
             raise cancelled
-        return errand.result()
+        return guest_task.result()
 
-    async def _run(self, errand: Errand[Any]) -> None:
-        await errand.run()
-        self._errands.discard(errand)
+    async def _run(self, guest_task: GuestTask[Any]) -> None:
+        await guest_task.run()
+        self._guest_tasks.discard(guest_task)
 
     def _start(self) -> None:
         handler = signal.getsignal(signal.SIGINT)
@@ -245,16 +245,16 @@ class Guest:
                 host_uses_signal_set_wakeup_fd=True,
             )
         except RuntimeError as error:
-            raise RuntimeError(f"rpcnet.ext.asyncio cannot start in this thread: {_obstacle()}") from error
+            raise RuntimeError(f"rpcnet.ext.asyncio cannot start in this thread: {_why_trio_is_running()}") from error
         if signal.getsignal(signal.SIGINT) is not handler:
             signal.signal(signal.SIGINT, handler)
 
     def _ended(self, outcome: Outcome[None]) -> None:
         if isinstance(outcome, Error):
             self._crash = outcome.error
-        for errand in tuple(self._errands):
-            errand.finish(Error(_crashed(self._crash) if self._crash else _closed()))
-        self._errands.clear()
+        for guest_task in tuple(self._guest_tasks):
+            guest_task.finish(Error(_crashed(self._crash) if self._crash else _closed()))
+        self._guest_tasks.clear()
         self._end.set_result(None)
         if _here.guest is self:
             _here.guest = None
@@ -285,7 +285,7 @@ class _Here(threading.local):
 _here = _Here()
 
 
-def _obstacle() -> str:
+def _why_trio_is_running() -> str:
     """Return the reason why Trio already runs in this thread."""
     if _here.guest is not None:
         return "an earlier asyncio loop was closed while a block was open in it"

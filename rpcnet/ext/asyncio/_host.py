@@ -119,7 +119,7 @@ class HostIterator(Generic[T]):
         iterator = aiter(self._values)
         try:
             async for value in iterator:
-                self._tell(Value(value))
+                self._set_answer(Value(value))
                 await self._wanted.wait()
                 self._wanted.clear()
         finally:
@@ -132,8 +132,8 @@ class HostIterator(Generic[T]):
     def _end(self, task: asyncio.Task[None]) -> None:
         error = CallCancelled("the asyncio task was cancelled") if task.cancelled() else task.exception()
         self._ended.set()
-        self._tell(Error(error or StopAsyncIteration()))
+        self._set_answer(Error(error or StopAsyncIteration()))
 
-    def _tell(self, answer: Outcome[T]) -> None:
+    def _set_answer(self, answer: Outcome[T]) -> None:
         self._answer = answer
         self._answered.set()

@@ -20,7 +20,7 @@ import trio
 
 from rpcnet._util.blocks import AsyncOnlyStream
 
-from ._guest import Errand, Guest
+from ._guest import Guest, GuestTask
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._deadline = deadline
         self._leave = trio.Event()
         self._error: Exception | None = None
-        self._errand: Errand[None] | None = None
+        self._guest_task: GuestTask[None] | None = None
         self._task: asyncio.Task[Any] | None = None
         self._value: T | None = None
         self._is_interrupted = False
@@ -60,28 +60,28 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._task = asyncio.current_task()
         guest = self._guest = await Guest.acquire() if self._guest is None else self._guest.keep()
         try:
-            self._errand = errand = guest.start(self._stay, self._deadline())
-            await errand.reported()
+            self._guest_task = guest_task = guest.start(self._hold_open, self._deadline())
+            await guest_task.reported()
         except BaseException:
             await guest.release()
             raise
-        errand.when_over = self._interrupt
+        guest_task.on_done = self._interrupt
         return self._show(self._value, guest)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
         """Exit the block in Trio, and wait for that."""
-        if self._errand is None or self._guest is None:
+        if self._guest_task is None or self._guest is None:
             raise RuntimeError("the block was not entered")
         try:
-            return await self._end(self._errand, error)
+            return await self._end(self._guest_task, error)
         finally:
             await self._guest.release()
 
-    async def _stay(self, errand: Errand[None]) -> None:
+    async def _hold_open(self, guest_task: GuestTask[None]) -> None:
         async with self._make() as self._value:
-            errand.report()
+            guest_task.report()
             await self._leave.wait()
             if self._error is not None:
                 raise self._error
@@ -91,28 +91,28 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             self._is_interrupted = True
             self._task.cancel("the block has ended by itself")
 
-    async def _end(self, errand: Errand[None], error: BaseException | None) -> bool:
-        errand.when_over = bool
+    async def _end(self, guest_task: GuestTask[None], error: BaseException | None) -> bool:
+        guest_task.on_done = bool
         if self._is_interrupted:
-            return self._explain(errand, error)
+            return self._explain(guest_task, error)
         if error is None or isinstance(error, Exception):
             self._error = error
             self._leave.set()
         else:
-            errand.cancel()
-        cancelled = await errand.wait()
-        failure = errand.failure
+            guest_task.cancel()
+        cancelled = await guest_task.wait()
+        failure = guest_task.failure
         if failure is not None and failure is not error and not isinstance(failure, asyncio.CancelledError):
             raise failure
         if cancelled is not None:
             raise cancelled
         return isinstance(error, Exception) and failure is None
 
-    def _explain(self, errand: Errand[None], error: BaseException | None) -> bool:
+    def _explain(self, guest_task: GuestTask[None], error: BaseException | None) -> bool:
         """End a block that was interrupted because the Trio block has ended. Its error replaces the cancellation."""
         task, is_cancelled = asyncio.current_task(), isinstance(error, asyncio.CancelledError)
         if task is not None and task is self._task and task.uncancel() and is_cancelled:
             return False  # another cancellation was requested, too
-        if errand.failure is not None:
-            raise errand.failure
+        if guest_task.failure is not None:
+            raise guest_task.failure
         return is_cancelled

@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rpcnet._core.calls.framing import FrameKind, FrameReader, encode_frame
-from rpcnet._core.cbor import Room
+from rpcnet._core.cbor import MessageSizer
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method, read_description
@@ -186,7 +186,7 @@ def test_long_strings_are_sent_without_a_copy(size: int) -> None:
 
 def test_other_objects_cannot_be_written() -> None:
     with pytest.raises(cbor2.CBOREncodeError, match="cannot encode type <class 'object'>"):
-        Room(1000).encode([object()])
+        MessageSizer(1000).encode([object()])
 
 
 def test_text_that_looks_like_a_place_for_an_array_is_only_text() -> None:

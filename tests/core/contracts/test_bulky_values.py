@@ -14,7 +14,7 @@ import pytest
 
 import rpcnet
 from rpcnet._core.bulky import Bulky
-from rpcnet._core.cbor import Room, TooLarge
+from rpcnet._core.cbor import MessageSizer, TooLarge
 from rpcnet._core.contracts import conversion, values
 from rpcnet._core.contracts.copies import OuterCopy
 from rpcnet._core.contracts.values import MethodCodec, compile_method
@@ -119,9 +119,9 @@ def test_a_truncated_bulky_message_is_invalid() -> None:
 
 
 def test_arrays_count_when_a_part_of_a_message_is_measured() -> None:
-    assert 1200 < Room(2000).size_of([np.zeros(600, np.uint8)] * 2) < 1250
+    assert 1200 < MessageSizer(2000).size_of([np.zeros(600, np.uint8)] * 2) < 1250
     with pytest.raises(TooLarge):
-        Room(1000).size_of([np.zeros(600, np.uint8)] * 2)
+        MessageSizer(1000).size_of([np.zeros(600, np.uint8)] * 2)
 
 
 MEGABYTE = bytes(1 << 20)

@@ -35,7 +35,7 @@ class Holder:
 
 
 class Member(KeyRingSync):
-    """A desk that remembers whose it is."""
+    """A KeyRingSync that knows the name of its node."""
 
     def __init__(self, name: str, *keys: GossipKey, cluster: str = "prod") -> None:
         super().__init__(Holder(KeyRing(keys or (FIRST,))), cluster, name)
@@ -68,11 +68,11 @@ def test_the_asking_node_adopts_a_newer_ring() -> None:
 
 
 def test_a_listing_contains_the_number_of_changes_but_no_secret() -> None:
-    desk = Member("a")
-    desk.change(desk.ring.install(SECOND))
-    assert desk.listing().changes == 1
-    assert [entry.key_id for entry in desk.listing().keys] == [one.key_id for one in desk.ring.keys]
-    assert FIRST.secret.hex() not in repr(desk.listing())
+    ring_sync = Member("a")
+    ring_sync.change(ring_sync.ring.install(SECOND))
+    assert ring_sync.listing().changes == 1
+    assert [entry.key_id for entry in ring_sync.listing().keys] == [one.key_id for one in ring_sync.ring.keys]
+    assert FIRST.secret.hex() not in repr(ring_sync.listing())
 
 
 def test_the_asking_node_sends_its_newer_ring() -> None:

@@ -29,11 +29,11 @@ async def test_a_ring_with_too_many_changes_ignores_its_file(
     files.write(keys=f"{GOSSIP_KEY}\n{OTHER_KEY}\n")
     await trio.sleep(2)
     exchange.look()
-    assert len(exchange.desk.ring.keys) == 2
-    exchange.desk._take(exchange.desk.ring, MAX_CHANGES)
+    assert len(exchange.ring_sync.ring.keys) == 2
+    exchange.ring_sync._take(exchange.ring_sync.ring, MAX_CHANGES)
     files.write(keys=GOSSIP_KEY)
     await trio.sleep(2)
     with caplog.at_level(logging.WARNING, "rpcnet.security"):
         exchange.look()
-    assert len(exchange.desk.ring.keys) == 2
+    assert len(exchange.ring_sync.ring.keys) == 2
     assert "restart the cluster to change it again" in caplog.text

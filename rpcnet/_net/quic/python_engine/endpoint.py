@@ -140,7 +140,7 @@ class AioquicEndpoint(QuicEndpoint):
                 self._port.send([(answer, source)])
         else:
             self._count.refused += 1
-            self._turn_away(data, source, now, is_patient=verdict is Verdict.DELAY)
+            self._refuse_connection(data, source, now, is_patient=verdict is Verdict.DELAY)
 
     def _begin(self, cid: bytes, data: bytes, source: Address, now: float, original: bytes | None) -> None:
         max_bytes = self._port.max_datagram_bytes(source[0])
