@@ -77,7 +77,9 @@ async def test_a_cluster_can_be_formed_and_followed_over_ipv4_and_ipv6(bind: str
             await a.registry.wait_for(2)
             async with rpcnet.connect_cluster([b.address], security=security()) as client:
                 await client.registry.wait_for(2)
-                assert {await client.stub(Peer).who() for _ in range(20)} == {"a", "b"}
+                answered = set()
+                while answered != {"a", "b"}:  # on a slow machine, a node may be avoided for the lag of its event loop
+                    answered.add(await client.stub(Peer).who())
                 assert [info.address for info in client.registry.nodes()] == [a.address, b.address]
 
 
