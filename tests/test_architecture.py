@@ -55,7 +55,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("rpcnet._assembly", "rpcnet._builtin", "rpcnet._dashboard"),
     ),
     ("rpcnet",),  # the facade: rpcnet/__init__.py
-    ("rpcnet._simulator", "rpcnet._prometheus", "rpcnet.ext"),
+    ("rpcnet._simulator", "rpcnet._prometheus", "rpcnet._json", "rpcnet.ext"),
     ("rpcnet.testing", "rpcnet.cli"),
     ("rpcnet.__main__",),
 )
@@ -69,7 +69,12 @@ TASKS = frozenset(
     }
 )
 QUIC_FILES = "rpcnet/_net/quic/*.py"
-ASYNCIO_FILES = ("rpcnet/_handlers/asyncio_handlers.py", "rpcnet/ext/asyncio/*.py", "rpcnet/ext/mdns.py")
+ASYNCIO_FILES = (
+    "rpcnet/_handlers/asyncio_handlers.py",
+    "rpcnet/ext/asyncio/*.py",
+    "rpcnet/ext/mdns.py",
+    "rpcnet/ext/gateway/*.py",
+)
 FORBIDDEN_EVERYWHERE = frozenset({"asyncio", "trio_asyncio"})
 FORBIDDEN_IN_CORE = frozenset(
     {
