@@ -19,6 +19,8 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from .turns import Turns
+
 log = logging.getLogger("rpcnet.rpc")
 _ARMED_FOR = 60.0
 _QUIET_FOR = 60.0
@@ -45,6 +47,8 @@ class LoopWatch:
     """Returns the methods that have had a thread since a time."""
     armed_until: float = _NEVER
     """Until when each handler is to be measured separately."""
+    turns: Turns = attrs.field(factory=Turns)
+    """Keeps long steps of resumed handlers apart."""
     _blocked_at: float = _NEVER
     _reported: dict[str, float] = attrs.field(factory=dict)
     _unreported: dict[str, int] = attrs.field(factory=dict)

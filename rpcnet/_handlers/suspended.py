@@ -16,6 +16,7 @@ from rpcnet.service import Kind, Shape
 from .handlers import Handler
 from .loop_watch import LoopWatch
 from .shedding import Shedder
+from .turns import LONG_STEP
 
 _NEARLY_ALL = 0.9
 """A caller's cancellation can arrive just before the deadline; after this share of the time, it counts as a timeout."""
@@ -40,7 +41,7 @@ class Suspended:
 def drive(suspended: Suspended, watch: LoopWatch) -> Generator[Any, Any, object]:
     """Run a suspended coroutine to its end, in its context and inside the current task, starting with its trap."""
     run, clock, limit, trap = suspended.context.run, watch.clock, watch.limit, suspended.trap
-    ended = clock()
+    call, turns, ended = suspended.call, watch.turns, clock()
     driven = cast("Generator[Any, Any, object]", suspended.coroutine)  # `abandoning` looks for this variable by name
     while True:
         try:
@@ -50,6 +51,8 @@ def drive(suspended: Suspended, watch: LoopWatch) -> Generator[Any, Any, object]
             argument: Any = error
         else:
             step, argument = driven.send, resumed
+            if call.number in turns.methods and not (call.scope is not None and call.scope.cancel_called):
+                yield from turns.wait().__await__()
         begun = clock()
         if begun - ended > suspended.longest_wait:  # noqa: PLR1730 - max() takes twice as long
             suspended.longest_wait = begun - ended
@@ -60,6 +63,8 @@ def drive(suspended: Suspended, watch: LoopWatch) -> Generator[Any, Any, object]
         finally:
             ended = clock()
             suspended.loop_seconds += ended - begun
+            if ended - begun > LONG_STEP:
+                turns.on_long_step(call.number)
             if ended - begun > limit:
                 watch.on_step(suspended.handler.definition.full_name, begun)
 

@@ -163,9 +163,7 @@ def test_at_three_times_its_capacity_a_node_answers_in_time_and_refuses_the_rest
             await during.offer(getattr(stub, method), SECONDS[method], 3 * CAPACITY, 900)
             assert len(during.answered) >= 0.85 * CAPACITY * (trio.current_time() - begun)
             assert during.late < 0.05 * 900
-            # Handlers that compute after a wait are resumed together, and the node reads nothing until all are done.
-            early = TIMEOUT * (0.75 if method == "wait_and_compute" else 0.25)
-            assert sum(seconds < early for seconds in during.refused) > 0.9 * len(during.refused)
+            assert sum(seconds < TIMEOUT / 4 for seconds in during.refused) > 0.9 * len(during.refused)
             assert work.begun <= 900 - len(during.refused)
             assert server.statistics().shed_calls >= len(during.refused)
             await after.offer(getattr(stub, method), SECONDS[method], CAPACITY / 2, 40)

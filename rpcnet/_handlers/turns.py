@@ -1,0 +1,45 @@
+"""Lets handlers that compute after a wait take turns, so that the node reads its port between them.
+
+The rules of this file:
+
+* Trio runs all tasks that are ready before it looks at a socket again. So a hundred handlers that wake together and
+  compute for 50 ms each would stop the node for five seconds: it would neither refuse a call nor answer a probe.
+* After a long step of a handler, the next step of a method that has just had one first gives the port a few turns of
+  the scheduler. Such handlers wait for each other in the order in which they woke. Other methods never wait.
+"""
+
+from __future__ import annotations
+
+import trio
+
+LONG_STEP = 0.002
+"""Seconds above which a step is long. Reading the port costs little beside that."""
+PAUSE_TURNS = 4
+"""Turns of the scheduler that it takes to read a probe and answer it."""
+
+
+class Turns:
+    """The queue of the handlers that are about to compute."""
+
+    def __init__(self) -> None:
+        self.methods: set[int] = set()
+        """The numbers of the methods whose handlers must call :meth:`wait` before a step."""
+        self._lock = trio.StrictFIFOLock()
+        self._needs_pause = False
+
+    def on_long_step(self, method: int) -> None:
+        """Record that a handler of a method has occupied the event loop for longer than ``LONG_STEP``."""
+        self.methods.add(method)
+        self._needs_pause = True
+
+    async def wait(self) -> None:
+        """Wait until a handler may take its next step. It cannot be cancelled."""
+        if not self._needs_pause and not self._lock.locked():
+            self.methods.clear()
+            return
+        with trio.CancelScope(shield=True):  # the handler has a value to receive, or a cancellation of its own
+            async with self._lock:
+                if self._needs_pause:
+                    for _ in range(PAUSE_TURNS):
+                        await trio.lowlevel.checkpoint()
+                    self._needs_pause = False
