@@ -75,6 +75,16 @@ def alias_value(annotation: Any, *, include_extras: bool = False) -> Any:
         raise Unsupported(f"the value of {alias.__name__} cannot be read: {error}") from None
 
 
+def unspecified(parameter: Any) -> Any:
+    """Return what a type variable of a class stands for if no type is given, as in pydantic."""
+    if hasattr(parameter, "has_default") and parameter.has_default():
+        return parameter.__default__
+    constraints = getattr(parameter, "__constraints__", ())
+    if constraints:
+        return typing.Union[constraints]  # noqa: UP007 - computed
+    return getattr(parameter, "__bound__", None) or Any
+
+
 def filled(annotation: Any, types_of: Mapping[Any, Any]) -> Any:
     """Replace the type variables in an annotation."""
     if isinstance(annotation, typing.TypeVar):

@@ -6,9 +6,10 @@ The rules of this file:
   the error names the place.
 * :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
   classes and aliases that contain themselves.
-* The members of a union must have different Python types, because the type of a value selects the member.
-* A container without the types of its content, such as ``dict``, contains ``Any``. As a key or in a set, ``Any`` is one
-  of the plain types.
+* The members of a union must have different Python types, because the type of a value selects the member. Several
+  lists become one list of a union, with a constraint that its items fit one of them.
+* A container or generic class without the types of its content, such as ``dict``, contains ``Any``. As a key or in a
+  set, ``Any`` is one of the plain types. ``object`` means ``Any``.
 * A stream is not a value: it can only be one parameter or the result, and its items are values.
 """
 
@@ -31,9 +32,9 @@ import attrs
 
 from rpcnet.errors import ConfigError
 
-from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, without_alias
+from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
 from .arrays import TypedArray, read_array_type
-from .constraints import with_constraints
+from .constraints import Constraint, with_constraints
 from .fields import Field, Unsupported, read_fields, type_hints
 from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from .text_types import text_type
@@ -136,10 +137,8 @@ _FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, 
 """The types of values for which the factory of a ``defaultdict`` is evident."""
 
 _INSTEAD = {
-    "builtins.object": "write Any for plain data, or a union of the classes",
     "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
     "pydantic.types.Secret": "write SecretStr or SecretBytes",
-    "pydantic.networks.NameEmail": "write EmailStr, and send the name beside it",
 }
 """What to write for classes that FastAPI accepts."""
 
@@ -151,6 +150,8 @@ def strip(annotation: Any) -> Any:
     while True:
         if annotation is None:
             return type(None)
+        if annotation is object:
+            return Any
         if isinstance(annotation, typing.NewType):
             annotation = annotation.__supertype__
         elif typing.get_origin(annotation) is typing.Annotated:
@@ -251,7 +252,7 @@ def _describe_class(cls: type) -> Description:
     if _is_class(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            raise Unsupported(f"specify its types, as in {cls.__name__}[{', '.join(['str'] * len(parameters))}]")
+            return _describe_generic(cls, tuple(map(unspecified, parameters)))
         return Description(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
@@ -335,7 +336,7 @@ def union_members(union: Any) -> list[Any]:
 
     Literals that the type of a value cannot tell apart are joined, without the values that another member accepts.
     """
-    members = list(_flattened(union, ()))
+    members = _with_one_list(list(_flattened(union, ())))
     literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
     others = [member for member in members if member not in literals]
     kinds = [kind for literal in literals for kind in runtime_types(literal)]
@@ -343,6 +344,32 @@ def union_members(union: Any) -> list[Any]:
         return members
     values = [value for literal in literals for value in describe(literal).arguments if type(value) not in others]
     return [typing.Literal[tuple(values)], *others] if values else others
+
+
+def _with_one_list(members: list[Any]) -> list[Any]:
+    """Join the lists among the members of a union, as in ``str | list[str] | list[int]``."""
+    lists = list(dict.fromkeys(member for member in members if typing.get_origin(member) is list))
+    items = [(*typing.get_args(member), Any)[0] for member in lists]
+    if len(items) < 2:
+        return members
+
+    def check(values: list[Any]) -> list[Any]:
+        found = set(map(type, values))
+        if not any(all(_may_be(item, kind) for kind in found) for item in items):
+            raise ValueError(f"expected {' | '.join(map(show, lists))}, got a list that mixes them")
+        return values
+
+    joined = types.GenericAlias(list, typing.Union[tuple(items)])  # noqa: UP007 - computed
+    return [typing.Annotated[joined, Constraint(tuple(lists), check)], *(one for one in members if one not in lists)]
+
+
+def _may_be(annotation: Any, kind: type) -> bool:
+    """Return whether an annotation has values of a type."""
+    described = describe(annotation)
+    if described.form is Form.UNION:
+        return any(_may_be(member, kind) for member in described.arguments)
+    is_number = (described.type, kind) == (float, int)
+    return described.form is Form.ANY or is_number or issubclass(kind, runtime_types(annotation))
 
 
 def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:

@@ -17,7 +17,7 @@ import logging
 import re
 import types
 import typing
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -85,7 +85,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     function = written(member)
     if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
-    hints = _resolve(function, names, where)
+    hints = _unannotated(function) | _resolve(function, names, where)
     hints |= _constrained(function, names, where)
     result, streams_results = _result(function, hints, where)
     parameters, stream = _parameters(cls, function, hints, where)
@@ -144,11 +144,21 @@ def _resolve(
         raise ConfigError(f"{where}: its annotations cannot be read: {error}") from None
 
 
+def _unannotated(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return what the parameters after ``self`` and the result are without an annotation: plain data, as in FastAPI."""
+    hints: dict[str, Any] = dict.fromkeys([*list(signature_of(function).parameters)[1:], "return"], Any)
+    if inspect.isasyncgenfunction(inspect.unwrap(function)):
+        hints["return"] = AsyncIterator[Any]
+    elif inspect.isgeneratorfunction(inspect.unwrap(function)):
+        hints["return"] = Iterator[Any]
+    return hints
+
+
 def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
     """Return the annotations that have constraints, in themselves or in a default such as ``Field(ge=1)``."""
     parameters = signature_of(function).parameters
     found = {}
-    for name, hint in _resolve(function, names, where, include_extras=True).items():
+    for name, hint in (_unannotated(function) | _resolve(function, names, where, include_extras=True)).items():
         location, parameter = _location(where, name), parameters.get(name)
         declared, default = (None, None) if parameter is None else (parameter.default, default_of(parameter))
         if any(map(is_dependency, (declared, *getattr(hint, "__metadata__", ())))):
@@ -168,8 +178,6 @@ def _location(where: str, name: str) -> str:
 def _result(function: Callable[..., Any], hints: Mapping[str, Any], where: str) -> tuple[Any, bool]:
     """Return the annotation of the result, or of one of its items, and whether it is a stream."""
     location = _location(where, "return")
-    if "return" not in hints:
-        raise ConfigError(f"{location} has no annotation; write -> None if there is none, or -> Any for plain data")
     annotation = hints["return"]
     streams = is_stream(annotation)
     if inspect.isasyncgenfunction(function) and not streams:
@@ -250,8 +258,6 @@ def _parameter(parameter: inspect.Parameter, hints: Mapping[str, Any], where: st
     location = _location(where, parameter.name)
     if parameter.kind in _KIND_RULES:
         raise ConfigError(f"{location}: {_KIND_RULES[parameter.kind]}")
-    if parameter.name not in hints:
-        raise ConfigError(f"{location} has no annotation")
     annotation = hints[parameter.name]
     default = default_of(parameter)
     if is_stream(annotation):

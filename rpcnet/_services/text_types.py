@@ -1,4 +1,4 @@
-"""Classes that are sent as one string: paths, fractions, time zones, IP addresses, URLs and pydantic's secrets."""
+"""Classes that are sent as one string: paths, fractions, time zones, IP addresses, URLs, secrets and the like."""
 
 from __future__ import annotations
 
@@ -49,6 +49,8 @@ def text_type(cls: type) -> TextType | None:
         return TextType(tuple(getattr(ipaddress, f"IPv{number}{_ANY_ADDRESS[name]}") for number in (4, 6)), cls)
     if library == "pydantic" and name in _SECRETS:
         return TextType((cls,), cls, operator.methodcaller("get_secret_value"), _SECRETS[name], is_secret=True)
+    if library == "pydantic" and name == "NameEmail":
+        return TextType((cls,), functools.partial(_read_name_email, cls), _write_name_email)
     return TextType((cls,), cls) if is_text_class(cls) else None
 
 
@@ -56,6 +58,22 @@ def _read_fraction(cls: type, text: str) -> Any:
     if len(text) > _MAX_FRACTION_LENGTH:
         raise ValueError("too long")
     return cls(*map(int, text.split("/", 1)))  # the class itself would expand "1e999999999"
+
+
+def _read_name_email(cls: Any, text: str) -> Any:
+    name, separator, email = text.removesuffix(">").rpartition(" <")
+    if not separator or not text.endswith(">") or "\r" in name or "\n" in name:
+        raise ValueError("expected a name and an address, on one line")
+    if importlib.import_module("pydantic").validate_email(email)[1] != email:
+        raise ValueError("the address is not in its normal form")
+    return cls(name, email)
+
+
+def _write_name_email(value: Any) -> str:
+    text = f"{value.name} <{value.email}>"
+    if _read_name_email(type(value), text) != value:
+        raise ValueError("the address is not valid")
+    return text
 
 
 @functools.cache

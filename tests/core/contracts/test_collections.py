@@ -8,6 +8,7 @@ import re
 import sys
 import uuid
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Sequence
 from fractions import Fraction
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo
@@ -149,13 +150,11 @@ def test_a_time_in_a_repeated_hour_keeps_its_instant_and_its_clock_time(fold: in
 @pytest.mark.parametrize(
     ("annotation", "advice"),
     [
-        (object, "write Any"),
         (re.Pattern, "write str"),
         (re.Pattern[str], "write str"),
         (pydantic.Secret[int], "write SecretStr"),
-        (pydantic.NameEmail, "write EmailStr"),
         (defaultdict[str, Color], "write dict"),
-        (list[int] | list[str], r"as in list\[int \| str\]"),
+        (list[int] | Sequence[str], r"as in list\[int \| str\]"),
     ],
 )
 def test_the_error_says_what_to_write_instead(annotation: Any, advice: str) -> None:

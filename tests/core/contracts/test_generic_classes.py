@@ -110,9 +110,7 @@ def test_a_schema_names_the_types_of_a_generic_class() -> None:
 @pytest.mark.parametrize(
     ("annotation", "problem"),
     [
-        (Page, "here: Page is not supported: specify its types, as in Page[str]"),
-        (Entry, "here: Entry is not supported: specify its types, as in Entry[str, str]"),
-        (Page[object], "here, field Page.items: object is not supported"),
+        (Page[complex], "here, field Page.items: complex is not supported"),
         (Pages[int], "Pages[int] is not supported: it derives from Page[list[~T]]; a generic class must keep the type"),
         (Growing[int], "its type arguments nest too deep; a class must contain itself with the same arguments"),
         (generic(Callback, [int]), "the parameters of a generic class must be single types"),

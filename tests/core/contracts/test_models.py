@@ -269,9 +269,8 @@ class Dangling(pydantic.BaseModel):
     ("annotation", "problem"),
     [
         (Dangling, "Dangling names something that is not defined at module level"),
-        (Box, r"specify its types, as in Box\[str\]"),
         (set[BookModel], "the elements of a set must be hashable"),
-        (Box[object], r"field Box\[object\].content: object is not supported"),
+        (Box[complex], r"field Box\[complex\].content: complex is not supported"),
     ],
 )
 def test_a_model_that_cannot_be_sent_is_rejected_when_declared(annotation: Any, problem: str) -> None:

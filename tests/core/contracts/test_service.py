@@ -243,7 +243,7 @@ class Signatures:
 
     async def a_list_of_streams(self) -> list[AsyncIterator[int]]: ...  # type: ignore[empty-body]
 
-    async def an_unsupported_item(self) -> AsyncIterator[object]:
+    async def an_unsupported_item(self) -> AsyncIterator[complex]:
         yield 1
 
     def plain(self, pages: AsyncIterator[bytes]) -> None: ...
@@ -255,10 +255,6 @@ class Signatures:
     async def maybe_a_stream(self, pages: AsyncIterator[bytes] | None) -> None: ...
 
     async def stream(self, pages: AsyncIterator[complex]) -> None: ...
-
-    async def no_result(self): ...  # type: ignore[no-untyped-def]
-
-    async def no_annotation(self, job) -> None: ...  # type: ignore[no-untyped-def]
 
     async def variadic(self, *jobs: int) -> None: ...
 
@@ -276,7 +272,7 @@ class Signatures:
 
     async def unsupported(self, path: complex) -> None: ...
 
-    async def unsupported_result(self) -> list[object]:
+    async def unsupported_result(self) -> list[complex]:
         return []
 
     async def nonsense(self, job: 1 + None) -> None: ...  # type: ignore[valid-type]
@@ -323,7 +319,7 @@ class Signatures:
             "a_list_of_streams",
             "S.a_list_of_streams: the result: AsyncIterator[int] is not supported: a stream must be",
         ),
-        ("an_unsupported_item", "S.an_unsupported_item: the result: object is not supported: the only classes"),
+        ("an_unsupported_item", "S.an_unsupported_item: the result: complex is not supported: the only classes"),
         ("plain", "S.plain: parameter 'pages': a plain def runs in a thread; write Iterator[bytes], or async def"),
         ("two_streams", "S.two_streams: parameter 'lines': 'pages' is already a stream, and only one is allowed"),
         ("stream_with_default", "S.stream_with_default: parameter 'pages': a stream cannot have a default"),
@@ -335,8 +331,6 @@ class Signatures:
             "stream",
             "S.stream: parameter 'pages': complex is not supported: the only classes that can be sent",
         ),
-        ("no_result", "S.no_result: the result has no annotation; write -> None if there is none"),
-        ("no_annotation", "S.no_annotation: parameter 'job' has no annotation"),
         ("variadic", "S.variadic: parameter 'jobs': *args is not supported; take a list"),
         ("keywords", "S.keywords: parameter 'jobs': **kwargs is not supported; take a dict"),
         ("positional", "S.positional: parameter 'job': positional-only parameters are not supported; remove the '/'"),
@@ -348,7 +342,7 @@ class Signatures:
             "unsupported",
             "S.unsupported: parameter 'path': complex is not supported: the only classes that can be sent",
         ),
-        ("unsupported_result", "S.unsupported_result: the result: object is not supported: the only classes"),
+        ("unsupported_result", "S.unsupported_result: the result: complex is not supported: the only classes"),
         ("nonsense", "S.nonsense: its annotations cannot be read"),
     ],
 )
@@ -485,14 +479,11 @@ def test_supported_annotations_are_accepted(annotation: Any) -> None:
 
 REFUSED: list[tuple[Any, str]] = [
     (
-        object,
-        "here: object is not supported: the only classes that can be sent are attrs classes, dataclasses, enums, named",
+        complex,
+        "here: complex is not supported: the only classes that can be sent are attrs classes, dataclasses, enums",
     ),
-    (complex, "here: complex is not supported: the only classes"),
-    (complex, "here: complex is not supported: the only classes"),
     (Odd, "here: Odd is not supported: the value of Odd.RED must be a str or an int"),
     (Nothing, "here: Nothing is not supported: an enum needs members"),
-    (Box, "here: Box is not supported: specify its types, as in Box[str]"),
     (Point3D, "here: Point3D is not supported: it derives from a named tuple, and may have data of its own"),
     (Untold, "here: Untold is not supported: Untold.x has no annotation"),
     (Lost, "here: Lost is not supported: Lost names 'NotThere', which is not defined at module level"),
@@ -505,20 +496,20 @@ REFUSED: list[tuple[Any, str]] = [
     (collections.ChainMap[int, int], "is not supported: generic types other than list"),
     (Literal[1j], "a Literal holds None, bool, int, str, bytes or members of enums, not 1j"),
     (Literal[Color.RED, "red"], "two of its values are sent alike, because a member of an enum is sent as its value"),
-    (list[dict[str, object]], "here: object is not supported"),
+    (list[dict[str, complex]], "here: complex is not supported"),
     (Holder, "here, field Holder.paths: complex is not supported"),
     (list[Holder] | None, "here, field Holder.paths: complex is not supported"),
     (Untyped, "here: Untyped is not supported: Untyped.anything has no annotation"),
     (Dangling, "here: Dangling is not supported: Dangling names 'NotThere', which is not defined at module level"),
-    (list[int] | list[str], "list[int] and list[str] cannot be distinguished: both are list"),
+    (list[int] | Sequence[str], "list[int] and Sequence[str] cannot be distinguished: both are list"),
     (tuple[int, ...] | Sequence[int], "cannot be distinguished: both are tuple"),
     (dict[list[int], int], "here: list[int] is not supported: a dict's key must be a scalar"),
     (dict[None, int], "here: None is not supported: a dict's key must be a scalar"),
-    (dict[object, int], "here: object is not supported: the only classes"),
+    (dict[complex, int], "here: complex is not supported: the only classes"),
     (set[list[int]], "here: list[int] is not supported: the elements of a set must be hashable"),
     (set[Summary], "here: Summary is not supported: the elements of a set must be hashable"),
     (set[tuple[int, Any]], "the elements of a set must be hashable"),
-    (set[object], "here: object is not supported: the only classes"),
+    (set[complex], "here: complex is not supported: the only classes"),
 ]
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
+import dataclasses
 import enum
 import fractions
 import functools
@@ -22,6 +24,7 @@ import numpy as np
 import pydantic
 import pytest
 import trio
+import typing_extensions
 from _contracts import LIMIT, codec, round_trip
 from pydantic import Field, IPvAnyAddress, SecretBytes, SecretStr
 from typing_extensions import ReadOnly, TypedDict
@@ -73,6 +76,11 @@ ORDINARY = [
     (collections.defaultdict[str, int], collections.defaultdict(int, a=1)),
     (collections.Counter[str], collections.Counter("a")),
     (fractions.Fraction, fractions.Fraction(1, 3)),
+    (object, {"a": [1]}),
+    (list[int] | list[str], ["a"]),
+    (str | list[str] | list[int] | list[list[int]], [[1], []]),
+    (list[float] | list[Path] | None, []),
+    (pydantic.NameEmail, pydantic.NameEmail("Lovelace, Ada <1>", "ada@example.org")),
     (Film, {"title": "a"}),
 ]
 
@@ -92,6 +100,82 @@ def test_a_model_may_have_fields_of_ordinary_types() -> None:
     model = pydantic.create_model("Everything", **dict(list(fields.items())[:-1]))
     sent = model(**{name: value for name, (_, value) in zip(model.model_fields, ORDINARY, strict=False)})
     assert round_trip(model, sent) == sent
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (list[int] | list[str], [1, "a"]),
+        (list[int | None] | list[str], [None, "a"]),
+        (list[int] | list[str], [1.5]),
+        (pydantic.NameEmail, pydantic.NameEmail("Ada", "nobody")),
+        (pydantic.NameEmail, pydantic.NameEmail("Ada", "ada@EXAMPLE.org")),
+        (pydantic.NameEmail, pydantic.NameEmail("Ada\r\nBcc: eve", "ada@example.org")),
+        (pydantic.NameEmail, pydantic.NameEmail("Ada", "x <ada@example.org")),
+        (object, 1j),
+    ],
+    ids=repr,
+)
+def test_what_fastapi_rejects_is_rejected(annotation: Any, value: Any) -> None:
+    with pytest.raises(InvalidArgument):
+        round_trip(annotation, value)
+
+
+def test_a_list_of_floats_beside_another_list_accepts_integers() -> None:
+    assert round_trip(list[int] | list[float], [1, 2.5]) == [1, 2.5]
+
+
+Anything = typing.TypeVar("Anything")
+Number = typing.TypeVar("Number", bound=int)
+Name = typing.TypeVar("Name", str, bytes)
+Text = typing_extensions.TypeVar("Text", default=str)
+
+
+class Reply(pydantic.BaseModel, typing.Generic[Anything, Number, Name, Text]):
+    data: list[Anything]
+    count: Number
+    name: Name
+    text: Text
+
+
+@dataclasses.dataclass
+class PlainReply(typing.Generic[Anything, Number, Name, Text]):
+    data: list[Anything]
+    count: Number
+    name: Name
+    text: Text
+
+
+@pytest.mark.parametrize("cls", [Reply, PlainReply])
+def test_a_generic_class_without_its_types_has_the_widest_that_its_variables_allow(cls: Any) -> None:
+    sent = cls(data=[1, {"a": None}], count=2, name=b"n", text="t")
+    assert round_trip(cls, sent) == sent
+    for field in ("count", "name", "text"):
+        wrong = copy.copy(sent)
+        vars(wrong)[field] = 1.5
+        with pytest.raises(InvalidArgument, match=field):
+            round_trip(cls, wrong)
+
+
+def test_a_missing_annotation_means_plain_data() -> None:
+    @service
+    class Untyped:
+        @rpc
+        async def root(self, query=None):
+            return {"query": query}
+
+        @rpc
+        def rows(self):
+            yield 1
+
+        @rpc
+        async def news(self):
+            yield 1
+
+    methods = definition_of(Untyped).methods
+    assert [methods["root"].parameters[0].annotation, *(method.result for method in methods.values())] == [Any] * 4
+    assert [method.shape.streams_results for method in methods.values()] == [True, False, True]
+    assert [method.kind for method in methods.values()] == [Kind.ASYNC, Kind.ASYNC, Kind.THREAD]
 
 
 @pytest.mark.slow
