@@ -20,7 +20,7 @@ import attrs
 import trio
 import trio.testing
 
-from rpcnet._assembly.node_parts import NodeParts
+from rpcnet._assembly.node import NodeAssembly
 from rpcnet._core.detector.detector import DetectorMachine
 from rpcnet._core.membership.swim import SwimMachine
 from rpcnet._tasks.membership import MembershipTask
@@ -34,7 +34,7 @@ __all__ = ["Injected", "Supervision"]
 
 _PAUSE = 4.0
 _WORKER = "rpcnet._handlers.dispatch.Dispatcher._work"
-_SUPERVISE = NodeParts._supervise.__code__  # noqa: SLF001 - identifies supervised tasks
+_SUPERVISE = NodeAssembly._supervise.__code__  # noqa: SLF001 - identifies supervised tasks
 
 
 class Injected(Exception):

@@ -34,13 +34,6 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists the same names
     # isort: off
-    from ._assembly.broadcaster import QueryAnswers as QueryAnswers
-    from ._assembly.keys import (
-        ClusterKeys as ClusterKeys,
-        KeyReport as KeyReport,
-        KeyUse as KeyUse,
-        NodeKeys as NodeKeys,
-    )
     from ._builtin.admin_contract import (
         Admin as Admin,
         EventReport as EventReport,
@@ -50,6 +43,13 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
         NodeReport as NodeReport,
         QueryReport as QueryReport,
         RttReport as RttReport,
+    )
+    from ._builtin.broadcaster import QueryAnswers as QueryAnswers
+    from ._builtin.keys import (
+        ClusterKeys as ClusterKeys,
+        KeyReport as KeyReport,
+        KeyUse as KeyUse,
+        NodeKeys as NodeKeys,
     )
     from ._clients.middleware import ClientAttempt as ClientAttempt, ClientCall as ClientCall
     from ._clients.nursery import ClusterNursery as ClusterNursery, RemoteTask as RemoteTask
@@ -178,8 +178,8 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     )
 
 _HOMES: dict[str, tuple[str, ...]] = {
-    "_assembly.broadcaster": ("QueryAnswers",),
-    "_assembly.keys": ("ClusterKeys", "KeyReport", "KeyUse", "NodeKeys"),
+    "_builtin.broadcaster": ("QueryAnswers",),
+    "_builtin.keys": ("ClusterKeys", "KeyReport", "KeyUse", "NodeKeys"),
     "_builtin.admin_contract": (
         "Admin",
         "EventReport",
@@ -215,8 +215,6 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_util.middleware": ("Call", "Middleware", "Proceed"),
     "_net.security.identity": ("Security",),
     "_net.seeds.seed_sources": ("SeedSource",),
-    "_assembly.node": (),  # imported by `Node()`; through this table, so that public classes get their path
-    "_assembly.server": (),  # imported by `Server()`
     "call": ("Peer", "ServerCall", "current_call"),
     "client": ("ClusterClient",),
     "cluster_connection": ("connect_cluster",),
@@ -314,6 +312,15 @@ def _collector_paused() -> Iterator[None]:
             gc.enable()
 
 
+def _load(home: str) -> ModuleType:
+    """Import a module of this package, and export the public names of all modules that are loaded now."""
+    with _collector_paused():
+        module = importlib.import_module(f"{__name__}.{home}")
+    for each, names in _HOMES.items():
+        _publish(sys.modules.get(f"{__name__}.{each}"), names)
+    return module
+
+
 if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of rpcnet
     __all__ = sorted(name for names in _HOMES.values() for name in names)  # noqa: PLE0605 - a list
 
@@ -324,10 +331,7 @@ if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute of r
         home = next((home for home, names in _HOMES.items() if name == home or name in names), None)
         if home is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        with _collector_paused():
-            module = importlib.import_module(f"{__name__}.{home}")
-        for each, names in _HOMES.items():  # names of modules that were imported along with it
-            _publish(sys.modules.get(f"{__name__}.{each}"), names)
+        module = _load(home)
         return globals()[name] if name in _HOMES[home] else module  # a module, as in `rpcnet.errors`
 
 

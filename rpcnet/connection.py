@@ -9,8 +9,7 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
-from ._assembly.client_port import ClientParts, ClientSettings, first_to_answer, most_informative, open_client_port
-from ._assembly.common import checked, child
+from ._assembly.client import ClientAssembly
 from ._clients.by_name import MethodsByName
 from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
@@ -19,15 +18,14 @@ from ._clients.targets import Target
 from ._core.balancing.resilience import RetryPolicy
 from ._core.calls.bodies import encode_metadata
 from ._net.addresses import check_setting
-from ._net.environment import current_environment
+from ._net.client_ports import ClientPorts
 from ._net.ports import PortStatistics
 from ._net.quic.endpoint import EndpointStatistics
 from ._net.security.identity import Security
-from ._tasks.lifetime import serving
 from ._util.blocks import Block
+from ._util.checks import checked
 from ._util.middleware import Middleware
 from .config import RpcConfig
-from .errors import Unavailable
 from .selectors import Selector
 
 __all__ = ["Connection", "ConnectionStatistics", "connect"]
@@ -57,7 +55,7 @@ class ConnectionStatistics:
 class Connection:
     """A connection to the server at one address; made by :func:`connect`."""
 
-    def __init__(self, parts: ClientParts, caller: OnePeerCaller, peer: OnePeer, name: str, config: RpcConfig) -> None:
+    def __init__(self, parts: ClientPorts, caller: OnePeerCaller, peer: OnePeer, name: str, config: RpcConfig) -> None:
         self._parts = parts
         self._caller = caller
         self._peer = peer
@@ -192,26 +190,11 @@ def connect(
     """
     check_setting("address", address, is_dialled=True)
     checked("server", server or "", str)
-    settings = ClientSettings.checked(name=name, security=security, config=config, retry=retry, middleware=middleware)
-    return Block(_connected(OnePeer(address, server or ""), settings), "async with rpcnet.connect(...) as connection:")
+    assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
+    return Block(_connected(assembly, OnePeer(address, server or "")), "async with rpcnet.connect(...) as connection:")
 
 
 @asynccontextmanager
-async def _connected(peer: OnePeer, settings: ClientSettings) -> AsyncGenerator[Connection, None]:
-    environment = current_environment()
-    rng = environment.rng()
-    routes, failures, name = await open_client_port([peer.address], settings, environment, rng)
-    if not routes:
-        raise Unavailable(failures[peer.address], never_ran=True)
-    routes = [attrs.evolve(route, name=peer.name) for route in routes]
-    parts = ClientParts(endpoints=[route.endpoint for route in routes])
-
-    async def enter() -> None:
-        winner, refusals = await first_to_answer(routes)
-        if winner is None:
-            raise most_informative([refusals[route] for route in routes])
-        parts.keep_only(winner.endpoint)
-
-    async with serving(parts, enter, name):
-        caller = OnePeerCaller(parts.endpoint, peer, settings.retry, child(rng), settings.middleware, is_patient=True)
-        yield Connection(parts, caller, peer, name, settings.config)
+async def _connected(assembly: ClientAssembly, peer: OnePeer) -> AsyncGenerator[Connection, None]:
+    async with assembly.connect(peer) as caller:
+        yield Connection(assembly.ports, caller, peer, assembly.name, assembly.config)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, TypeVar
+from types import TracebackType
+from typing import TYPE_CHECKING, Self, TypeVar
 
-from ._assembly.lifecycle import Lifecycle, import_late, late_types
+from ._util.blocks import AsyncOnly
+from ._util.late_imports import import_late, late_types
 from ._util.middleware import Middleware
 from .config import NodeConfig
 from .errors import NotFound
@@ -14,10 +16,10 @@ from .events import ClusterEvent, QueryReceived
 from .selectors import Selector
 
 if TYPE_CHECKING:
-    from ._assembly.broadcaster import QueryAnswers
-    from ._assembly.keys import ClusterKeys
     from ._assembly.node import NodeAssembly
+    from ._builtin.broadcaster import QueryAnswers
     from ._builtin.health import HealthState
+    from ._builtin.keys import ClusterKeys
     from ._clients.middleware import ClientCall
     from ._clients.nursery import ClusterNursery
     from ._net.security.identity import Security
@@ -35,15 +37,27 @@ T = TypeVar("T")
 if not TYPE_CHECKING:
     globals().update(
         late_types(
-            "_assembly.node",
-            *("ClientCall", "ClientHost", "ClusterClient", "ClusterKeys", "ClusterMembership", "ClusterNursery"),
-            *("EventStream", "HealthState", "NodeAssembly", "NodeRegistry", "NodeStatistics", "QueryAnswers"),
-            *("Security", "SeedSource", "ServerCall", "WorkerRegistry"),
+            "_builtin.broadcaster.QueryAnswers",
+            "_builtin.keys.ClusterKeys",
+            "_assembly.node.NodeAssembly",
+            "_builtin.health.HealthState",
+            "_clients.middleware.ClientCall",
+            "_clients.nursery.ClusterNursery",
+            "_net.security.identity.Security",
+            "_net.seeds.seeds.SeedSource",
+            "_tasks.subscriptions.EventStream",
+            "call.ServerCall",
+            "client.ClientHost",
+            "client.ClusterClient",
+            "statistics.NodeStatistics",
+            "views.ClusterMembership",
+            "views.NodeRegistry",
+            "views.WorkerRegistry",
         )
     )
 
 
-class Node(Lifecycle):
+class Node(AsyncOnly):
     """One member of a cluster; ``async with`` makes it join and serve, and leave at the end of the block.
 
     Entering binds the port, starts the tasks and contacts the seeds. It returns when the node has joined, or
@@ -105,7 +119,7 @@ class Node(Lifecycle):
     ) -> None:
         # Nearly all of rpcnet comes with this import, and a program that only names the class does not need it. It runs
         # here, and not in __aenter__, because a node that has opened its port must not block the event loop.
-        self._assembly: NodeAssembly = import_late("_assembly.node").NodeAssembly(
+        self._assembly: NodeAssembly = import_late("_assembly.node.NodeAssembly")(
             self,
             name=name,
             bind=bind,
@@ -121,28 +135,51 @@ class Node(Lifecycle):
             snapshot=snapshot,
         )
 
+    def __repr__(self) -> str:
+        """Return the name, and the address if the node was entered."""
+        return f"<rpcnet.{type(self).__name__} {self._assembly.describe()}>"
+
+    async def __aenter__(self) -> Self:
+        """Bind the port, start the tasks and join the cluster."""
+        await self._assembly.enter()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Drain, leave the cluster and close."""
+        return await self._assembly.exit(kind, error, traceback)
+
+    @property
+    def _running(self) -> NodeAssembly:
+        return self._assembly.running
+
+    def _kill(self) -> None:
+        """Skip the goodbye at the end of the block, as if the process were killed; for simulations."""
+        self._assembly.is_killed = True
+
     def _client_host(self) -> ClientHost:
         return self._assembly.client_host()
 
     @property
     def name(self) -> str:
         """The node's name."""
-        return self._assembly.running.name
+        return self._running.name
 
     @property
     def id(self) -> str:
         """The node's id, 32 hexadecimal digits."""
-        return self._assembly.running.local.id
+        return self._running.local.id
 
     @property
     def address(self) -> str:
         """The address that others connect to, ``"host:port"``."""
-        return self._assembly.running.address
+        return self._running.address
 
     @property
     def dashboard(self) -> str | None:
         """The URL of the dashboard; None if there is none."""
-        return self._assembly.running.dashboard_url
+        return self._running.dashboard_url
 
     @property
     def tags(self) -> Mapping[str, str]:
@@ -334,7 +371,7 @@ class Node(Lifecycle):
         ``statistics().served`` has the counts. The duration of a call is the time from its arrival to its answer or,
         for a stream, to the end of the stream. Measuring reads the clock for every call, so it is off by default.
         """
-        self._assembly.running.measure_calls()
+        self._running.measure_calls()
 
     def statistics(self) -> NodeStatistics:
         """Return a frozen copy of the node's counters."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
 
 import attrs
 
-from ._assembly.lifecycle import Lifecycle, import_late, late_types
+from ._util.blocks import AsyncOnly
+from ._util.late_imports import import_late, late_types
 from ._util.middleware import Middleware
 from .config import NodeConfig, RpcConfig
 
@@ -27,9 +29,15 @@ __all__ = ["Server", "ServerStatistics"]
 if not TYPE_CHECKING:
     globals().update(
         late_types(
-            "_assembly.server",
-            *("EndpointStatistics", "HealthState", "MethodCalls", "PortStatistics", "PumpStatistics"),
-            *("SealingStatistics", "Security", "ServerAssembly", "ServerCall"),
+            "_assembly.server.ServerAssembly",
+            "_builtin.health.HealthState",
+            "_core.calls.call_meter.MethodCalls",
+            "_net.ports.PortStatistics",
+            "_net.pump.PumpStatistics",
+            "_net.quic.endpoint.EndpointStatistics",
+            "_net.security.identity.Security",
+            "_net.security.sealing.SealingStatistics",
+            "call.ServerCall",
         )
     )
 
@@ -56,7 +64,7 @@ class ServerStatistics:
     """Finished calls, by method; empty until :meth:`Server.measure_calls`."""
 
 
-class Server(Lifecycle):
+class Server(AsyncOnly):
     """Serves calls at an address, without a cluster; ``async with`` starts it and drains it at the end of the block.
 
     ``async with rpcnet.Server([Greeter()]) as server: await trio.sleep_forever()`` is a complete server program.
@@ -102,10 +110,9 @@ class Server(Lifecycle):
         drain_timeout: float = NodeConfig().drain_timeout,
     ) -> None:
         # Nearly all of rpcnet comes with this import; see Node.__init__.
-        self._assembly: ServerAssembly = import_late("_assembly.server").ServerAssembly(
+        self._assembly: ServerAssembly = import_late("_assembly.server.ServerAssembly")(
             self,
-            config,
-            drain_timeout,
+            import_late("_assembly.server.server_config")(config, drain_timeout),
             name=name,
             bind=bind,
             advertise=advertise,
@@ -114,15 +121,38 @@ class Server(Lifecycle):
             security=security,
         )
 
+    def __repr__(self) -> str:
+        """Return the name, and the address if the server was entered."""
+        return f"<rpcnet.{type(self).__name__} {self._assembly.describe()}>"
+
+    async def __aenter__(self) -> Self:
+        """Bind the port and start serving."""
+        await self._assembly.enter()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        """Drain and close."""
+        return await self._assembly.exit(kind, error, traceback)
+
+    @property
+    def _running(self) -> ServerAssembly:
+        return self._assembly.running
+
+    def _kill(self) -> None:
+        """Skip the goodbye at the end of the block, as if the process were killed; for simulations."""
+        self._assembly.is_killed = True
+
     @property
     def name(self) -> str:
         """The server's name, as proved by its certificate."""
-        return self._assembly.running.name
+        return self._running.name
 
     @property
     def address(self) -> str:
         """The address that clients connect to, ``"host:port"``."""
-        return self._assembly.running.address
+        return self._running.address
 
     @property
     def config(self) -> RpcConfig:
@@ -144,9 +174,9 @@ class Server(Lifecycle):
 
     def measure_calls(self) -> None:
         """Start counting calls by method, with their durations; see :meth:`Node.measure_calls`."""
-        self._assembly.running.measure_calls()
+        self._running.measure_calls()
 
     def statistics(self) -> ServerStatistics:
         """Return a frozen copy of the server's counters."""
-        restarts = self._assembly.running.supervisor.restarts
+        restarts = self._running.supervisor.restarts
         return ServerStatistics(restarts=sum(restarts.values()), **self._assembly.counters())

@@ -188,7 +188,6 @@ def test_a_client_does_not_import_the_membership_code() -> None:
 def test_referring_to_a_class_does_not_import_its_implementation(name: str) -> None:
     found = imported_by(f"import rpcnet\nrpcnet.{name}")
     assert f"rpcnet.{name.lower()}" in found
-    found -= {"rpcnet._assembly", "rpcnet._assembly.lifecycle"}  # their base class
     assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & {*PARTS, "client", "call"} == set()
     assert {each for each in ("aioquic", "cattrs", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 

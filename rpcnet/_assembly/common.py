@@ -1,10 +1,8 @@
-"""Shared by nodes, servers and clients before they run: checked settings, names, HELLO."""
+"""What nodes, servers and clients share before they run: checked settings, the advertised address and HELLO."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from random import Random
-from typing import TypeVar
 
 from rpcnet._core.calls.bodies import Hello, ServiceEntry
 from rpcnet._net.addresses import format_address, is_loopback, is_wildcard, parse_address
@@ -12,34 +10,10 @@ from rpcnet._net.ports import Environment
 from rpcnet._net.rpc.session import PROTOCOL_MAX, PROTOCOL_MIN
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import Seed, SeedSource, check_seed
+from rpcnet._util.checks import checked
 from rpcnet._version import __version__
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
-
-T = TypeVar("T")
-_LETTERS = "abcdefghijklmnopqrstuvwxyz"
-
-
-def child(rng: Random) -> Random:
-    """Return a new random generator, seeded from this one, for a part that needs its own."""
-    return Random(rng.getrandbits(64))
-
-
-def random_name(prefix: str, rng: Random) -> str:
-    """Return a name that is very unlikely to be taken."""
-    return f"{prefix}-{''.join(rng.choice(_LETTERS) for _ in range(6))}"
-
-
-def checked(name: str, value: T, kind: type) -> T:
-    """Return a setting, after checking its type.
-
-    Raises:
-        ConfigError: it has another type.
-    """
-    if not isinstance(value, kind):
-        rule = f"a list, as in {name}=[...]" if kind is Iterable else f"a {kind.__name__}"
-        raise ConfigError(f"{name} = {value!r}: must be {rule}")
-    return value
 
 
 def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:

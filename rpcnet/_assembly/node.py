@@ -1,22 +1,22 @@
-"""Checks the settings of a node and assembles its parts; ``_assembly/server.py`` does what servers need too."""
+"""Checks the settings of a node, puts its parts together, and runs them. ``server.py`` has those that serve calls."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
-from collections.abc import Iterable, Mapping, Sequence
-from random import Random
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Unpack
 
 import trio
 
 from rpcnet._builtin.admin import AdminService, check_admins
 from rpcnet._builtin.admin_contract import Admin
+from rpcnet._builtin.broadcaster import Broadcaster
 from rpcnet._builtin.cluster import ClusterService
 from rpcnet._builtin.followers import Followers
-from rpcnet._builtin.health import HealthState
+from rpcnet._builtin.keys import ClusterKeys, KeyHost, KeysService
 from rpcnet._clients.middleware import ClientCall
-from rpcnet._clients.nursery import ClusterNursery
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.broadcast.user_events import UserState, UserStatistics
 from rpcnet._core.builtin_contracts import Keys
@@ -26,61 +26,53 @@ from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
 from rpcnet._core.registry.readiness import with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
-from rpcnet._core.signals import UpdateRecord
+from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._dashboard import ClusterSource, dashboard_task
 from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.joining import Joiner
+from rpcnet._tasks.failure_detector import FailureDetectorTask
+from rpcnet._tasks.joining import Joiner, SeedTask
+from rpcnet._tasks.membership import MembershipTask
+from rpcnet._tasks.registry import RegistryTask
+from rpcnet._tasks.snapshot_writer import SnapshotWriter
 from rpcnet._tasks.snapshots import MembershipSnapshot, own_tags
-from rpcnet._tasks.subscriptions import EventStream, SubscriptionHub
+from rpcnet._tasks.subscriptions import SubscriptionHub
+from rpcnet._tasks.supervisor import NodeTask
+from rpcnet._util.checks import checked
 from rpcnet._util.middleware import Middleware, check_middleware
-from rpcnet.call import ServerCall
+from rpcnet._util.randomness import child, random_name
 from rpcnet.client import ClientHost, ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
-from rpcnet.errors import ConfigError
+from rpcnet.errors import ConfigError, JoinError
 from rpcnet.events import NodeInfo, NodeState
 from rpcnet.statistics import NodeStatistics
-from rpcnet.views import ClusterMembership, NodeRegistry, WorkerRegistry
+from rpcnet.views import ClusterMembership, NodeRegistry
 
-from .broadcaster import Broadcaster, QueryAnswers
-from .common import check_seeds, checked, child, hello_of, random_name
-from .keys import ClusterKeys, KeyHost, KeysService
-from .node_parts import NodeParts
-from .server import Assembly, ServerSettings
-
-__all__ = [
-    "ClientCall",
-    "ClientHost",
-    "ClusterClient",
-    "ClusterKeys",
-    "ClusterMembership",
-    "ClusterNursery",
-    "EventStream",
-    "HealthState",
-    "NodeAssembly",
-    "NodeRegistry",
-    "NodeStatistics",
-    "QueryAnswers",
-    "Security",
-    "SeedSource",
-    "ServerCall",
-    "WorkerRegistry",
-]
+from .common import check_seeds, hello_of
+from .server import ServerAssembly, ServerSettings
 
 log = logging.getLogger("rpcnet.node")
 
 
-class NodeAssembly(Assembly[NodeParts]):
-    """The settings of a node and, after it was entered, its running parts.
+class NodeAssembly(ServerAssembly):
+    """The settings and the parts of a node: those of a server, and those that make it a member of a cluster.
 
     Args:
         node: the public object, which handlers get. The other arguments are those of :class:`Node`.
     """
 
     kind = "node"
+
+    # These exist once the port is open.
+    local: MemberRecord
+    """The node's first record; ``record`` is the current one."""
+    _joiner: Joiner
+    _book: SeedBook
+    """The configured seeds, and the nodes that this one knew before its restart."""
+    _file: SnapshotFile | None = None
 
     def __init__(
         self,
@@ -97,32 +89,41 @@ class NodeAssembly(Assembly[NodeParts]):
         config = checked("config", config or NodeConfig.lan(), NodeConfig)
         self._node = node
         bus = Bus(config.supervision.inbox_size)
-        self._hub = SubscriptionHub(config.supervision.subscription_size)
-        self._followers = Followers(self._hub)
-        self.registry = NodeRegistry(bus, self._hub)
+        self.hub = SubscriptionHub(config.supervision.subscription_size)
+        self.followers = Followers(self.hub)
+        self.registry = NodeRegistry(bus, self.hub)
         self.membership = ClusterMembership(bus)
+        self._leave_requested = trio.Event()
+        self._has_left = False
         builtin = [
-            ClusterService(self._followers, self.registry.nodes, self._reported_loads),
+            ClusterService(self.followers, self.registry.nodes, self._reported_loads),
             KeysService(lambda: self.running.endpoint.keys.ring_sync),
-            AdminService(self._followers, lambda: self.running),
+            AdminService(self.followers, lambda: self.running.endpoint, self._leave_requested.set),
         ]
-        super().__init__(node, config, bus, builtin=builtin, find_node=self.registry.get, **settings)
+        super().__init__(node, config, bus=bus, builtin=builtin, find_node=self.registry.get, **settings)
         self._broadcaster = Broadcaster(bus, config.gossip)
         self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
         self._client_middleware = check_middleware(client_middleware, "client_middleware")
         self._seeds = check_seeds(seeds)
         self.tags = dict(checked("tags", {} if tags is None else tags, Mapping))
-        if self.name is not None:
-            self._check_metadata(self.name, self.tags)
+        if self._given_name is not None:
+            self._check_metadata(self._given_name, self.tags)
         self._dashboard = None if dashboard is None else dashboard_task(dashboard)
+        self.dashboard_url: str | None = None
+        self._dashboard_error: ConfigError | None = None
+        """Why the dashboard could not be served; raised outside the nursery, which would add a group."""
         self._snapshot = None if snapshot is None else checked("snapshot", snapshot, str)
 
-    def _member(self) -> NodeParts:
-        parts = self.here
-        if parts.record.state is NodeState.LEFT:
+    def _check_member(self) -> None:
+        if self.here.record.state is NodeState.LEFT:
             raise RuntimeError("the node has left; create a new one to rejoin")
-        return parts
+
+    @property
+    def record(self) -> MemberRecord:
+        """This node's record, as membership has it."""
+        snapshot = self.bus.latest(MembershipSnapshot)
+        return self.local if snapshot is None else snapshot.local
 
     @property
     def broadcaster(self) -> Broadcaster:
@@ -131,55 +132,43 @@ class NodeAssembly(Assembly[NodeParts]):
         Raises:
             RuntimeError: the node does not run, or has left.
         """
-        self._member()
+        self._check_member()
         return self._broadcaster
 
-    async def _assemble(self, environment: Environment, security: Security) -> NodeParts:
-        self._hub.thread = self.health.thread
+    # --- putting the parts together
+
+    async def _assemble(self, environment: Environment, security: Security) -> None:
+        self.hub.thread = self.health.thread
         check_admins(self.config.admins, names_are_free=security.name is None)
-        rng = environment.rng()
-        if self.name is None:
-            self.name = security.name or self._random_name(environment, rng)
-            self._check_metadata(self.name, self.tags)
-        file = None
+        given = self._given_name
+        self.name = (security.name or self._random_name(environment)) if given is None else given
+        self._check_metadata(self.name, self.tags)
         if self._snapshot is not None:
-            file = SnapshotFile(self._snapshot, environment, security.cluster, self.name)
-        last = None if file is None else await file.load()
-        endpoint, address = await self._open(environment, security, self.name, rng, find_node=self._find_node)
-        self._first_record = local = MemberRecord(
+            self._file = SnapshotFile(self._snapshot, environment, security.cluster, self.name)
+        last = None if self._file is None else await self._file.load()
+        await self._open(environment, security, find_node=self._find_node)
+        self.local = MemberRecord(
             id=node_id_of(security.cluster, self.name),
             name=self.name,
-            address=address,
+            address=self.address,
             boot_id=next_boot_id(last, environment.wall_clock()),
             incarnation=0,
             state=NodeState.ALIVE,
             meta_version=1,
             tags=self.tags,
-            services=self._table.service_names,
+            services=self.table.service_names,
             vitals=FIRST_VITALS,
         )
         known = [] if last is None else check_seeds([peer.address for peer in last.peers])
-        joining = child(rng)
+        joining = child(self.rng)
         self._book = SeedBook(
             [*self._seeds, *known],
             environment=environment,
             rng=joining,
-            own=(address, endpoint.address),
-            is_ipv6=endpoint.address.startswith("["),
+            own=(self.address, self.endpoint.address),
+            is_ipv6=self.endpoint.address.startswith("["),
         )
-        return NodeParts(
-            **self._common_parts(endpoint, self.name, address, rng),
-            hub=self._hub,
-            followers=self._followers,
-            local=local,
-            publish_readiness=self._publish_tags,
-            joiner=Joiner(self._bus, endpoint, local, self.config, joining),
-            seeds=self._book,
-            must_join=bool(self._seeds),
-            file=file,
-            dashboard=self._dashboard,
-            dashboard_source=self._dashboard_source,
-        )
+        self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining)
 
     def _before_start(self) -> None:
         self._client = ClusterClient(self._node, middleware=self._client_middleware)
@@ -200,52 +189,151 @@ class NodeAssembly(Assembly[NodeParts]):
         here = client.stub(Admin, node=self.running.local.id)
         return ClusterSource(lambda: here, lambda node_id: client.stub(Admin, node=node_id))
 
-    def _random_name(self, environment: Environment, rng: Random) -> str:
+    def _random_name(self, environment: Environment) -> str:
         if self._snapshot is not None:
             raise ConfigError(f"snapshot = {self._snapshot!r}: requires a name, which identifies the node in the file")
-        return random_name(environment.hostname(), rng)
+        return random_name(environment.hostname(), self.rng)
 
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
-        check_metadata(name, tags, self._table.service_names, self.config.gossip.max_metadata_bytes)
+        check_metadata(name, tags, self.table.service_names, self.config.gossip.max_metadata_bytes)
 
     def _hello(self) -> Hello:
-        snapshot = self._bus.latest(MembershipSnapshot)
-        local = self._first_record if snapshot is None else snapshot.local
-        said = self._said
+        local, said = self.record, self._said
         if said is None or (said.node_id, said.boot_id) != (local.id, local.boot_id):
-            rpc, services = self.config.rpc, self._table.entries
+            rpc, services = self.config.rpc, self.table.entries
             said = self._said = hello_of(rpc, node_id=local.id, boot_id=local.boot_id, services=services)
         return said
 
     def _find_node(self, name: str) -> NodeInfo | None:
         """Return a known node; None while this node starts, when others may already be connected to it."""
-        snapshot = self._bus.latest(RegistrySnapshot)
+        snapshot = self.bus.latest(RegistrySnapshot)
         return None if snapshot is None else snapshot.get(name)
 
     def _reported_loads(self) -> ReportedLoads:
-        return self._bus.latest(ReportedLoads) or NO_REPORTS
+        return self.bus.latest(ReportedLoads) or NO_REPORTS
 
     def client_host(self) -> ClientHost:
         """Return what a client needs from the node."""
-        parts = self.running
-        tags = functools.partial(own_tags, self._bus)
+        endpoint = self.running.endpoint
+        tags = functools.partial(own_tags, self.bus)
         rtt = self.membership.rtt
-        listeners, config = self._hub.listeners, self.config.rpc
-        return ClientHost(self.registry, listeners, parts.endpoint, config, child(parts.rng), rtt, tags)
+        listeners, config = self.hub.listeners, self.config.rpc
+        return ClientHost(self.registry, listeners, endpoint, config, child(self.rng), rtt, tags)
 
     def _key_host(self) -> KeyHost:
-        parts, client = self.running, ClusterClient(self._node)
+        name, client = self.running.name, ClusterClient(self._node)
         return KeyHost(
-            name=parts.name,
-            endpoint=parts.endpoint,
+            name=name,
+            endpoint=self.endpoint,
             nodes=self.registry.nodes,
             stub=lambda node: client.stub(Keys, node=node.id),
-            rng=child(parts.rng),
+            rng=child(self.rng),
         )
+
+    # --- running
+
+    def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
+        """Return factories for the four tasks."""
+        config, bus, rng = self.config, self.bus, self.rng
+        return {
+            "membership": lambda _: MembershipTask(
+                bus=bus,
+                port=self.endpoint.membership,
+                local=self.local,
+                config=config,
+                rng=child(rng),
+            ),
+            "failure detector": lambda _: FailureDetectorTask(
+                bus=bus,
+                local_id=self.local.id,
+                config=config.detector,
+                gossip=config.gossip,
+                rng=child(rng),
+                wake_ups=self.endpoint.wake_ups,
+            ),
+            "registry": lambda restart: RegistryTask(bus=bus, hub=self.hub, is_restart=restart),
+            **super()._tasks(),
+        }
+
+    async def _start_more(self, nursery: trio.Nursery) -> None:
+        """Start the tasks for readiness, seeds and the snapshot file; join in the background if requested."""
+        book = self._book
+        await nursery.start(self._follow_readiness)
+        if self._file is not None:
+            writer = SnapshotWriter(bus=self.bus, file=self._file, local=self.local, is_killed=lambda: self.is_killed)
+            await nursery.start(writer.run)
+        seeding = SeedTask(bus=self.bus, seeds=book, config=self.config.gossip, rng=child(self.rng))
+        await nursery.start(seeding.run)
+        if book and self.config.join == "background":
+            nursery.start_soon(self._joiner.keep_joining, book)
+        nursery.start_soon(self._leave_on_request, name="rpcnet leaving")
+        if self._dashboard is not None:
+            try:
+                self.dashboard_url = await nursery.start(self._dashboard, self._dashboard_source())
+            except ConfigError as error:
+                self._dashboard_error = error
+
+    async def _follow_readiness(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Tell the cluster about each change of readiness; the node does not join before the first is recorded."""
+        published = self.health.not_ready()
+        if published:
+            await self._publish_tags()
+        task_status.started()
+        with contextlib.suppress(RuntimeError):  # membership has crashed
+            while True:
+                await self.health.wait_not_ready_changed(published)
+                published = self.health.not_ready()
+                await self._publish_tags()
+
+    async def _leave_on_request(self) -> None:
+        await self._leave_requested.wait()
+        await self.leave()
+
+    async def _after_start(self) -> None:
+        """Join through the seeds, if there are any."""
+        if self._dashboard_error is not None:
+            raise self._dashboard_error
+        book = self._book
+        if not book or self.config.join != "required":
+            await trio.lowlevel.checkpoint()
+            return
+        try:
+            await self._joiner.join(book)
+        except JoinError as error:
+            if self._seeds:
+                raise
+            log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
+
+    # --- draining and closing
+
+    async def _begin_draining(self) -> None:
+        """Reject new calls, and notify callers, the cluster and the clients that follow it. A checkpoint."""
+        await super()._begin_draining()
+        self.followers.end()
+        with contextlib.suppress(RuntimeError):  # membership has crashed
+            await self.bus.changes.request(UpdateRecord(services=(), at=trio.current_time()))
+
+    async def leave(self) -> None:
+        """Drain and say goodbye, within ``drain_timeout`` and ``leave_timeout``; repeated only if it was cancelled."""
+        if self._has_left:
+            return
+        await super().leave()
+        with trio.move_on_after(self.config.leave_timeout), contextlib.suppress(RuntimeError):
+            await self.bus.changes.request(Leave(at=trio.current_time()))
+            await self.endpoint.membership.left.wait()
+        self._has_left = True
+
+    def close(self) -> None:
+        """Close the port and end all subscriptions."""
+        super().close()
+        self.hub.close()
+
+    # --- for the methods of Node
 
     async def join(self, seeds: Sequence[str | SeedSource]) -> None:
         """Join the cluster of other nodes; see :meth:`Node.join`."""
-        await self._member().joiner.join(self._book.others(check_seeds(seeds)))
+        self._check_member()
+        await self._joiner.join(self._book.others(check_seeds(seeds)))
 
     async def set_tags(self, tags: dict[str, str]) -> None:
         """Replace all tags and notify the cluster.
@@ -265,22 +353,22 @@ class NodeAssembly(Assembly[NodeParts]):
         except ConfigError as error:
             log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
             tags = self.tags
-        await self._bus.changes.request(UpdateRecord(tags, at=trio.current_time()))
+        await self.bus.changes.request(UpdateRecord(tags, at=trio.current_time()))
 
     def statistics(self) -> NodeStatistics:
         """Return a frozen copy of the node's counters."""
         endpoint = self.running.endpoint
-        detector = self._bus.latest(DetectorSnapshot)
-        users = self._bus.latest(UserState)
+        detector = self.bus.latest(DetectorSnapshot)
+        users = self.bus.latest(UserState)
         return NodeStatistics(
             user=UserStatistics() if users is None else users.statistics,
             detector=DetectorStatistics() if detector is None else detector.statistics(trio.current_time()),
-            gossip_queue=len(self._bus.latest(GossipQueue) or ()),
-            dropped_events={**self._bus.dropped(), "subscriptions": self._hub.dropped},
-            restarts=dict(self._supervisor.restarts),
+            gossip_queue=len(self.bus.latest(GossipQueue) or ()),
+            dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
+            restarts=dict(self.supervisor.restarts),
             two_way=endpoint.two_way,
             membership=endpoint.membership.statistics(),
-            membership_seconds=self._bus.membership_time.seconds,
+            membership_seconds=self.bus.membership_time.seconds,
             client=self.client.statistics(),
             **self.counters(),
         )

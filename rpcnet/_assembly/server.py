@@ -1,62 +1,49 @@
-"""Checks the settings of a server, assembles its parts, and runs them; ``_assembly/node.py`` does the same for a node.
+"""Checks the settings of a server, puts its parts together, and runs them. A node is a server with more parts.
 
-``rpcnet.Server`` and ``rpcnet.Node`` import this file, and with it nearly all of rpcnet, when a program creates the
-first of them. A program that only refers to the classes does not load it.
+The rules of this file:
+
+* Service objects are entered first and left last. In between, the port is open and the tasks run. While they are
+  entered, the port only answers health checks, so that a slow start does not look like a dead process.
+* A killed server skips the goodbye.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
 from types import TracebackType
-from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack
+from typing import Any, ClassVar, Self, TypedDict, Unpack
 
 import trio
 
 from rpcnet._builtin.health import HealthService, HealthState
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._core.calls.bodies import Hello
-from rpcnet._core.calls.call_meter import MethodCalls
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
-from rpcnet._net.ports import Environment, PortStatistics
-from rpcnet._net.pump import PumpStatistics
-from rpcnet._net.quic.endpoint import EndpointStatistics
+from rpcnet._net.ports import Environment
 from rpcnet._net.security.identity import Security
-from rpcnet._net.security.sealing import SealingStatistics
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.lifetime import serving
-from rpcnet._tasks.supervisor import Supervisor
+from rpcnet._tasks.rpc_server import RpcServerTask
+from rpcnet._tasks.supervisor import NodeTask, Supervisor
+from rpcnet._util.checks import checked
 from rpcnet._util.middleware import Middleware
+from rpcnet._util.randomness import child, random_name
 from rpcnet._util.threads import check_run, enter_run
 from rpcnet.call import CallHost, ServerCall
 from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo
 
-from .common import advertised, checked, checked_config, checked_security, child, hello_of, random_name
-from .server_parts import ServerParts
+from .common import advertised, checked_config, checked_security, hello_of
+from .lifetime import serving
 
-__all__ = [
-    "Assembly",
-    "EndpointStatistics",
-    "HealthState",
-    "MethodCalls",
-    "PortStatistics",
-    "PumpStatistics",
-    "SealingStatistics",
-    "Security",
-    "ServerAssembly",
-    "ServerCall",
-    "ServerSettings",
-]
-
-P = TypeVar("P", bound=ServerParts)
+log = logging.getLogger("rpcnet.node")
 
 
 class ServerSettings(TypedDict):
@@ -70,32 +57,50 @@ class ServerSettings(TypedDict):
     security: Security | None
 
 
-class Assembly(ABC, Generic[P]):
-    """The settings of a server or node and, after it was entered, its running parts.
+def server_config(config: RpcConfig | None, drain_timeout: float) -> NodeConfig:
+    """Return the settings of a standalone server.
+
+    Raises:
+        ConfigError: one of them is wrong.
+    """
+    try:
+        return NodeConfig(rpc=checked_config(config), drain_timeout=drain_timeout)
+    except ConfigError as error:
+        raise ConfigError(str(error).removeprefix("NodeConfig.")) from None
+
+
+class ServerAssembly:
+    """The settings and the parts of a server: a port, a supervised RPC server, and the service objects.
 
     Args:
         owner: the public object, which handlers get.
         config: limits and timeouts.
-        bus: connects the tasks.
+        bus: connects the tasks; by default a new one.
         builtin: built-in service objects that not every server has.
         find_node: looks up a member of the cluster by its id.
         settings: the arguments of the public object.
     """
 
-    kind: ClassVar[str]
+    kind: ClassVar[str] = "server"
     """What it is, for errors."""
+
+    # These exist once the port is open; code outside reads them through `running`.
+    name: str
+    address: str
+    endpoint: Endpoint
+    rng: Random
 
     def __init__(
         self,
         owner: object,
         config: NodeConfig,
-        bus: Bus,
         *,
+        bus: Bus | None = None,
         builtin: Sequence[object] = (),
         find_node: Callable[[str], NodeInfo | None] = lambda _: None,
         **settings: Unpack[ServerSettings],
     ) -> None:
-        self.name = settings["name"]
+        self._given_name = settings["name"]
         self.config = config
         self._bind, self._advertise = settings["bind"], settings["advertise"]
         check_setting("bind", self._bind, is_dialled=False)
@@ -104,37 +109,43 @@ class Assembly(ABC, Generic[P]):
         self._security = checked_security(settings["security"])
         self._services = list(checked("services", settings["services"], Iterable))
         self.health = HealthState(self._draining)
-        everywhere = [HealthService(self.health), ReflectionService(lambda: self._table.definitions)]
+        everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions)]
         host = CallHost(owner, find_node, self._draining, config.rpc)
-        self._table = HandlerTable([*self._services, *everywhere, *builtin], config.rpc, host, settings["middleware"])
-        self.health.know(self._table.service_names)
+        self.table = HandlerTable([*self._services, *everywhere, *builtin], config.rpc, host, settings["middleware"])
+        self.health.know(self.table.service_names)
         self._said: Hello | None = None
-        self._bus = bus
-        self._supervisor = Supervisor(config.supervision, bus)
-        self.parts: P | None = None
+        self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
+        self.supervisor = Supervisor(config.supervision, self.bus)
+        self.is_killed = False
+        """Whether to skip the goodbye, as if the process were killed; for simulations."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
-        self._is_entered = False
+        self._is_entered = self._is_assembled = self._has_started = self._has_drained = False
+
+    def describe(self) -> str:
+        """Return the name and the address, for a repr."""
+        return f"{self.name!r} at {self.address}" if self._is_assembled else f"{self._given_name!r} not running"
 
     def _draining(self) -> trio.Event:
         return self.running.endpoint.draining
 
     @property
-    def running(self) -> P:
-        """The running parts.
+    def running(self) -> Self:
+        """This object, once its port is open.
 
         Raises:
             RuntimeError: it does not run.
         """
-        if self.parts is None:
+        if not self._is_assembled:
             raise RuntimeError(f"the {self.kind} is not running: use it inside its `async with` block")
-        return self.parts
+        return self
 
     @property
-    def here(self) -> P:
-        """The running parts, for methods that must be called in the run of Trio that entered the block."""
-        parts = self.running
-        check_run(parts.endpoint.pump.thread)
-        return parts
+    def here(self) -> Self:
+        """The same as ``running``, for methods that must be called in the run of Trio that entered the block."""
+        check_run(self.running.endpoint.pump.thread)
+        return self
+
+    # --- entering and leaving the block
 
     async def enter(self) -> None:
         """Bind the port, start the tasks and, for a node, join."""
@@ -146,13 +157,15 @@ class Assembly(ABC, Generic[P]):
         environment = current_environment()
         security = self._security or Security.default()
         security.check_bind(self._bind)
-        self.parts = parts = await self._assemble(environment, security)
+        self.rng = environment.rng()
+        await self._assemble(environment, security)
+        self._is_assembled = True
         self._before_start()
-        self._lifetime = serving(parts, parts.enter, parts.name)
+        self._lifetime = serving(self, self._after_start, self.name)
         try:
             await self._lifetime.__aenter__()
         except BaseException:
-            parts.close()
+            self.close()
             raise
 
     async def exit(
@@ -164,54 +177,146 @@ class Assembly(ABC, Generic[P]):
         check_run(self.running.endpoint.pump.thread)
         return await self._lifetime.__aexit__(kind, error, traceback)
 
-    @abstractmethod
-    async def _assemble(self, environment: Environment, security: Security) -> P:
-        """Open the port, and return the parts that will run."""
+    async def _assemble(self, environment: Environment, security: Security) -> None:
+        """Choose the name, open the port, and create the parts that need them."""
+        given = self._given_name
+        self.name = (security.name or random_name(environment.hostname(), self.rng)) if given is None else given
+        security.check_name(self.name)
+        await self._open(environment, security, role=Role.SERVER)
 
     def _before_start(self) -> None:
         """Prepare what the service objects may use while they are entered."""
 
-    @abstractmethod
+    async def _after_start(self) -> None:
+        """Run between the start of the tasks and the body of the block."""
+        await trio.lowlevel.checkpoint()
+
     def _hello(self) -> Hello:
         """Return the first message on a new connection."""
+        if self._said is None:
+            self._said = hello_of(self.config.rpc, services=self.table.entries)
+        return self._said
 
-    async def _open(
-        self, environment: Environment, security: Security, name: str, rng: Random, **options: Any
-    ) -> tuple[Endpoint, str]:
-        """Bind the port, and return it with the address that others connect to."""
+    async def _open(self, environment: Environment, security: Security, **options: Any) -> None:
+        """Bind the port, and find the address that others connect to."""
         port = await environment.bind(self._bind)
         try:
-            address = self._advertise or await advertised(port.local_address, environment)
-            endpoint = Endpoint(
+            self.address = self._advertise or await advertised(port.local_address, environment)
+            self.endpoint = Endpoint(
                 port,
                 environment=environment,
                 security=security,
-                name=name,
+                name=self.name,
                 config=self.config.rpc,
                 hello=self._hello,
-                rng=child(rng),
+                rng=child(self.rng),
                 health=self.health.flags,
                 **options,
             )
         except BaseException:
             port.close()
             raise
-        return endpoint, address
 
-    def _common_parts(self, endpoint: Endpoint, name: str, address: str, rng: Random) -> dict[str, Any]:
-        """Return the parts that servers and nodes have in common."""
+    # --- running
+
+    async def run(
+        self,
+        on_crash: Callable[[Exception], None],
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Enter the service objects, and run the port and the tasks until cancelled; then close the port."""
+        try:
+            lifetimes = ServiceLifetimes(self._services, self.table.contexts)
+            async with (
+                lifetimes.entered(on_crash, self._exit_timeout, self._answer_while_starting),
+                trio.open_nursery() as nursery,
+            ):
+                await nursery.start(self.endpoint.run)
+                for name, make in self._tasks().items():
+                    await nursery.start(self._supervise, name, make, on_crash)
+                await self._start_more(nursery)
+                self._has_started = True
+                task_status.started()
+        finally:
+            self.close()
+
+    async def _answer_while_starting(self) -> None:
+        self.health.is_starting = True
+        try:
+            await self.endpoint.pump.answer_health_checks()
+        finally:
+            self.health.is_starting = False
+
+    async def _start_more(self, nursery: trio.Nursery) -> None:
+        """Start additional tasks, which are not supervised."""
+
+    def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
+        """Return a factory for each supervised task, by name; the argument says whether it is a restart."""
         return {
-            "name": name,
-            "address": address,
-            "bus": self._bus,
-            "supervisor": self._supervisor,
-            "endpoint": endpoint,
-            "table": self._table,
-            "lifetimes": ServiceLifetimes(self._services, self._table.contexts),
-            "health": self.health,
-            "config": self.config,
-            "rng": rng,
+            "RPC server": lambda _: RpcServerTask(
+                bus=self.bus, endpoint=self.endpoint, table=self.table, config=self.config, rng=child(self.rng)
+            )
         }
+
+    def _exit_timeout(self) -> float:
+        return 0.0 if self.is_killed else self.config.drain_timeout
+
+    async def _supervise(
+        self,
+        name: str,
+        make: Callable[[bool], NodeTask],
+        on_crash: Callable[[Exception], None],
+        *,
+        task_status: trio.TaskStatus[None],
+    ) -> None:
+        try:
+            await self.supervisor.supervise(name, make, task_status=task_status)
+        except Exception as error:
+            log.exception("the %s task of %s is given up", name, self.name)
+            on_crash(error)
+        finally:
+            if name == "membership":
+                self.bus.close()
+
+    # --- draining and closing
+
+    async def drain(self) -> None:
+        """Reject new calls, and wait until running calls have sent their answers; has no timeout of its own."""
+        with trio.move_on_after(self.config.leave_timeout):
+            await self._begin_draining()
+        await self.endpoint.calls.wait_idle()
+        await self.endpoint.wait_answered(self.config.leave_timeout)
+        await trio.lowlevel.checkpoint()
+
+    async def _begin_draining(self) -> None:
+        """Reject new calls, and notify the callers. A checkpoint."""
+        self.endpoint.drain()
+        await trio.lowlevel.checkpoint()
+
+    async def leave(self) -> None:
+        """Drain, within ``drain_timeout``; repeated only if it was cancelled."""
+        if not self._has_drained:
+            with trio.move_on_after(self.config.drain_timeout):
+                await self.drain()
+            self._has_drained = True
+
+    async def goodbye(self) -> None:
+        """Leave unless that has been done, and close all connections."""
+        if self._has_started and not self.is_killed:
+            await self.leave()
+            self.endpoint.close_connections()
+
+    def close(self) -> None:
+        """Close the port."""
+        self.endpoint.close()
+
+    # --- counters
+
+    def measure_calls(self) -> None:
+        """Count calls by method from now on; calling it again has no effect."""
+        if self.endpoint.calls.meter is None:
+            self.endpoint.calls.meter = self.table.new_meter()
 
     def counters(self) -> dict[str, Any]:
         """Return the counters that servers and nodes have in common."""
@@ -223,37 +328,5 @@ class Assembly(ABC, Generic[P]):
             "sealing": endpoint.sealing_statistics(),
             "active_calls": endpoint.calls.active,
             "shed_calls": endpoint.calls.shed,
-            "served": self._table.metered(endpoint.calls.meter),
+            "served": self.table.metered(endpoint.calls.meter),
         }
-
-
-class ServerAssembly(Assembly[ServerParts]):
-    """The settings and parts of a server.
-
-    Args:
-        owner: the public object. The other arguments are those of :class:`Server`.
-    """
-
-    kind = "server"
-
-    def __init__(
-        self, owner: object, config: RpcConfig | None, drain_timeout: float, **settings: Unpack[ServerSettings]
-    ) -> None:
-        try:
-            node_config = NodeConfig(rpc=checked_config(config), drain_timeout=drain_timeout)
-        except ConfigError as error:
-            raise ConfigError(str(error).removeprefix("NodeConfig.")) from None
-        super().__init__(owner, node_config, Bus(node_config.supervision.inbox_size), **settings)
-
-    async def _assemble(self, environment: Environment, security: Security) -> ServerParts:
-        rng = environment.rng()
-        if self.name is None:
-            self.name = security.name or random_name(environment.hostname(), rng)
-        security.check_name(self.name)
-        endpoint, address = await self._open(environment, security, self.name, rng, role=Role.SERVER)
-        return ServerParts(**self._common_parts(endpoint, self.name, address, rng))
-
-    def _hello(self) -> Hello:
-        if self._said is None:
-            self._said = hello_of(self.config.rpc, services=self._table.entries)
-        return self._said

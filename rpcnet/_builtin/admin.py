@@ -19,12 +19,11 @@ from contextlib import contextmanager
 import attrs
 import trio
 
-from rpcnet._assembly.keys import KeyReport
-from rpcnet._assembly.node_parts import NodeParts
 from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, parse_address
 from rpcnet._core.builtin_contracts import Health, KeyListing
 from rpcnet._core.calls.call_meter import MethodCalls
 from rpcnet._core.keys.keyring import GossipKey
+from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
 from rpcnet._version import __version__
 from rpcnet.call import current_call
@@ -46,6 +45,7 @@ from rpcnet.service import rpc
 from .admin_contract import Admin, EventReport, KeyRings, MemberReport, MethodReport, NodeReport, QueryReport, RttReport
 from .event_forms import as_data, as_line, plain
 from .followers import Followers
+from .keys import KeyReport
 
 _MOST_CALLS = 100
 _KEY_BYTES = 32
@@ -90,12 +90,14 @@ class AdminService(Admin):
 
     Args:
         followers: the followers of its events.
-        parts: returns the parts of the node.
+        endpoint: returns the node's endpoint.
+        leave_soon: makes the node leave in the background.
     """
 
-    def __init__(self, followers: Followers, parts: Callable[[], NodeParts]) -> None:
+    def __init__(self, followers: Followers, endpoint: Callable[[], Endpoint], leave_soon: Callable[[], None]) -> None:
         self._followers = followers
-        self._parts = parts
+        self._endpoint = endpoint
+        self._leave_soon = leave_soon
 
     # --- reading
 
@@ -150,7 +152,7 @@ class AdminService(Admin):
 
         Calls of built-in services do not count while they wait, because watching a node is no load.
         """
-        return self._parts().endpoint.calls.in_hand - 1
+        return self._endpoint().calls.in_hand - 1
 
     def _age(self, node: NodeInfo) -> float:
         now = trio.current_time()
@@ -212,7 +214,7 @@ class AdminService(Admin):
     @rpc(idempotent=True)
     async def leave(self) -> float:
         with self._permitted(even_if_left=True):
-            self._parts().leave_soon()
+            self._leave_soon()
         config = current_call().node.config
         return config.drain_timeout + 2 * config.leave_timeout
 
@@ -246,7 +248,7 @@ class AdminService(Admin):
     @rpc
     async def install_key(self) -> KeyRings:
         with self._permitted():
-            ring = self._parts().endpoint.keys.ring_sync.ring
+            ring = self._endpoint().keys.ring_sync.ring
             while True:  # an id has only one byte, so it may be taken
                 key = GossipKey.of(current_environment().token_bytes(_KEY_BYTES))
                 if ring.get(key.key_id) is None:
@@ -267,7 +269,7 @@ class AdminService(Admin):
         """Reject callers that are not allowed, and convert errors of the node to statuses."""
         call = current_call()
         peer, admins = call.peer, call.node.config.admins
-        if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._parts().endpoint.address)):
+        if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._endpoint().address)):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:

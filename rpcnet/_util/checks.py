@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, TypeGuard, TypeVar
 
 import attrs
@@ -31,6 +32,18 @@ def between(low: float, high: float) -> Any:
             raise ConfigError(f"{owner}.{attribute.name} = {value!r}: must be a {number} from {low} to {high}")
 
     return check
+
+
+def checked(name: str, value: T, kind: type) -> T:
+    """Return a setting, after checking its type.
+
+    Raises:
+        ConfigError: it has another type.
+    """
+    if not isinstance(value, kind):
+        rule = f"a list, as in {name}=[...]" if kind is Iterable else f"a {kind.__name__}"
+        raise ConfigError(f"{name} = {value!r}: must be {rule}")
+    return value
 
 
 def policy_or_none(name: str, value: T | None, kind: type[T]) -> T | None:

@@ -429,7 +429,7 @@ def test_a_failing_task_of_a_middleware_ends_the_block_with_its_error() -> None:
 
 def test_without_middleware_the_handler_is_called_directly() -> None:
     def plain(middleware: list[rpcnet.Middleware[rpcnet.ServerCall]]) -> list[str]:
-        table = rpcnet.Node(services=[Printer()], middleware=middleware)._assembly._table
+        table = rpcnet.Node(services=[Printer()], middleware=middleware)._assembly.table
         handlers = [handler for handler in map(table.get, range(len(table))) if handler is not None]
         return [handler.definition.name for handler in handlers if handler.method is not None]
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from rpcnet._tasks.lifetime import serving
+from rpcnet._assembly.lifetime import serving
 from rpcnet.errors import NodeCrashed, RpcNetError
 
 WHOSE: ContextVar[str] = ContextVar("whose", default="nobody")

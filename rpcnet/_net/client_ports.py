@@ -1,4 +1,4 @@
-"""The port of a client: a UDP port of the right address family, and the race between several addresses.
+"""The ports of a client: a UDP port of the right address family, and the race between several addresses.
 
 The rules of this file:
 
@@ -11,24 +11,18 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from random import Random
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._net.addresses import is_loopback, parse_address
-from rpcnet._net.endpoint import Endpoint, Pause, Role
+from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.ports import DatagramPort, Environment
 from rpcnet._net.security.identity import Security
-from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, RpcNetError, SecurityError, Unavailable
-
-from .common import checked, checked_config, checked_security, child, hello_of, random_name
 
 _HEAD_START = 0.5
 """Seconds; RFC 8305 recommends a quarter of one, for connections that are cheaper to start."""
@@ -40,58 +34,6 @@ _BINDS = {
     (True, False): "[::]:0",
 }
 """The address to bind, by whether it is for IPv6 and whether it is only for this machine."""
-
-
-@attrs.frozen(eq=False)
-class ClientSettings:
-    """The checked settings of a client."""
-
-    name: str | None
-    """Its name; None for a random one."""
-    security: Security | None
-    """The credentials and what is verified; None for the default."""
-    config: RpcConfig
-    """Limits and timeouts."""
-    retry: RetryPolicy
-    """When a failed attempt is retried."""
-    middleware: Sequence[Middleware[Any]]
-    """Runs around every call."""
-
-    @classmethod
-    def checked(
-        cls,
-        *,
-        name: str | None,
-        security: Security | None,
-        config: RpcConfig | None,
-        retry: RetryPolicy | None,
-        middleware: Iterable[Middleware[Any]],
-    ) -> ClientSettings:
-        """Return the settings.
-
-        Raises:
-            ConfigError: one of them is wrong.
-        """
-        checked("name", name or "", str)
-        return cls(
-            name,
-            checked_security(security),
-            checked_config(config),
-            checked("retry", retry or RetryPolicy(), RetryPolicy),
-            tuple(check_middleware(middleware)),
-        )
-
-    def identity(self, rng: Random) -> tuple[Security, str]:
-        """Return the security settings, and the name in the client's certificate.
-
-        Raises:
-            ConfigError: the name is too long.
-            SecurityError: the certificate has another name, or there is no usable secret.
-        """
-        security = self.security or Security.default()
-        name = self.name or security.name or random_name("client", rng)
-        security.check_name(name)
-        return security, name
 
 
 @attrs.frozen(eq=False)
@@ -107,8 +49,8 @@ class Route:
 
 
 @attrs.define(eq=False, kw_only=True)
-class ClientParts:
-    """The parts of a running client."""
+class ClientPorts:
+    """The open ports of a client."""
 
     endpoints: list[Endpoint]
     _scopes: dict[Endpoint, trio.CancelScope] = attrs.field(factory=dict)
@@ -166,67 +108,8 @@ class ClientParts:
             endpoint.close()
 
 
-async def open_client_port(
-    addresses: Sequence[str],
-    settings: ClientSettings,
-    environment: Environment,
-    rng: Random,
-    *,
-    may_connect_elsewhere: bool = False,
-) -> tuple[list[Route], dict[str, str], str]:
-    """Open the ports that are needed to connect to some addresses. A checkpoint.
-
-    Args:
-        addresses: the addresses to connect to.
-        settings: the settings of the client.
-        environment: resolves names and opens ports.
-        rng: the client's random generator.
-        may_connect_elsewhere: whether other addresses may follow later, as far as the security settings allow it.
-
-    Returns:
-        The routes to the addresses, the preferred ones first; the reasons for the addresses without a route; and the
-        name of the client.
-
-    Raises:
-        ConfigError: no port could be opened for the resolved addresses.
-        SecurityError: they are not on this machine, but the security settings only allow that.
-    """
-    config = settings.config
-    security, name = settings.identity(rng)
-    may_be_local = not (may_connect_elsewhere and _allows_other_machines(security))
-    found, failures = await _resolve_all(addresses, environment, config)
-    hello = hello_of(config)
-    ports: dict[bool, DatagramPort] = {}
-    endpoints: dict[bool, Endpoint] = {}
-    try:
-        ips = [ip for ips in found.values() for ip in ips]
-        await _bind_all(ports, ips, environment, security, may_be_local=may_be_local)
-        for is_ipv6, port in ports.items():
-            endpoints[is_ipv6] = Endpoint(
-                port,
-                environment=environment,
-                security=security,
-                name=name,
-                config=config,
-                hello=lambda: hello,
-                rng=child(rng),
-                role=Role.CLIENT,
-                follows_cluster=may_connect_elsewhere,
-            )
-    except BaseException:
-        for port in ports.values():
-            port.close()
-        raise
-    routes = [
-        Route(endpoints[is_ipv6], address)
-        for address, ips in found.items()
-        for is_ipv6 in dict.fromkeys(":" in ip for ip in ips)
-        if is_ipv6 in endpoints
-    ]
-    return routes, failures, name
-
-
-def _allows_other_machines(security: Security) -> bool:
+def allows_other_machines(security: Security) -> bool:
+    """Return whether the security settings allow connections beyond this machine."""
     try:
         security.check_bind(_BINDS[False, False])
     except SecurityError:
@@ -234,7 +117,7 @@ def _allows_other_machines(security: Security) -> bool:
     return True
 
 
-async def _bind_all(
+async def bind_all(
     ports: dict[bool, DatagramPort],
     ips: Sequence[str],
     environment: Environment,
@@ -256,7 +139,7 @@ async def _bind_all(
         raise refusals[0]
 
 
-async def _resolve_all(
+async def resolve_all(
     addresses: Sequence[str], environment: Environment, config: RpcConfig
 ) -> tuple[dict[str, list[str]], dict[str, str]]:
     """Return the IP addresses for each address, and the reasons for those that have none."""

@@ -1,0 +1,175 @@
+"""Checks the settings of a client that is not a member of a cluster, puts its parts together, and runs them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Any
+
+import attrs
+
+from rpcnet._builtin.cluster_follower import ClusterFollower
+from rpcnet._clients.middleware import ClientCall
+from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
+from rpcnet._core.balancing.resilience import RetryPolicy
+from rpcnet._net.client_ports import (
+    ClientPorts,
+    Route,
+    allows_other_machines,
+    bind_all,
+    first_to_answer,
+    most_informative,
+    resolve_all,
+)
+from rpcnet._net.endpoint import Endpoint, Role
+from rpcnet._net.environment import current_environment
+from rpcnet._net.ports import DatagramPort, Environment
+from rpcnet._net.security.identity import Security
+from rpcnet._net.seeds.seeds import Seed, SeedBook
+from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.subscriptions import SubscriptionHub
+from rpcnet._util.checks import checked
+from rpcnet._util.middleware import Middleware, check_middleware
+from rpcnet._util.randomness import child, random_name
+from rpcnet.client import ClientHost, ClusterClient
+from rpcnet.config import RpcConfig, SupervisionConfig
+from rpcnet.errors import JoinError, Unavailable
+from rpcnet.views import NodeRegistry
+
+from .common import checked_config, checked_security, hello_of
+from .lifetime import serving
+
+
+class ClientAssembly:
+    """The settings and the parts of a client. The arguments are those of :func:`rpcnet.connect`.
+
+    Raises:
+        ConfigError: an argument is wrong.
+    """
+
+    # These exist once the ports are open.
+    name: str
+    ports: ClientPorts
+    _rng: Random
+    _registry: NodeRegistry
+    _hub: SubscriptionHub
+
+    def __init__(
+        self,
+        *,
+        name: str | None,
+        security: Security | None,
+        config: RpcConfig | None,
+        retry: RetryPolicy | None,
+        middleware: Iterable[Middleware[ClientCall]],
+    ) -> None:
+        self._given_name = checked("name", name or "", str)
+        self._security = checked_security(security)
+        self.config = checked_config(config)
+        self._retry = checked("retry", retry or RetryPolicy(), RetryPolicy)
+        self._middleware = tuple(check_middleware(middleware))
+
+    @asynccontextmanager
+    async def connect(self, peer: OnePeer) -> AsyncGenerator[OnePeerCaller, None]:
+        """Connect to one server or node, and yield the caller for it."""
+        environment = current_environment()
+        self._rng = environment.rng()
+        routes, failures = await self._open([peer.address], environment, follows_cluster=False)
+        if not routes:
+            raise Unavailable(failures[peer.address], never_ran=True)
+        routes = [attrs.evolve(route, name=peer.name) for route in routes]
+        self.ports = ports = ClientPorts(endpoints=[route.endpoint for route in routes])
+
+        async def dial() -> None:
+            winner, refusals = await first_to_answer(routes)
+            if winner is None:
+                raise most_informative([refusals[route] for route in routes])
+            ports.keep_only(winner.endpoint)
+
+        async with serving(ports, dial, self.name):
+            yield OnePeerCaller(ports.endpoint, peer, self._retry, child(self._rng), self._middleware, is_patient=True)
+
+    @asynccontextmanager
+    async def connect_cluster(self, seeds: list[Seed], **policies: Any) -> AsyncGenerator[ClusterClient, None]:
+        """Follow a cluster through one of its nodes, and yield a client with these policies."""
+        environment = current_environment()
+        self._rng = environment.rng()
+        book = SeedBook(seeds, environment=environment, rng=self._rng)
+        addresses = await book.addresses(within=self.config.connect_timeout)
+        routes, failures = await self._open(addresses, environment, follows_cluster=True)
+        answers = book.answers() | failures
+        if not routes:
+            listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
+            raise JoinError(f"no node of the cluster could be reached: {listed}", answers)
+        supervision = SupervisionConfig()
+        bus, self._hub = Bus(supervision.inbox_size), SubscriptionHub(supervision.subscription_size)
+        self._registry = NodeRegistry(bus, self._hub)
+        self.ports = follower = ClusterFollower(
+            endpoints=list(dict.fromkeys(route.endpoint for route in routes)),
+            book=book,
+            seeds=routes,
+            answers=answers,
+            config=self.config,
+            rng=self._rng,
+            bus=bus,
+            hub=self._hub,
+        )
+        self._hub.thread = follower.endpoint.pump.thread
+        async with serving(follower, follower.enter):
+            yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
+
+    def _client_host(self) -> ClientHost:
+        return ClientHost(self._registry, self._hub.listeners, self.ports.endpoint, self.config, child(self._rng))
+
+    async def _open(
+        self, addresses: Sequence[str], environment: Environment, *, follows_cluster: bool
+    ) -> tuple[list[Route], dict[str, str]]:
+        """Choose the name, and open the ports that are needed to connect to some addresses. A checkpoint.
+
+        Args:
+            addresses: the addresses to connect to.
+            environment: resolves names and opens ports.
+            follows_cluster: whether other addresses may follow later, as far as the security settings allow it.
+
+        Returns:
+            The routes to the addresses, the preferred ones first, and the reasons for the addresses without a route.
+
+        Raises:
+            ConfigError: the name is too long, or no port could be opened for the resolved addresses.
+            SecurityError: the security settings do not permit the name or the addresses.
+        """
+        security = self._security or Security.default()
+        self.name = self._given_name or security.name or random_name("client", self._rng)
+        security.check_name(self.name)
+        may_be_local = not (follows_cluster and allows_other_machines(security))
+        found, failures = await resolve_all(addresses, environment, self.config)
+        hello = hello_of(self.config)
+        ports: dict[bool, DatagramPort] = {}
+        endpoints: dict[bool, Endpoint] = {}
+        try:
+            ips = [ip for ips in found.values() for ip in ips]
+            await bind_all(ports, ips, environment, security, may_be_local=may_be_local)
+            for is_ipv6, port in ports.items():
+                endpoints[is_ipv6] = Endpoint(
+                    port,
+                    environment=environment,
+                    security=security,
+                    name=self.name,
+                    config=self.config,
+                    hello=lambda: hello,
+                    rng=child(self._rng),
+                    role=Role.CLIENT,
+                    follows_cluster=follows_cluster,
+                )
+        except BaseException:
+            for port in ports.values():
+                port.close()
+            raise
+        routes = [
+            Route(endpoints[is_ipv6], address)
+            for address, ips in found.items()
+            for is_ipv6 in dict.fromkeys(":" in ip for ip in ips)
+            if is_ipv6 in endpoints
+        ]
+        return routes, failures

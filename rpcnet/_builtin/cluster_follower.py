@@ -1,0 +1,212 @@
+"""The client of the service in ``cluster.py``: follows the registry of one node at a time, without being a member.
+
+The rules of this file:
+
+* When the followed node drains, dies or becomes unreachable, the client follows another one: any that is known to be
+  alive, in random order, then the seeds.
+* The known state is kept until another node has sent its own, so calls continue in the meantime.
+* Connections to a node that is reported as failed, left or restarted are closed, as a member would do.
+* Once a node was followed, the client never gives up. If no node could be followed in a round, or only briefly, there
+  is a pause.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Sequence
+from random import Random
+from typing import cast
+
+import attrs
+import trio
+from trio.lowlevel import enable_ki_protection
+
+from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
+from rpcnet._clients.stubs import make_stub
+from rpcnet._clients.targets import Target
+from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
+from rpcnet._core.balancing.redialling import DialKey, Redialling
+from rpcnet._core.balancing.resilience import RetryPolicy
+from rpcnet._core.registry.following import ClusterReport, FollowedCluster, ReportKind
+from rpcnet._net.client_ports import ClientPorts, Route, first_to_answer
+from rpcnet._net.seeds.seeds import SeedBook
+from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.subscriptions import SubscriptionHub
+from rpcnet._util.randomness import child
+from rpcnet.config import RpcConfig
+from rpcnet.errors import JoinError, RpcNetError, Unavailable
+from rpcnet.events import ClusterEvent, NodeFailed, NodeLeft, NodeReplaced
+from rpcnet.selectors import Selector
+
+from .cluster import Cluster
+
+log = logging.getLogger("rpcnet.client")
+_ONCE = RetryPolicy(max_attempts=1)
+_MIN_FOLLOWED = 1.0
+"""The minimum number of seconds that a node must have been followed for the next round to start immediately."""
+_ROUNDS: DialKey = ("", None)
+_NONE_FOLLOWED = Unavailable("no node could be followed")
+_ASK_INTERVAL = 30.0
+"""Seconds between two queries of the seed sources, plus or minus a fifth."""
+
+
+@attrs.define(eq=False, kw_only=True)
+class ClusterFollower(ClientPorts):
+    """The ports of a client, and the tasks that keep its registry up to date."""
+
+    book: SeedBook
+    """The sources of the seeds, which are queried again periodically."""
+    seeds: Sequence[Route]
+    answers: dict[str, str]
+    """The answer of each seed that could not be followed."""
+    config: RpcConfig
+    rng: Random
+    bus: Bus
+    hub: SubscriptionHub
+    _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
+    _rounds: Redialling = attrs.field(init=False)
+    _has_result: trio.Event = attrs.field(factory=trio.Event)
+    _has_begun: bool = False
+    _begun_at: float = 0.0
+
+    def __attrs_post_init__(self) -> None:
+        """Post an empty registry, and create the backoff for the pauses between rounds."""
+        self.bus.post(self._followed.snapshot())
+        self._rounds = Redialling(self.config.reconnect_min, self.config.reconnect_max, child(self.rng))
+
+    def start_more(self, nursery: trio.Nursery) -> None:
+        """Start following a node, and querying the sources of the seeds."""
+        nursery.start_soon(self._keep_following, name="rpcnet cluster link")
+        if not self.book.is_static:
+            nursery.start_soon(self._query_sources, name="rpcnet seeds of a client")
+
+    async def enter(self) -> None:
+        """Wait until a seed is followed. A checkpoint.
+
+        Raises:
+            JoinError: no seed could be followed; the message lists each with its answer.
+        """
+        await self._has_result.wait()
+        if not self._has_begun:
+            listed = "; ".join(f"{seed}: {answer}" for seed, answer in self.answers.items())
+            raise JoinError(f"no node of the cluster could be reached: {listed}", self.answers)
+
+    def close(self) -> None:
+        """Close the ports and end all subscriptions."""
+        super().close()
+        self.hub.close()
+
+    async def _query_sources(self) -> None:
+        while True:
+            await trio.sleep(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2))
+            routes = [Route(self.endpoint, address) for address in await self.book.addresses()]
+            if routes and len(self.endpoints) == 1:
+                self.seeds = routes
+
+    # --- following
+
+    @enable_ki_protection
+    async def _keep_following(self) -> None:
+        while True:
+            has_followed = await self._round(self._routes())
+            if not self._has_begun:
+                self._has_result.set()
+                return
+            now = trio.current_time()
+            if has_followed and now - self._begun_at >= _MIN_FOLLOWED:
+                self._rounds.succeeded(_ROUNDS)
+            else:
+                self._rounds.failed(_ROUNDS, _NONE_FOLLOWED, now)
+                await trio.sleep(self._rounds.pause(_ROUNDS, now))
+
+    def _routes(self) -> list[Route]:
+        """Return the nodes to follow next, the best first.
+
+        The address of a seed may belong to a new node by now, so it is also tried without the name of the old one.
+        """
+        nodes = list(self._followed.snapshot().alive())
+        self.rng.shuffle(nodes)
+        return [*[Route(self.endpoint, node.address, node.name) for node in nodes], *self.seeds]
+
+    async def _round(self, routes: Sequence[Route]) -> bool:
+        """Follow the first available node until that ends; return whether there was one."""
+        left = list(routes)
+        while left:
+            winner, failures = await first_to_answer(left)
+            for route, error in failures.items():
+                self._log_failure(route, str(error))
+            if winner is None:
+                return False
+            if await self._follow(winner):
+                return True
+            left = [route for route in left if route is not winner and route not in failures]
+        return False
+
+    async def _follow(self, route: Route) -> bool:
+        """Follow a node until that ends; return whether it ever sent its complete state."""
+        has_state = trio.Event()
+        async with trio.open_nursery() as nursery:
+
+            @enable_ki_protection
+            async def limit() -> None:
+                with trio.move_on_after(self.config.connect_timeout):
+                    await has_state.wait()
+                    return
+                self._log_failure(route, f"sent no state within {self.config.connect_timeout:g} s")
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(limit)
+            try:
+                await self._listen(route, has_state)
+                self._log_failure(route, "is draining, and accepts no followers")
+            except RpcNetError as error:
+                self._log_failure(route, str(error))
+            nursery.cancel_scope.cancel()
+        return has_state.is_set()
+
+    async def _listen(self, route: Route, has_state: trio.Event) -> None:
+        caller = OnePeerCaller(route.endpoint, OnePeer(route.address, route.name), _ONCE, child(self.rng))
+        target = functools.partial(Target, where=Selector())
+        stub = cast("Cluster", make_stub(caller, Cluster, self.config, target))
+        self._followed.begin()
+        async with stub.watch() as watched:
+            async for news in watched:
+                self._apply(news, route.name or route.address)
+                if news.kind is ReportKind.LAST_PIECE:
+                    self._begin(route)
+                    has_state.set()
+
+    def _begin(self, route: Route) -> None:
+        """Record which node is followed."""
+        self._begun_at = trio.current_time()
+        if not self._has_begun:
+            self._has_begun = True
+            self.keep_only(route.endpoint)
+            self.seeds = [seed for seed in self.seeds if seed.endpoint is route.endpoint]
+            self._has_result.set()
+
+    def _log_failure(self, route: Route, answer: str) -> None:
+        if not self._has_begun:
+            self.answers[route.address] = answer
+        log.info("the cluster is not followed through %s: %s", route.name or route.address, answer)
+
+    def _apply(self, news: ClusterReport, source: str) -> None:
+        events = self._followed.take(news, source, trio.current_time())
+        self.bus.post(self._followed.snapshot())
+        loads = None if news.kind is ReportKind.LAST_PIECE else self.bus.latest(ReportedLoads)
+        for event in events:
+            loads = (loads or NO_REPORTS).after(event)
+            self.hub.publish(event)
+            self._close_connections(event)
+        self.bus.post(loads or NO_REPORTS)
+
+    def _close_connections(self, event: ClusterEvent) -> None:
+        """Close the connections to a node that is gone; one that was merely forgotten may still be alive."""
+        match event:
+            case NodeFailed(node=node) if self._followed.knows(node.id):
+                self.endpoint.cut(node.name, node.boot_id, f"{node.name} was declared failed")
+            case NodeLeft(node=node):
+                self.endpoint.cut(node.name, node.boot_id, f"{node.name} has left")
+            case NodeReplaced(node=node):
+                self.endpoint.cut(node.name, node.boot_id - 1, f"{node.name} was restarted")
