@@ -7,7 +7,6 @@ from typing import Any
 
 from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
 from rpcnet._core.contracts.contracts import contract_of
-from rpcnet._core.contracts.schema import describe_service
 from rpcnet.errors import NotFound
 from rpcnet.service import ServiceDefinition, rpc
 
@@ -35,7 +34,7 @@ class ReflectionService(Reflection):
     async def describe(self, name: str) -> dict[str, Any]:
         definition = self._definitions.get(name)
         if definition is not None:
-            return describe_service(definition)
+            return contract_of(definition).describe()
         service_name, _, method = name.rpartition(".")
         definition = self._definitions.get(service_name)
         if definition is None or method not in definition.methods:

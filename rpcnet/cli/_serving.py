@@ -41,8 +41,8 @@ import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._prometheus import metrics_endpoint
+from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 
-from ._application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 from ._lines import Output
 from ._options import LOCAL, is_taken
 from ._outcomes import may_pass

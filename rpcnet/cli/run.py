@@ -29,8 +29,8 @@ import trio
 import typer
 
 import rpcnet
+from rpcnet._services.application import ApplicationConfigError, Server, import_application, make_application
 
-from ._application import ApplicationConfigError, Server, import_application, make_application
 from ._node_options import NodeOptions, running_node
 from ._running import receive_signals
 from ._serving import run_until_signal, serve

@@ -10,7 +10,12 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet.cli._application import ApplicationConfigError, ApplicationFailure, import_application, make_application
+from rpcnet._services.application import (
+    ApplicationConfigError,
+    ApplicationFailure,
+    import_application,
+    make_application,
+)
 
 pytestmark = pytest.mark.quick
 

@@ -42,6 +42,7 @@ from .schema import (
     MethodDescription,
     TypeDescription,
     describe_method,
+    describe_service,
     read_description,
 )
 from .values import MethodCodec, compile_service
@@ -140,6 +141,12 @@ class Contract:
         if self._described is not None:
             return self._described
         return {name: describe_method(method) for name, method in self.definition.methods.items()}
+
+    def describe(self) -> dict[str, Any]:
+        """Return the description of the whole service."""
+        if self._described is None:
+            return describe_service(self.definition)
+        return {"name": self.definition.name, "version": self.definition.version, "methods": dict(self._described)}
 
     @functools.cached_property
     def hashes(self) -> Mapping[str, str]:

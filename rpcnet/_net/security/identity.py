@@ -19,9 +19,9 @@ import os
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from typing import NoReturn
+from typing import Any, NoReturn
 from urllib.parse import quote
 
 from cryptography import x509
@@ -47,7 +47,7 @@ from .certificates import (
 from .sealing import GossipKey
 from .secrets_file import check_strength, derive_key, read_or_create_secret
 
-__all__ = ["Credentials", "Security"]
+__all__ = ["Credentials", "Security", "export_security", "import_security"]
 
 _VALID_SECONDS = 7 * 86400.0
 _SKEW_SECONDS = 3600.0
@@ -313,11 +313,11 @@ class _Files(Security):
 class _SharedSecret(Security):
     """The security of a shared secret."""
 
-    __slots__ = ("_authority", "_ca", "_gossip_keys", "_loopback_only")
+    __slots__ = ("_authority", "_ca", "_gossip_keys", "_loopback_only", "_material")
 
     def __init__(self, material: bytes, cluster: str, *, loopback_only: bool) -> None:
         super().__init__(cluster)
-        self._loopback_only = loopback_only
+        self._material, self._loopback_only = material, loopback_only
         self._gossip_keys = (GossipKey.of(derive_key(material, cluster, "gossip key", 32)),)
         self._ca = Ed25519PrivateKey.from_private_bytes(derive_key(material, cluster, "certificate authority", 32))
         self._authority = _issue_authority(self._ca, cluster)
@@ -383,6 +383,26 @@ class _SharedSecret(Security):
     def __repr__(self) -> str:
         kind = "this user's secret" if self._loopback_only else "shared secret"
         return f"<rpcnet.Security of cluster {self._cluster!r} by {kind}>"
+
+
+def export_security(security: Security) -> dict[str, Any] | None:
+    """Return what a worker process needs to make calls as its node; it may contain the secret.
+
+    None for a class of the application's own.
+    """
+    if isinstance(security, _SharedSecret):
+        return {"material": security._material, "cluster": security.cluster, "loopback_only": security._loopback_only}  # noqa: SLF001
+    if isinstance(security, _Files):
+        return {"files": [os.fsencode(path) for path in security._files.paths]}  # noqa: SLF001
+    return None
+
+
+def import_security(exported: Mapping[str, Any]) -> Security:
+    """Return the security for the result of :func:`export_security`."""
+    if "files" not in exported:
+        return _SharedSecret(**exported)
+    ca, cert, key = map(os.fsdecode, exported["files"])
+    return Security.files(ca=ca, cert=cert, key=key)
 
 
 @lru_cache(maxsize=MAX_KNOWN)

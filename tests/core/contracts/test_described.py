@@ -147,3 +147,9 @@ def test_an_invalid_method_description_is_rejected(changed: dict[str, Any]) -> N
 def test_a_request_stream_must_match_the_shape() -> None:
     with pytest.raises(ValueError, match="not the description of a method: unary, with requests"):
         described_service(told("submit", requests={"type": "int"}, requests_index=0))
+
+
+def test_a_described_service_is_described_again_as_its_server_did() -> None:
+    assert OWN.describe()["methods"]["submit"] == OWN.descriptions["submit"]
+    expected = {"name": "Printing", "version": 1, "methods": {"submit": told("submit")}}
+    assert contract(told("submit")).describe() == expected

@@ -25,7 +25,7 @@ from typing import Any, Protocol, Self, TypeGuard, cast
 
 from rpcnet._util.introspection import signature_of
 
-_HERE = str(Path(__file__).parent)
+_OURS = (__file__, str(Path(__file__).parent.parent / "cli"))
 _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RULE = (
     "it must be a service object, a service class without required arguments, a sequence of these, a Node that has not "
@@ -64,6 +64,18 @@ class ApplicationFailure(Exception):
     """User code raised an exception while it was imported or called; the message is its traceback."""
 
 
+def split_name(spec: str) -> tuple[str, str]:
+    """Return the module and the attribute of ``"module:attribute"``.
+
+    Raises:
+        ApplicationConfigError: the text is malformed.
+    """
+    module_name, colon, path = spec.partition(":")
+    if not colon or not all(part.isidentifier() for part in (*module_name.split("."), *path.split("."))):
+        raise ApplicationConfigError(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'")
+    return module_name, path
+
+
 def import_application(spec: str) -> object:
     """Import the object that ``"module:attribute"`` names; the current directory is searched first.
 
@@ -74,9 +86,7 @@ def import_application(spec: str) -> object:
         ApplicationConfigError: the text is malformed, or the object does not exist.
         ApplicationFailure: the module raised an exception.
     """
-    module_name, colon, path = spec.partition(":")
-    if not colon or not all(part.isidentifier() for part in (*module_name.split("."), *path.split("."))):
-        raise ApplicationConfigError(f"{spec!r}: write 'module:attribute', as in 'shop.services:app'")
+    module_name, path = split_name(spec)
     found: object = _import(module_name)
     origin = module_name
     for part in path.split("."):
@@ -200,4 +210,4 @@ def users_traceback(error: BaseException) -> str:
 
 def _is_ours(trace: TracebackType) -> bool:
     file = trace.tb_frame.f_code.co_filename
-    return file.startswith((_HERE, _IMPORTLIB, "<frozen importlib"))
+    return file.startswith((*_OURS, _IMPORTLIB, "<frozen importlib"))
