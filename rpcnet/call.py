@@ -20,8 +20,9 @@ from ._core.addresses import format_address
 from ._core.calls.bodies import decode_metadata
 from ._handlers.handlers import Handler
 from ._net.rpc.server_session import IncomingCall
-from ._util.context import call_maker, served_call
+from ._util.context import call_maker, current_bridge, served_call
 from ._util.middleware import Call
+from ._util.threads import in_asyncio_task
 from .config import RpcConfig
 from .events import NodeInfo
 
@@ -103,12 +104,22 @@ class ServerCall(Call):
     @property
     def node(self) -> Node:
         """The node that serves the call, for making further calls; the server, if a ``Server`` serves it."""
-        return cast("Node", self._host.server)
+        return cast("Node", _for_this_task(self._host.server))
 
     @property
     def draining(self) -> trio.Event:
         """Set when the node starts draining: it rejects new calls, and gives this one some time to finish."""
-        return self._host.draining()
+        return cast("trio.Event", _for_this_task(self._host.draining()))
+
+
+def _for_this_task(value: object) -> object:
+    """Return an object of the node in the form that the current task can await."""
+    bridge = current_bridge.get()
+    if bridge is None or not in_asyncio_task():
+        return value
+    from ._asyncio.views import View  # noqa: PLC0415 - Trio programs do not import asyncio
+
+    return View(value, bridge)
 
 
 @attrs.frozen(eq=False)

@@ -33,6 +33,7 @@ from ._services.definitions import (
     Requirement,
     ServiceDefinition,
     Shape,
+    asyncio_services,
 )
 from ._services.direct import direct, is_covered, written
 from ._services.plain_lifetime import count_entries
@@ -164,7 +165,8 @@ def rpc(
         method: the method.
         idempotent: whether running the method twice is harmless, so that a call with an unknown outcome may be retried.
         raises: the :class:`ApplicationError` classes that callers can catch; their names must differ.
-        asyncio: whether the method, an ``async def``, runs under trio-asyncio, so that it can use asyncio libraries.
+        asyncio: whether this one method, an ``async def`` without streams, runs in an asyncio task. For a whole
+            service, use the flag of :func:`service`.
         allow: a selector over the verified tags of the caller; other callers get ``PermissionDenied``.
 
     Raises:
@@ -202,10 +204,10 @@ def service(cls: _C, /) -> _C: ...
 
 
 @overload
-def service(*, name: str | None = None, version: int = 1) -> Callable[[_C], _C]: ...
+def service(*, name: str | None = None, version: int = 1, asyncio: bool | None = None) -> Callable[[_C], _C]: ...
 
 
-def service(cls: Any = None, /, *, name: str | None = None, version: int = 1) -> Any:
+def service(cls: Any = None, /, *, name: str | None = None, version: int = 1, asyncio: bool | None = None) -> Any:
     """Declare a class, a protocol or an abstract class as the contract of a service.
 
     Used as ``@service`` or as ``@service(name=..., version=...)``. It returns the same class, with the new attribute
@@ -215,17 +217,19 @@ def service(cls: Any = None, /, *, name: str | None = None, version: int = 1) ->
         cls: the class, with at least one method marked with :func:`rpc`.
         name: the name that nodes advertise; default the name of the class.
         version: the version of the contract, from 1.
+        asyncio: whether the service is written for asyncio: its ``async def`` methods, ``__aenter__`` and ``__aexit__``
+            then run in asyncio tasks. Callers see no difference. By default as in the base class, and otherwise False.
 
     Raises:
         ConfigError: a name, a signature or an annotation is not supported; the message names the class, method,
             parameter and rule.
     """
     if cls is None:
-        return functools.partial(_declare, name=name, version=version)
-    return _declare(cls, name=name, version=version)
+        return functools.partial(_declare, name=name, version=version, asyncio=asyncio)
+    return _declare(cls, name=name, version=version, asyncio=asyncio)
 
 
-def _declare(cls: Any, *, name: str | None, version: Any) -> type:
+def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any) -> type:
     if not isinstance(cls, type):
         raise ConfigError(f"service: {cls!r} is not a class")
     chosen = cls.__name__ if name is None else name
@@ -233,6 +237,10 @@ def _declare(cls: Any, *, name: str | None, version: Any) -> type:
         check_name(chosen, f"service {cls.__name__}: name")
     if not is_whole_number(version) or version < 1:
         raise ConfigError(f"service {cls.__name__}: version = {version!r}: must be a whole number from 1")
+    if asyncio is None:
+        asyncio = getattr(getattr(cls, _DEFINITION, None), "asyncio", False)
+    if not isinstance(asyncio, bool):
+        raise ConfigError(f"service {cls.__name__}: asyncio = {asyncio!r}: must be True or False")
     marked = {name: (_awaited(cls, name, asyncio=mark.asyncio), mark) for name, mark in _marked_methods(cls).items()}
     if not marked:
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
@@ -246,8 +254,18 @@ def _declare(cls: Any, *, name: str | None, version: Any) -> type:
                 setattr(cls, method, seen)
         vars(getattr(cls, method)).setdefault(_CONTRACTS, WeakSet()).add(cls)
     count_entries(cls)
-    setattr(cls, _DEFINITION, ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls))
+    if asyncio:
+        methods = _under_asyncio(methods)
+        asyncio_services.add(cls)
+    setattr(cls, _DEFINITION, ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio))
     return cls
+
+
+def _under_asyncio(methods: dict[str, MethodDefinition]) -> dict[str, MethodDefinition]:
+    return {
+        name: attrs.evolve(method, kind=Kind.ASYNCIO) if method.kind is Kind.ASYNC else method
+        for name, method in methods.items()
+    }
 
 
 def definition_of(service: object) -> ServiceDefinition:
@@ -322,8 +340,12 @@ def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
         found = (_mark_of(vars(base)[name]) or _hidden_mark(base, name) for base in owners)
         marks = [mark for mark in found if mark is not None]
         if owners:
+            if definition.asyncio:  # the override may be of any kind, unlike one of a method with its own flag
+                method = attrs.evolve(method, kind=Kind.ASYNC)  # noqa: PLW2901 - as it would be without the flag
             _awaited(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
         methods[name] = check_override(cls, contract, method, marks) if owners else method
+    if definition.asyncio:
+        methods = _under_asyncio(methods)
     if methods == definition.methods:
         return definition
     return attrs.evolve(definition, methods=types.MappingProxyType(methods))

@@ -8,19 +8,19 @@ import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
-from rpcnet.ext.asyncio import _guest
+from rpcnet._asyncio import guest as _guest
 
 T = TypeVar("T")
 PATIENCE = 120
 """Seconds after which a test gives up; nothing waits that long when things are well."""
 
 
-def run_program(main: Coroutine[Any, Any, T]) -> T:
+def run_program(main: Coroutine[Any, Any, T], new_loop: Callable[[], Any] = asyncio.SelectorEventLoop) -> T:
     """Run an asyncio program in asyncio's own event loop; check that nothing of Trio is left afterwards.
 
     In a process that has imported trio-asyncio, as this one may have, ``asyncio.run`` creates a loop on Trio.
     """
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+    with asyncio.Runner(loop_factory=new_loop) as runner:
         result = runner.run(main)
         assert _guest._here.guest is None
         return result

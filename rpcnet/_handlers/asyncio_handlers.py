@@ -1,129 +1,99 @@
-"""Handlers that need asyncio run in one loop per node, inside Trio, or in the asyncio program that hosts Trio.
+"""The asyncio loop of a node, and the handlers that run in it.
 
 The rules of this file:
 
-* Only this file imports trio-asyncio, and only when a service needs it: it is an extra, and importing it changes
-  asyncio for the whole process.
-* If an asyncio program hosts the node (``rpcnet.ext.asyncio``), the handlers run in its loop, without trio-asyncio.
-* The loop is open while calls are served, in its own task. Each handler is one asyncio task, which is cancelled with
-  its call and has the call's deadline.
+* If Trio is the guest of an asyncio loop, as with ``rpcnet.ext.asyncio`` and ``rpcnet run``, handlers run in that loop.
+  Otherwise the node has a loop of its own, from trio-asyncio, which is open while calls are served. A node that is
+  opened by an asyncio service shares the loop of that service.
+* Each handler is one asyncio task, which is cancelled with its call and has the call's deadline.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from contextvars import ContextVar
-from typing import Any, Protocol, TypeAlias
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, nullcontext
+from typing import Any
 
+from rpcnet._asyncio.bridge import Bridge
+from rpcnet._asyncio.guest import Guest
+from rpcnet._asyncio.host import run_in_host
+from rpcnet._asyncio.nested import open_nested_loop
+from rpcnet._asyncio.serving import send_results
+from rpcnet._asyncio.views import View
+from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet.errors import ConfigError, Unavailable
+from rpcnet._util.context import current_bridge
+from rpcnet._util.middleware import Call, Proceed
+from rpcnet.errors import Unavailable
+from rpcnet.service import MethodDefinition, Shape
 
-from .handlers import Invoke
-
-_FIRST_WITHOUT_TRIO_ASYNCIO = (3, 14)
-
-AsyncioHost: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
-"""Runs an asyncio function in the loop of the program, for a Trio task."""
-
-asyncio_host: ContextVar[AsyncioHost | None] = ContextVar("rpcnet asyncio host", default=None)
-"""Runs asyncio functions for the node that is being created, if an asyncio program hosts it."""
-
-
-class AsyncioRunner(Protocol):
-    """Runs handlers under asyncio."""
-
-    def open(self) -> AbstractAsyncContextManager[None]:
-        """Return the context manager to enter while calls are served."""
-
-    def invoking(self, function: Callable[..., Any]) -> Invoke:
-        """Return a function that runs an asyncio handler."""
-
-
-def asyncio_runner(method: str) -> AsyncioRunner:
-    """Return the runner for the asyncio handlers of the node that is being created.
-
-    Args:
-        method: the method that needs it, for the error.
-
-    Raises:
-        ConfigError: no asyncio program hosts the node, and trio-asyncio cannot be imported.
-    """
-    host = asyncio_host.get()
-    return AsyncioLoop(method) if host is None else HostLoop(host)
-
-
-class HostLoop:
-    """The loop of an asyncio program that hosts the node.
-
-    Args:
-        host: runs a function in the loop.
-    """
-
-    def __init__(self, host: AsyncioHost) -> None:
-        self._host = host
-
-    def open(self) -> AbstractAsyncContextManager[None]:
-        """Return an empty context manager, because the program owns the loop."""
-        return nullcontext()
-
-    def invoking(self, function: Callable[..., Any]) -> Invoke:
-        """Return a function that runs an asyncio handler."""
-
-        async def invoke(_: IncomingCall, arguments: list[object]) -> object:
-            return await self._host(lambda: function(*arguments))
-
-        return invoke
-
-
-def _remedy(error: Exception) -> str:
-    """Return what to do after trio-asyncio could not be imported. Version 0.16 fails on Python 3.14."""
-    if isinstance(error, ModuleNotFoundError) and sys.version_info[:2] < _FIRST_WITHOUT_TRIO_ASYNCIO:
-        return ": pip install trio-asyncio"
-    return (
-        f", but trio-asyncio does not run on Python {sys.version_info[0]}.{sys.version_info[1]} ({error}); "
-        "serve it from an asyncio program with rpcnet.ext.asyncio.Node, or use Python 3.11 to 3.13"
-    )
+from .handlers import Invoke, direct, streaming
 
 
 class AsyncioLoop:
     """The asyncio loop of a node.
 
     Args:
-        method: the method that needs it, for the error.
-
-    Raises:
-        ConfigError: trio-asyncio is not installed, or does not run on this Python.
+        user: the first method or middleware that needs it, for errors.
     """
 
-    def __init__(self, method: str) -> None:
-        try:
-            import trio_asyncio  # noqa: PLC0415 - an extra
-        except (ImportError, AttributeError) as error:  # the second if it uses a name that asyncio has removed
-            raise ConfigError(f"{method} runs under asyncio{_remedy(error)}") from error
-        self._open: Callable[[], Any] = trio_asyncio.open_loop
-        self._current: Any = trio_asyncio.current_loop
-        self._loop: Any = None
+    def __init__(self, user: str) -> None:
+        self._user = user
+        self._outer: Bridge | None = current_bridge.get()
+        self._bridge: Bridge | None = None
+
+    @property
+    def bridge(self) -> Bridge:
+        """The bridge to the loop.
+
+        Raises:
+            Unavailable: the loop is not open.
+        """
+        if self._bridge is None:
+            raise Unavailable("the asyncio loop of the node is not open")
+        return self._bridge
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None, None]:
-        """Run the loop for the duration of a block, in the current task. Tasks that are left in it are cancelled."""
-        async with self._open() as loop:
-            self._loop = loop
+        """Provide the loop for the duration of a block, and make it the loop of the current task.
+
+        Raises:
+            ConfigError: no asyncio loop hosts the node, and trio-asyncio cannot be imported.
+        """
+        found = Guest.here() or self._outer
+        async with open_nested_loop(self._user) if found is None else nullcontext(found) as bridge:
+            bridge.make_current()
+            self._bridge = bridge
             try:
                 yield
             finally:
-                self._loop = None
+                self._bridge = None
 
-    def invoking(self, function: Callable[..., Any]) -> Invoke:
-        """Return a function that runs an asyncio handler."""
+    def invoking(
+        self, method: MethodDefinition, codec: MethodCodec, function: Callable[..., Any], window: int
+    ) -> Invoke:
+        """Return a function that runs a handler of any shape in an asyncio task, for a Trio task.
 
-        async def invoke(_: IncomingCall, arguments: list[object]) -> object:
-            loop = self._loop
-            if loop is None:
-                raise Unavailable("the asyncio loop of the node is not open")
-            self._current.set(loop)  # in the context of this call only
-            return await loop.run_aio_coroutine(function(*arguments))
+        Args:
+            method: the method as declared.
+            codec: converts its arguments and results.
+            function: the original bound method.
+            window: bytes of requests that may be buffered.
+        """
+        if method.shape is Shape.UNARY:
+            run = direct(function)
+        else:
+            run = streaming(method, codec, function, window, wrap_requests=self._view, send=send_results)
+
+        async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+            return await run_in_host(self.bridge, lambda: run(call, arguments))
 
         return invoke
+
+    async def provide(self, _: Call, proceed: Proceed) -> Any:
+        """Make this the loop of the middleware after this one."""
+        self.bridge.make_current()
+        return await proceed()
+
+    def _view(self, requests: object) -> View:
+        return View(requests, self.bridge)

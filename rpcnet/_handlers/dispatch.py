@@ -44,6 +44,7 @@ from rpcnet.errors import (
 )
 
 from .abandoning import end_tasks
+from .asyncio_hints import add_hint
 from .handler_table import HandlerTable
 from .handlers import ArgumentsRefused, Handler, answer_to, decoding_in_thread, undeclared
 from .loop_watch import LoopWatch
@@ -357,6 +358,7 @@ class Dispatcher:
             name = handler.definition.full_name
             peer = call.session.peer_name
             fields = {"method": name, "peer": peer, "call_id": call_id}
+            add_hint(error)
             log.error("%s failed for %s [call %s]", name, peer, call_id, exc_info=error, extra=fields)
             answer = undeclared(error, name, call_id)
         if self._sends_tracebacks and call.session.wants_tracebacks:

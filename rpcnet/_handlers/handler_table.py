@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -13,7 +13,7 @@ from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
 from rpcnet._core.contracts.contracts import contract_of
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._util.middleware import Call, Middleware, check_middleware
+from rpcnet._util.middleware import NEEDS_ASYNCIO, Call, Middleware, check_middleware
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.service import (
@@ -26,7 +26,7 @@ from rpcnet.service import (
     implementation_of,
 )
 
-from .asyncio_handlers import AsyncioRunner, asyncio_runner
+from .asyncio_hints import warn_of_asyncio
 from .handlers import (
     Handler,
     Host,
@@ -44,6 +44,9 @@ from .handlers import (
     with_middleware,
 )
 from .thread_pool import ThreadPool
+
+if TYPE_CHECKING:
+    from .asyncio_handlers import AsyncioLoop
 
 
 class HandlerTable:
@@ -71,7 +74,10 @@ class HandlerTable:
         self._middleware = check_middleware(middleware)
         self.threads = ThreadPool(config)
         """The threads of the plain ``def`` handlers."""
-        self._asyncio: AsyncioRunner | None = None
+        self.asyncio: AsyncioLoop | None = None
+        """The loop of the asyncio handlers and middleware; None if there are none."""
+        if any(hasattr(each, NEEDS_ASYNCIO) for each in self._middleware):
+            self._middleware = (self._asyncio_loop("a middleware").provide, *self._middleware)
         self._watchers = RunLimit("what every node serves as a stream", config.max_watchers, "max_watchers")
         self._limits = {
             name: RunLimit(name, most, "method_limits") for name, most in (config.method_limits or {}).items()
@@ -95,6 +101,9 @@ class HandlerTable:
         definition = definition_of(service)
         if any(entry.name == definition.name for entry in self._entries):
             raise ConfigError(f"services: two services are named {definition.name!r}")
+        warn_of_asyncio(service, definition)
+        if definition.asyncio and isinstance(service, AbstractAsyncContextManager):
+            self._asyncio_loop(definition.name)
         methods: list[MethodEntry] = []
         contract = contract_of(definition)
         codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes)
@@ -123,13 +132,12 @@ class HandlerTable:
         window = self._config.stream_window_bytes
         if method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
             invoke = streaming_in_thread(method, codec, function, window, self.threads.limiter)
+        elif method.kind is Kind.ASYNCIO:
+            invoke = self._asyncio_loop(method.full_name).invoking(method, codec, function, window)
         elif method.shape is not Shape.UNARY:
             invoke = streaming(method, codec, function, window)
         elif method.kind is Kind.THREAD:
             invoke = threaded(function, self.threads.limiter)
-        elif method.kind is Kind.ASYNCIO:
-            self._asyncio = self._asyncio or asyncio_runner(method.full_name)
-            invoke = self._asyncio.invoking(function)
         else:
             plain, invoke = function, direct(function)
         if method.kind is Kind.THREAD:
@@ -146,6 +154,12 @@ class HandlerTable:
         limits = self._limits_of(handler)
         return limited(handler, limits) if limits else handler
 
+    def _asyncio_loop(self, user: str) -> AsyncioLoop:
+        from .asyncio_handlers import AsyncioLoop  # noqa: PLC0415 - Trio programs do not import asyncio
+
+        self.asyncio = self.asyncio or AsyncioLoop(user)
+        return self.asyncio
+
     def _limits_of(self, handler: Handler) -> tuple[RunLimit, ...]:
         method = handler.definition
         if handler.is_builtin:
@@ -155,7 +169,7 @@ class HandlerTable:
     @property
     def contexts(self) -> tuple[AbstractAsyncContextManager[None], ...]:
         """Context managers to enter before calls are served, and to leave after the last one."""
-        return () if self._asyncio is None else (self._asyncio.open(),)
+        return () if self.asyncio is None else (self.asyncio.open(),)
 
     @property
     def definitions(self) -> tuple[ServiceDefinition, ...]:

@@ -23,7 +23,7 @@ from __future__ import annotations
 import enum
 import functools
 import inspect
-from collections.abc import AsyncIterable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 import attrs
@@ -31,9 +31,10 @@ import trio
 
 from rpcnet._core.bulky import Bulky
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.codec_threads import decode_in_thread, encode_in_thread
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread, send_values
+from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_from_thread, send_values
 from rpcnet._services.thread_streams import ValuesForThread
 from rpcnet._util.middleware import Call, Middleware, chained, sole_error
 from rpcnet._util.threads import Portal, run_in_thread, run_with_portal
@@ -49,6 +50,7 @@ from rpcnet.errors import (
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 from rpcnet.service import BUILTIN_PREFIX, Kind, MethodDefinition, Shape
 
+from .asyncio_hints import HINT, lacks_asyncio
 from .thread_pool import ThreadPool
 
 T = TypeVar("T")
@@ -328,7 +330,15 @@ def with_middleware(
     return attrs.evolve(handler, method=None, invoke=invoke)
 
 
-def streaming(definition: MethodDefinition, codec: MethodCodec, method: Callable[..., Any], window: int) -> Invoke:
+def streaming(
+    definition: MethodDefinition,
+    codec: MethodCodec,
+    method: Callable[..., Any],
+    window: int,
+    *,
+    wrap_requests: Callable[[ReceivedValues[Any]], object] = lambda requests: requests,
+    send: Callable[[CallStream, AsyncIterable[Any], Encode], Awaitable[None]] = send_values,
+) -> Invoke:
     """Return a function that runs a streaming handler.
 
     Args:
@@ -336,6 +346,8 @@ def streaming(definition: MethodDefinition, codec: MethodCodec, method: Callable
         codec: converts its arguments and results.
         method: the original bound method.
         window: bytes of requests that may be buffered.
+        wrap_requests: returns what the handler gets for the stream of requests.
+        send: sends the results.
     """
     index = definition.requests_index
     streams_results = definition.shape.streams_results
@@ -343,7 +355,7 @@ def streaming(definition: MethodDefinition, codec: MethodCodec, method: Callable
     async def invoke(call: IncomingCall, arguments: list[object]) -> object:
         stream = call.open_channel(window if index is not None else 0)
         if index is not None:
-            arguments.insert(index, ReceivedValues(stream, codec.decode_request))
+            arguments.insert(index, wrap_requests(ReceivedValues(stream, codec.decode_request)))
         outcome = method(*arguments)
         if inspect.isawaitable(outcome):
             outcome = await outcome
@@ -355,7 +367,7 @@ def streaming(definition: MethodDefinition, codec: MethodCodec, method: Callable
         if not isinstance(outcome, AsyncIterable):
             kind = type(outcome).__name__
             raise TypeError(f"{definition.full_name}: returned the wrong type: expected an async iterator, got {kind}")
-        await send_values(stream, outcome, codec.encode_result)
+        await send(stream, outcome, codec.encode_result)
         return END_OF_RESULTS
 
     return invoke
@@ -419,7 +431,8 @@ def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
     """Return the caller's error for an exception that the handler did not declare."""
-    answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}", call_id=call_id)
+    hint = f": {HINT}" if lacks_asyncio(error) else ""
+    answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}{hint}", call_id=call_id)
     answer.hops = _hops_behind(error)
     return answer
 

@@ -22,8 +22,10 @@ from trio.lowlevel import current_task, enable_ki_protection
 
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.middleware import sole_error
+from rpcnet.service import definition_of
 
 from .abandoning import end_tasks
+from .asyncio_hints import add_hint
 
 log = logging.getLogger("rpcnet.node")
 
@@ -37,7 +39,7 @@ class ServiceLifetimes:
     """
 
     def __init__(self, services: Sequence[object], around: Sequence[AbstractAsyncContextManager[Any]] = ()) -> None:
-        own = [lifetime for lifetime in map(lifetime_of, services) if lifetime is not None]
+        own = [lifetime for lifetime in map(_lifetime, services) if lifetime is not None]
         self._managers = [*around, *own]
         self._leaving, self._left = trio.Event(), trio.Event()
         self._task: trio.lowlevel.Task | None = None
@@ -110,6 +112,7 @@ class ServiceLifetimes:
                         task_status.started(None)
                         await self._leaving.wait()
                     except Exception as error:
+                        add_hint(error, "in __aenter__")
                         failure = error
                         raise
                     finally:
@@ -127,6 +130,14 @@ class ServiceLifetimes:
             on_crash(_as_exception(failure))
         else:
             task_status.started(failure)
+
+
+def _lifetime(service: object) -> AbstractAsyncContextManager[Any] | None:
+    if isinstance(service, AbstractAsyncContextManager) and definition_of(service).asyncio:
+        from rpcnet._asyncio.serving import entered_in_asyncio  # noqa: PLC0415 - Trio programs do not import asyncio
+
+        return entered_in_asyncio(service)
+    return lifetime_of(service)
 
 
 def _as_exception(error: Exception) -> Exception:

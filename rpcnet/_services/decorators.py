@@ -18,7 +18,7 @@ from collections.abc import AsyncIterable, Callable, Iterator
 from typing import Any
 
 from rpcnet._services.direct import answers_with_stream
-from rpcnet._util.threads import run_in_thread
+from rpcnet._util.threads import in_asyncio_task, run_in_thread
 
 _MAX_DECORATORS = 4
 """How many decorators without ``functools.wraps`` are searched for the function below them."""
@@ -39,7 +39,8 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
     @functools.wraps(function)
     async def call(*args: Any, **kwargs: Any) -> Any:
         nonlocal may_block
-        if may_block and not any(isinstance(value, AsyncIterable) for value in (*args, *kwargs.values())):
+        has_stream = any(isinstance(value, AsyncIterable) for value in (*args, *kwargs.values()))
+        if may_block and not has_stream and not in_asyncio_task():
             (result,) = await run_in_thread(lambda: [function(*args, **kwargs)])  # Trio rejects a bare coroutine
         else:
             result = function(*args, **kwargs)

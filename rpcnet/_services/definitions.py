@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from typing import Any
+from weakref import WeakSet
 
 import attrs
 
@@ -20,6 +21,9 @@ from rpcnet.selectors import Selector
 
 BUILTIN_PREFIX = "rpcnet."
 """The prefix of built-in services; the names of other services contain no dot."""
+
+asyncio_services: WeakSet[type] = WeakSet()
+"""The classes that have been declared with ``asyncio=True`` in this process."""
 
 
 class Shape(enum.Enum):
@@ -60,7 +64,7 @@ class Kind(enum.Enum):
     THREAD = "thread"
     """A plain ``def``, which may be a generator; runs in a worker thread."""
     ASYNCIO = "asyncio"
-    """An ``async def`` marked with ``@rpc(asyncio=True)``; runs under trio-asyncio."""
+    """The same in a service with ``asyncio=True``, or marked with ``@rpc(asyncio=True)``; runs in an asyncio task."""
 
 
 class Requirement(enum.Enum):
@@ -154,6 +158,8 @@ class ServiceDefinition:
     """The methods by name, sorted."""
     contract: type
     """The decorated class."""
+    asyncio: bool = False
+    """Whether its async methods, ``__aenter__`` and ``__aexit__`` run under asyncio."""
 
     @property
     def is_builtin(self) -> bool:

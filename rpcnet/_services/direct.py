@@ -10,6 +10,7 @@ The rules of this file:
   given an async iterable.
 * Leaving the block ends the generator: a running step is cancelled, then the generator is closed, within
   ``CLOSE_TIMEOUT``. Errors are raised without a group, in place of the next item.
+* In an asyncio task, an async generator runs in the task of its reader, and a plain function in a thread of asyncio.
 * The wrapper keeps the original function, which the server runs.
 """
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 import typing
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -27,7 +29,7 @@ import trio
 
 from rpcnet._util.blocks import Block
 from rpcnet._util.introspection import own_annotations
-from rpcnet._util.threads import Portal, run_in_thread, run_with_portal
+from rpcnet._util.threads import Portal, in_asyncio_task, run_in_thread, run_with_portal
 
 from .annotations import is_plain_stream, is_stream
 from .thread_streams import ValuesForThread, one_by_one, values_from_thread
@@ -58,6 +60,8 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
         if streams is None:
             streams = answers_with_stream(function)
         start = functools.partial(function, *args, **kwargs)
+        if in_asyncio_task():
+            return _in_asyncio(start, streams=bool(streams))
         if streams and not streams_from_thread(function):
             return Block(_open(start), usage)
         if streams:
@@ -68,6 +72,26 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
 
     setattr(call, _WRITTEN, (call, function))
     return call
+
+
+def _in_asyncio(start: functools.partial[Any], *, streams: bool) -> Any:
+    """Make a local call in an asyncio task."""
+    if streams and not streams_from_thread(start.func):
+        return _open_in_this_task(start)
+    if streams or any(isinstance(value, AsyncIterable) for value in (*start.args, *start.keywords.values())):
+        raise RuntimeError(
+            f"{start.func.__qualname__} is a plain def with a stream: from asyncio, call it through a stub"
+        )
+    return sys.modules["asyncio"].to_thread(start)
+
+
+@asynccontextmanager
+async def _open_in_this_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Any]]:
+    iterator = await _begin(start)
+    try:
+        yield iterator
+    finally:
+        await close_iterator(iterator)
 
 
 def written(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -25,6 +25,9 @@ served_call: ContextVar[ServedCall | None] = ContextVar("rpcnet served call", de
 call_maker: ContextVar[Callable[[Any], Any] | None] = ContextVar("rpcnet call maker", default=None)
 """Creates the result of ``rpcnet.current_call()`` for a served call; the same for all calls of a node."""
 
+current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
+"""The ``Bridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
+
 logged_as: ContextVar[str] = ContextVar("rpcnet logged as", default="")
 """The name of the node, server or client that the current task belongs to, for the log."""
 

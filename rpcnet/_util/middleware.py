@@ -18,6 +18,9 @@ from typing import Any, Protocol, TypeVar
 
 from rpcnet.errors import ConfigError
 
+NEEDS_ASYNCIO = "__rpcnet_needs_asyncio__"
+"""An attribute of middleware that runs in an asyncio task."""
+
 
 class Proceed(Protocol):
     """The second argument of a middleware: ``await proceed()`` runs the rest of the call, once."""

@@ -113,7 +113,7 @@ def enter_run() -> int:
     Raises:
         RuntimeError: this is not a Trio task; the message says what to use instead.
     """
-    if _in_asyncio_task():
+    if in_asyncio_task():
         raise RuntimeError(f"this is an asyncio task, and rpcnet runs in Trio: {_for_asyncio()}")
     if not trio.lowlevel.in_trio_task():
         raise RuntimeError("rpcnet runs in Trio: start the program with trio.run(main)")
@@ -126,7 +126,7 @@ def check_run(thread: int) -> None:
     Raises:
         RuntimeError: it is used from elsewhere; the message explains the right way.
     """
-    if get_ident() != thread or ("asyncio" in _modules and _in_asyncio_task()):
+    if get_ident() != thread or ("asyncio" in _modules and in_asyncio_task()):
         raise _misplaced(thread)
 
 
@@ -169,7 +169,7 @@ def check_thread(thread: int) -> None:
         raise _misplaced(thread)
 
 
-def _in_asyncio_task() -> bool:
+def in_asyncio_task() -> bool:
     """Whether the current code runs in an asyncio task, and not in a Trio task whose run is a guest of asyncio."""
     if "trio_asyncio" not in _modules and trio.lowlevel.in_trio_task():
         return False  # only trio-asyncio runs the one inside the other

@@ -15,11 +15,12 @@ import trio
 
 from _stepping import PATIENCE, cancelled_at_every_step, run_program
 from rpcnet import CallCancelled, NodeCrashed
-from rpcnet.ext.asyncio import Node, _guest, timeout
-from rpcnet.ext.asyncio._guest import Guest
-from rpcnet.ext.asyncio._host import HostIterator, run_in_host
-from rpcnet.ext.asyncio._managers import HostedBlock
-from rpcnet.ext.asyncio._views import deadline, shown
+from rpcnet._asyncio import guest as _guest
+from rpcnet._asyncio.guest import Guest, bridge_here
+from rpcnet._asyncio.host import HostIterator, run_in_host
+from rpcnet._asyncio.managers import HostedBlock
+from rpcnet._asyncio.views import shown
+from rpcnet.ext.asyncio import Node, timeout
 
 T = TypeVar("T")
 request_id: contextvars.ContextVar[str] = contextvars.ContextVar("request_id", default="none")
@@ -77,7 +78,7 @@ class Room:
         raise OSError("the roof")
 
     def hosted(self, guest: Guest | None = None, *, slowly: bool = False) -> HostedBlock[Room]:
-        return HostedBlock(lambda: self.open(slowly=slowly), guest, shown, deadline)
+        return HostedBlock(lambda: self.open(slowly=slowly), guest, shown)
 
 
 async def until(holds: Callable[[], bool]) -> None:
@@ -165,7 +166,7 @@ def test_trio_knows_only_the_deadline_of_the_task_itself() -> None:
 
     async def main(guest: Guest) -> None:
         async def ask_left() -> float:
-            return await guest.run(lambda _: left(), deadline())
+            return await guest.run(lambda _: left(), guest.deadline())
 
         assert await ask_left() == float("inf")
         async with timeout(60):
@@ -180,7 +181,7 @@ def test_trio_knows_only_the_deadline_of_the_task_itself() -> None:
         assert await ask_left() == float("inf")
         with pytest.raises(TimeoutError):
             async with timeout(0.001):
-                await guest.run(forever, deadline())
+                await guest.run(forever, guest.deadline())
 
     in_guest(main)
 
@@ -202,7 +203,7 @@ def test_blocks_share_one_trio_run_that_ends_with_the_last() -> None:
         with pytest.raises(RuntimeError, match="has ended"):
             await guest.run(nothing)
         with pytest.raises(RuntimeError, match="no open block"):
-            Guest.here()
+            bridge_here()
 
     play(main)
 
@@ -246,10 +247,10 @@ def test_a_block_may_suppress_an_error_and_may_fail_on_exit() -> None:
         raise OSError("cannot be closed")
 
     async def main() -> None:
-        async with HostedBlock(lenient, None, shown, deadline):
+        async with HostedBlock(lenient, None, shown):
             dict[str, int]().pop("x")
         with pytest.raises(OSError, match="cannot be closed"):
-            async with HostedBlock(broken, None, shown, deadline):
+            async with HostedBlock(broken, None, shown):
                 pass
 
     play(main)
@@ -263,7 +264,7 @@ def test_a_block_that_cannot_be_entered_raises_the_reason_and_leaves_nothing_beh
         yield
 
     async def main() -> None:
-        block = HostedBlock(locked, None, shown, deadline)
+        block = HostedBlock(locked, None, shown)
         with pytest.raises(PermissionError, match="locked"):
             await block.__aenter__()
         with pytest.raises(RuntimeError, match="entered once"):
@@ -307,7 +308,7 @@ def test_a_trio_block_may_end_by_itself_without_a_reason() -> None:
             yield
 
     async def main() -> None:
-        async with HostedBlock(brief, None, shown, deadline):
+        async with HostedBlock(brief, None, shown):
             await asyncio.sleep(PATIENCE)
 
     play(main)
@@ -464,16 +465,16 @@ def test_trio_can_run_and_cancel_an_asyncio_function() -> None:
     async def main(guest: Guest) -> None:
         async def visit() -> None:
             request_id.set("r-8")
-            assert await run_in_host(guest.loop, lambda: hosted(0)) == threading.current_thread().name
+            assert await run_in_host(guest, lambda: hosted(0)) == threading.current_thread().name
             with trio.move_on_after(0.01) as scope:
-                await run_in_host(guest.loop, lambda: hosted(PATIENCE))
+                await run_in_host(guest, lambda: hosted(PATIENCE))
             assert scope.cancelled_caught
             with trio.CancelScope() as scope:
                 scope.cancel()  # before the asyncio task has started
-                await run_in_host(guest.loop, lambda: hosted(PATIENCE))
+                await run_in_host(guest, lambda: hosted(PATIENCE))
             assert scope.cancelled_caught
             with pytest.raises(CallCancelled):
-                await run_in_host(guest.loop, give_up)
+                await run_in_host(guest, give_up)
 
         await guest.run(lambda _: visit())
 
@@ -540,7 +541,7 @@ def test_cancelling_an_asyncio_task_at_any_point_leaves_nothing_behind() -> None
         values = HostIterator(guest.loop, numbers())
         try:
             async for _ in values:
-                await run_in_host(guest.loop, lambda: asyncio.sleep(0))
+                await run_in_host(guest, lambda: asyncio.sleep(0))
         finally:
             with trio.move_on_after(PATIENCE, shield=True):
                 await values.aclose()

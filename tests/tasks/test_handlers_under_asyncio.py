@@ -210,15 +210,16 @@ def test_a_handler_under_asyncio_knows_its_call_and_what_it_calls_inherits_the_d
 
 
 @needs_trio_asyncio
-def test_the_error_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_error_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "trio_asyncio", None)
     with pytest.raises(rpcnet.ConfigError, match=r"Knot\.\w+ runs under asyncio: pip install trio-asyncio"):
-        rpcnet.Node(services=[Knot()])
+        async with rpcnet.Node(services=[Knot()], security=SECURITY):
+            pass
 
 
 @pytest.mark.skipif(trio_asyncio is not None, reason="trio-asyncio runs on this Python")
 @pytest.mark.parametrize("is_installed", [True, False])
-def test_the_error_names_the_alternatives_where_trio_asyncio_does_not_run(
+async def test_the_error_names_the_alternatives_where_trio_asyncio_does_not_run(
     is_installed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not is_installed:
@@ -226,4 +227,5 @@ def test_the_error_names_the_alternatives_where_trio_asyncio_does_not_run(
     with pytest.raises(
         rpcnet.ConfigError, match=r"Knot\.\w+ .* does not run on Python 3\.1.*rpcnet\.ext\.asyncio\.Node"
     ):
-        rpcnet.Node(services=[Knot()])
+        async with rpcnet.Node(services=[Knot()], security=SECURITY):
+            pass

@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 BATCH = 64
 """Values that may be read or written between two checkpoints."""
-_SMALL_BYTES = 4 << 10
+SMALL_BYTES = 4 << 10
 """A value counts once more for each time that it contains so many bytes."""
 _BATCH_BYTES = 64 << 10
 """Bytes of values that a thread gets at once, apart from the first and the last."""
@@ -96,7 +96,7 @@ class ReceivedValues(Generic[T]):
         if self._left > 0:
             body = self._stream.receive_nowait()
             if body is not None and (len(body) <= BULKY_BYTES or not self._defer(body)):
-                self._left -= 1 + len(body) // _SMALL_BYTES
+                self._left -= 1 + len(body) // SMALL_BYTES
                 return self._decode(body)
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
@@ -216,7 +216,7 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
                 body = await encode_in_thread(encode, value)
             if not stream.send_nowait(body) and not await stream.send(body):
                 return
-            left -= 1 + len(body) // _SMALL_BYTES
+            left -= 1 + len(body) // SMALL_BYTES
             if left <= 0:
                 left = BATCH
                 await trio.lowlevel.checkpoint()

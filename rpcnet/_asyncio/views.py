@@ -7,6 +7,7 @@ The rules of this file:
   and data is returned unchanged. So there is no list of methods, and new features of nodes work in asyncio, too.
 * Arguments are converted in the other direction: views and their methods become the original objects, and an asyncio
   iterable becomes one that Trio can iterate.
+* In a Trio task, the methods of a view are the original ones.
 """
 
 from __future__ import annotations
@@ -18,27 +19,18 @@ import inspect
 from collections.abc import AsyncIterable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
-from weakref import WeakKeyDictionary
 
 import attrs
 import trio
 
 from rpcnet._net.rpc.stream_values import BATCH, ReceivedValues
+from rpcnet._util.context import current_bridge
+from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
-from ._guest import Guest
-from ._host import HostIterator
-from ._managers import HostedBlock
-
-deadlines: WeakKeyDictionary[asyncio.Task[Any], float] = WeakKeyDictionary()
-"""The deadlines of asyncio tasks that have one, in the time of their loop."""
-
-
-def deadline() -> float:
-    """Return the deadline of this asyncio task in Trio time; infinity without one."""
-    task = asyncio.current_task()
-    until = None if task is None else deadlines.get(task)
-    return float("inf") if until is None else trio.current_time() + until - asyncio.get_running_loop().time()
+from .bridge import Bridge
+from .host import HostIterator
+from .managers import HostedBlock
 
 
 class View:
@@ -46,16 +38,22 @@ class View:
 
     Args:
         target: the object.
-        guest: the run to which it belongs.
+        bridge: the bridge to its run.
     """
 
-    def __init__(self, target: Any, guest: Guest) -> None:
+    def __init__(self, target: Any, bridge: Bridge) -> None:
         self.__target = target
-        self.__guest = guest
+        self.__bridge = bridge
         self.__left = BATCH
 
     def __repr__(self) -> str:
         return f"<asyncio view of {self.__target!r}>"
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.__target == _original(other))
+
+    def __hash__(self) -> int:
+        return hash(self.__target)
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute, converted for asyncio. Special attributes of Python are hidden."""
@@ -63,8 +61,8 @@ class View:
             raise AttributeError(name)
         value = getattr(self.__target, name)
         if not inspect.isroutine(value) and not isinstance(value, functools.partial):
-            return shown(value, self.__guest)
-        method = functools.partial(call, self.__guest, value)
+            return shown(value, self.__bridge)
+        method = functools.partial(call, self.__bridge, value)
         self.__dict__[name] = method  # methods do not change, so the next access is direct
         return method
 
@@ -78,42 +76,59 @@ class View:
                 self.__left -= 1
                 return value
         self.__left = BATCH
-        return await self.__guest.run(lambda _: self.__target.__anext__(), deadline())
+        return await self.__bridge.call(self.__target.__anext__)
 
 
-def shown(value: Any, guest: Guest) -> Any:
+def shown(value: Any, bridge: Bridge) -> Any:
     """Convert a Trio object for asyncio."""
-    return View(value, guest) if _is_live(type(value)) else value
+    return View(value, bridge) if _is_live(type(value)) else value
 
 
-def call(guest: Guest, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def call(bridge: Bridge, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a method, and convert its result for asyncio."""
-    result = function(*map(passed, args), **{name: passed(value) for name, value in kwargs.items()})
+    if trio.lowlevel.in_trio_task() and not in_asyncio_task():
+        return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
+    token = current_bridge.set(None)  # so that a stub which the function uses does not convert its result too
+    try:
+        result = function(*map(passed, args), **{name: passed(value) for name, value in kwargs.items()})
+    finally:
+        current_bridge.reset(token)
     if inspect.iscoroutine(result):
-        return _run(guest, result)
+        return _run(bridge, result)
     if isinstance(result, AbstractAsyncContextManager):
-        return HostedBlock(lambda: result, guest, shown, deadline)
-    return shown(result, guest)
+        return HostedBlock(lambda: result, bridge, shown)
+    return shown(result, bridge)
 
 
 def passed(value: Any) -> Any:
     """Convert an argument from asyncio for Trio."""
+    if isinstance(value, AsyncIterable) and not isinstance(value, (View, FileBlocks)):
+        return HostIterator(asyncio.get_running_loop(), value)
+    return _original(value)
+
+
+def _original(value: Any) -> Any:
+    """Return what a view or one of its methods stands for; other values are returned unchanged."""
     if isinstance(value, View):
         return value._View__target  # noqa: SLF001 - private only for users
     if isinstance(value, functools.partial) and value.func is call:  # a method of a view, perhaps with arguments
         _, method, *args = value.args
         return functools.partial(method, *args, **value.keywords) if args or value.keywords else method
-    if isinstance(value, AsyncIterable) and not isinstance(value, FileBlocks):
-        return HostIterator(asyncio.get_running_loop(), value)
     return value
 
 
-async def _run(guest: Guest, coroutine: Coroutine[Any, Any, Any]) -> Any:
-    return await guest.run(lambda _: coroutine, deadline())
+async def _run(bridge: Bridge, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    try:
+        return await bridge.call(lambda: coroutine)
+    finally:
+        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:  # the bridge has refused it
+            coroutine.close()
 
 
 def _is_live(kind: type) -> bool:
     """Return whether objects of a class have behaviour, rather than being only data."""
-    if kind.__module__.partition(".")[0] not in ("rpcnet", "trio") or issubclass(kind, (BaseException, enum.Enum)):
+    if kind.__module__.partition(".")[0] not in ("rpcnet", "trio") or issubclass(
+        kind, (BaseException, enum.Enum, View)
+    ):
         return False
     return not attrs.has(kind) or any(inspect.iscoroutinefunction(member) for member in vars(kind).values())

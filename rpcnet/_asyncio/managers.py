@@ -20,7 +20,8 @@ import trio
 
 from rpcnet._util.blocks import AsyncOnlyStream
 
-from ._guest import Guest, GuestTask
+from .bridge import Bridge, GuestTask
+from .guest import acquire_bridge
 
 T = TypeVar("T")
 
@@ -30,22 +31,19 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
 
     Args:
         make: creates the context manager; called in Trio.
-        guest: the run to use; None for the run of this thread, which is started if necessary.
+        bridge: the bridge to use; None for that of the running loop, which is created if necessary.
         show: converts the entered value for asyncio.
-        deadline: returns the deadline for entering, in Trio time.
     """
 
     def __init__(
         self,
         make: Callable[[], AbstractAsyncContextManager[T]],
-        guest: Guest | None,
-        show: Callable[[Any, Guest], T],
-        deadline: Callable[[], float],
+        bridge: Bridge | None,
+        show: Callable[[Any, Bridge], T],
     ) -> None:
         self._make = make
-        self._guest = guest
+        self._bridge = bridge
         self._show = show
-        self._deadline = deadline
         self._leave = trio.Event()
         self._error: Exception | None = None
         self._guest_task: GuestTask[None] | None = None
@@ -58,26 +56,26 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         if self._task is not None:
             raise RuntimeError("a block can be entered once; create a new one to start again")
         self._task = asyncio.current_task()
-        guest = self._guest = await Guest.acquire() if self._guest is None else self._guest.keep()
+        bridge = self._bridge = await acquire_bridge() if self._bridge is None else self._bridge.keep()
         try:
-            self._guest_task = guest_task = guest.start(self._hold_open, self._deadline())
+            self._guest_task = guest_task = bridge.start(self._hold_open, bridge.deadline())
             await guest_task.reported()
         except BaseException:
-            await guest.release()
+            await bridge.release()
             raise
         guest_task.on_done = self._interrupt
-        return self._show(self._value, guest)
+        return self._show(self._value, bridge)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
         """Exit the block in Trio, and wait for that."""
-        if self._guest_task is None or self._guest is None:
+        if self._guest_task is None or self._bridge is None:
             raise RuntimeError("the block was not entered")
         try:
             return await self._end(self._guest_task, error)
         finally:
-            await self._guest.release()
+            await self._bridge.release()
 
     async def _hold_open(self, guest_task: GuestTask[None]) -> None:
         async with self._make() as self._value:

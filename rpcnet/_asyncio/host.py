@@ -1,4 +1,4 @@
-"""Run asyncio functions and iterables for Trio, in the asyncio loop around it.
+"""Run asyncio functions and iterables for Trio, in the loop of a bridge.
 
 The rules of this file:
 
@@ -9,19 +9,21 @@ The rules of this file:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Callable, Coroutine
+from collections.abc import AsyncIterable, Awaitable, Callable
 from contextvars import Context, copy_context
 from typing import Any, Generic, Self, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value, capture
 
-from rpcnet import CallCancelled
+from rpcnet.errors import CallCancelled
+
+from .bridge import Bridge
 
 T = TypeVar("T")
 
 
-async def run_in_host(loop: asyncio.AbstractEventLoop, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def run_in_host(bridge: Bridge, function: Callable[[], Awaitable[T]]) -> T:
     """Run an asyncio function in the loop, with a copy of the context of this Trio task.
 
     ``_handlers/abandoning.py`` relies on the names of the variables here.
@@ -29,19 +31,20 @@ async def run_in_host(loop: asyncio.AbstractEventLoop, function: Callable[[], Co
     Raises:
         CallCancelled: the function was cancelled, but not from here.
     """
-    context = copy_context()
+    loop, context = bridge.loop, copy_context()
+    context.run(bridge.make_current)
     sleeper = trio.lowlevel.current_task()
-    future: asyncio.Task[T] | None = None
+    future: asyncio.Task[Outcome[T]] | None = None
     raise_cancel: Callable[[], object] | None = None
 
     def begin() -> None:
         nonlocal future
-        future = loop.create_task(function(), context=context)
+        future = loop.create_task(_without_exit(function), context=context)
         future.add_done_callback(done_cb)
         if raise_cancel is not None:
             future.cancel()
 
-    def done_cb(done: asyncio.Task[T]) -> None:
+    def done_cb(done: asyncio.Task[Outcome[T]]) -> None:
         trio.lowlevel.reschedule(sleeper, _outcome_of(done, raise_cancel))
 
     def abort(cancel: Callable[[], object]) -> trio.lowlevel.Abort:
@@ -56,10 +59,18 @@ async def run_in_host(loop: asyncio.AbstractEventLoop, function: Callable[[], Co
     return result
 
 
-def _outcome_of(done: asyncio.Task[T], cancel: Callable[[], object] | None) -> Outcome[Any]:
+async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:
+    """Run a function; unlike in a task of its own, ``sys.exit()`` does not end the loop."""
+    try:
+        return Value(await function())
+    except SystemExit as error:
+        return Error(error)
+
+
+def _outcome_of(done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | None) -> Outcome[Any]:
     if not done.cancelled():
         error = done.exception()
-        return Value(done.result()) if error is None else Error(error)
+        return done.result() if error is None else Error(error)
     if cancel is None:
         return Error(CallCancelled("the asyncio task was cancelled"))
     return capture(cancel)  # raises trio.Cancelled, which cannot be created in any other way

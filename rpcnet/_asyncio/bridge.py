@@ -1,30 +1,29 @@
-"""The Trio run inside an asyncio loop, in the same thread.
+"""Run Trio functions for asyncio tasks in the same thread.
 
 The rules of this file:
 
-* Each thread has at most one such run. It starts with the first context manager that needs it and ends with the last
-  one, so nothing remains when rpcnet is no longer used.
+* A bridge joins one asyncio loop and one run of Trio. Either Trio is the guest of the loop (``guest.py``), or the loop
+  runs inside Trio (``nested.py``).
 * Work for Trio is a GuestTask: one Trio task, for which one asyncio task waits. Cancelling the asyncio task cancels the
   Trio task, but the wait continues until that has ended, so that nothing keeps running unnoticed.
-* However the run ends, every Trio task ends first, so that no task waits for a run that is gone.
-* Signals belong to the host.
 """
 
 from __future__ import annotations
 
 import asyncio
-import signal
-import threading
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from contextvars import Context, copy_context
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value
 
-from rpcnet import NodeCrashed
+from rpcnet._util.context import current_bridge
+
+from .timeouts import deadlines
 
 T = TypeVar("T")
+_NEVER = float("inf")
 
 
 class GuestTask(Generic[T]):
@@ -61,7 +60,7 @@ class GuestTask(Generic[T]):
     async def run(self) -> None:
         """Run the function, in Trio.
 
-        Raises only ``Cancelled``, when the whole run ends; the run then informs the waiting task.
+        Raises only ``Cancelled``, if it is cancelled from outside; the waiting task must then be informed.
         """
         outcome: Outcome[T] | None = None
         try:
@@ -75,6 +74,13 @@ class GuestTask(Generic[T]):
             outcome = Error(asyncio.CancelledError() if self._is_cancelled else TimeoutError("the deadline has passed"))
         self.finish(outcome)
 
+    async def run_or_cancel(self) -> None:
+        """Run the function, in Trio; if that is cancelled from outside, so is the waiting task."""
+        try:
+            await self.run()
+        finally:
+            self.finish(Error(asyncio.CancelledError()))
+
     def report(self) -> None:
         """Wake the starter and continue; the deadline no longer applies."""
         self._scope.deadline = float("inf")
@@ -84,7 +90,7 @@ class GuestTask(Generic[T]):
     async def reported(self) -> None:
         """Wait for the report, in asyncio.
 
-        Cancellation works as in :meth:`Guest.run`. If the task ends first, its error is raised.
+        Cancellation works as in :meth:`Bridge.run`. If the task ends first, its error is raised.
         """
         cancelled = await self.wait(for_report=True)
         if cancelled is not None:
@@ -130,8 +136,8 @@ class GuestTask(Generic[T]):
             self._waiter.set_result(None)
 
 
-class Guest:
-    """One Trio run inside an asyncio loop.
+class Bridge(ABC):
+    """The connection between an asyncio loop and a run of Trio.
 
     Args:
         loop: the loop.
@@ -139,67 +145,32 @@ class Guest:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._users = 0
-        self._leaving = trio.Event()
-        self._guest_tasks: set[GuestTask[Any]] = set()
-        self._end: asyncio.Future[None] = loop.create_future()
-        self._crash: BaseException | None = None
-
-    @staticmethod
-    async def acquire() -> Guest:
-        """Return the run of this thread. It lasts until it has been released as often as it was acquired.
-
-        Raises:
-            RuntimeError: Trio already runs in this thread, but not for rpcnet.
-        """
-        loop = asyncio.get_running_loop()
-        while (guest := _here.guest) is not None and guest.loop is loop and guest.is_ending:
-            await asyncio.wait([guest._end])  # noqa: SLF001 - the same class
-        if guest is None or guest.loop is not loop:
-            guest = Guest(loop)
-            guest._start()
-            _here.guest = guest
-        return guest.keep()
-
-    @staticmethod
-    def here() -> Guest:
-        """Return the run of this thread.
-
-        Raises:
-            RuntimeError: there is none.
-        """
-        if _here.guest is None:
-            raise RuntimeError("there is no open block of rpcnet.ext.asyncio in this thread")
-        return _here.guest
-
-    def keep(self) -> Guest:
-        """Acquire the run once more."""
-        self._users += 1
-        return self
-
-    async def release(self) -> None:
-        """Release the run. The last release ends it, and waits until it has ended, even if cancelled."""
-        self._users -= 1
-        if self._users:
-            return
-        if not self._end.done():
-            self._leaving.set()
-        cancelled: asyncio.CancelledError | None = None
-        while not self._end.done():
-            try:
-                await asyncio.wait([self._end])
-            except asyncio.CancelledError as error:
-                cancelled = cancelled or error
-        if cancelled is not None:
-            raise cancelled
 
     @property
+    @abstractmethod
     def is_ending(self) -> bool:
-        """Whether the run has ended, or is about to."""
-        return self._leaving.is_set() or self._end.done()
+        """Whether the bridge is closed, or is about to be."""
 
-    def start(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = float("inf")) -> GuestTask[T]:
-        """Start a task in Trio, with a copy of the current context.
+    @abstractmethod
+    def _spawn(self, guest_task: GuestTask[Any], name: str) -> None:
+        """Start a Trio task with a copy of the current context."""
+
+    def _refusal(self) -> Exception:
+        return closed_error()
+
+    def keep(self) -> Self:
+        """Keep the bridge open until :meth:`release`, unless it belongs to a node."""
+        return self
+
+    async def release(self) -> None:  # noqa: B027 - only a guest counts its users
+        """Undo :meth:`keep`."""
+
+    def make_current(self) -> None:
+        """Use this bridge in the current context."""
+        current_bridge.set(self)
+
+    def check(self) -> None:
+        """Check that the current code may use the bridge.
 
         Raises:
             NodeCrashed: the run has failed.
@@ -211,14 +182,22 @@ class Guest:
                 "asyncio.run_coroutine_threadsafe(coroutine, loop)"
             )
         if self.is_ending:
-            raise _closed() if self._crash is None else _crashed(self._crash)
+            raise self._refusal()
+
+    def deadline(self) -> float:
+        """Return the deadline of the current asyncio task in Trio time; infinity without one."""
+        self.check()
+        until = deadlines.get(asyncio.current_task(self.loop)) if deadlines else None
+        return _NEVER if until is None else trio.current_time() + until - self.loop.time()
+
+    def start(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = _NEVER) -> GuestTask[T]:
+        """Start a task in Trio, with a copy of the current context; raises like :meth:`check`."""
+        self.check()
         guest_task = GuestTask(function, deadline)
-        self._guest_tasks.add(guest_task)
-        name = getattr(function, "__qualname__", repr(function))
-        trio.lowlevel.spawn_system_task(self._run, guest_task, name=f"{name} for asyncio", context=copy_context())
+        self._spawn(guest_task, f"{getattr(function, '__qualname__', function)} for asyncio")
         return guest_task
 
-    async def run(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = float("inf")) -> T:
+    async def run(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = _NEVER) -> T:
         """Run a function in Trio and return its result, or raise its error. Called from asyncio.
 
         Cancellation is passed on to the function, waits until it has ended, and takes precedence over its outcome.
@@ -229,38 +208,9 @@ class Guest:
             raise cancelled
         return guest_task.result()
 
-    async def _run(self, guest_task: GuestTask[Any]) -> None:
-        await guest_task.run()
-        self._guest_tasks.discard(guest_task)
-
-    def _start(self) -> None:
-        handler = signal.getsignal(signal.SIGINT)
-        try:
-            Context().run(
-                trio.lowlevel.start_guest_run,
-                self._leaving.wait,
-                run_sync_soon_threadsafe=self.loop.call_soon_threadsafe,
-                run_sync_soon_not_threadsafe=self.loop.call_soon,
-                done_callback=self._ended,
-                host_uses_signal_set_wakeup_fd=True,
-            )
-        except RuntimeError as error:
-            raise RuntimeError(f"rpcnet.ext.asyncio cannot start in this thread: {_why_trio_is_running()}") from error
-        if signal.getsignal(signal.SIGINT) is not handler:
-            signal.signal(signal.SIGINT, handler)
-
-    def _ended(self, outcome: Outcome[None]) -> None:
-        if isinstance(outcome, Error):
-            self._crash = outcome.error
-        for guest_task in tuple(self._guest_tasks):
-            guest_task.finish(Error(_crashed(self._crash) if self._crash else _closed()))
-        self._guest_tasks.clear()
-        self._end.set_result(None)
-        if _here.guest is self:
-            _here.guest = None
-        interrupt = _interrupt_in(self._crash)
-        if interrupt is not None:
-            raise interrupt  # it interrupted Trio, but was meant for the program
+    async def call(self, function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
+        """Run a function like :meth:`run`, with arguments, and within the deadline of the current task."""
+        return await self.run(lambda _: function(*args, **kwargs), self.deadline())
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
@@ -278,31 +228,9 @@ def running_loop() -> asyncio.AbstractEventLoop:
         ) from None
 
 
-class _Here(threading.local):
-    guest: Guest | None = None
-
-
-_here = _Here()
-
-
-def _why_trio_is_running() -> str:
-    """Return the reason why Trio already runs in this thread."""
-    if _here.guest is not None:
-        return "an earlier asyncio loop was closed while a block was open in it"
-    return (
-        "Trio runs here already; trio-asyncio, once it is imported, runs each asyncio loop on Trio, unless "
-        "asyncio.Runner is given a loop_factory"
-    )
-
-
-def _closed() -> RuntimeError:
+def closed_error() -> RuntimeError:
+    """Return the error for the use of a closed bridge."""
     return RuntimeError("the block that this belongs to has ended")
-
-
-def _crashed(error: BaseException) -> NodeCrashed:
-    crashed = NodeCrashed(f"the run of Trio inside of asyncio has failed: {error!r}")
-    crashed.__cause__ = error
-    return crashed
 
 
 def _is_cancellation(error: BaseException) -> bool:
@@ -310,11 +238,3 @@ def _is_cancellation(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_cancellation, error.exceptions))
     return isinstance(error, trio.Cancelled)
-
-
-def _interrupt_in(error: BaseException | None) -> KeyboardInterrupt | None:
-    """Return the KeyboardInterrupt that caused a failure, if any."""
-    if error is None or isinstance(error, KeyboardInterrupt):
-        return error
-    causes = [error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())]
-    return next(filter(None, map(_interrupt_in, causes)), None)

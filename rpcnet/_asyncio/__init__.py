@@ -1,0 +1,1 @@
+"""The border between Trio and asyncio. Imported only by programs that use asyncio."""

@@ -1,0 +1,193 @@
+"""The Trio run inside an asyncio loop, in the same thread.
+
+The rules of this file:
+
+* Each thread has at most one such run. It starts with the first context manager that needs it and ends with the last
+  one, so nothing remains when rpcnet is no longer used.
+* However the run ends, every Trio task ends first, so that no task waits for a run that is gone.
+* Signals belong to the host, unless rpcnet has started the loop itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from contextvars import Context, copy_context
+from typing import Any, Self
+
+import trio
+from outcome import Error, Outcome
+
+from rpcnet._util.context import current_bridge
+from rpcnet.errors import NodeCrashed
+
+from .bridge import Bridge, GuestTask, closed_error
+
+
+class Guest(Bridge):
+    """One Trio run inside an asyncio loop.
+
+    Args:
+        loop: the loop.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop)
+        self._users = 0
+        self._leaving = trio.Event()
+        self._guest_tasks: set[GuestTask[Any]] = set()
+        self._end: asyncio.Future[None] = loop.create_future()
+        self._crash: BaseException | None = None
+
+    @staticmethod
+    async def acquire(*, handles_signals: bool = False) -> Guest:
+        """Return the run of this thread. It lasts until it has been released as often as it was acquired.
+
+        Args:
+            handles_signals: whether Trio tasks will wait for signals, which must then wake the loop.
+
+        Raises:
+            RuntimeError: Trio already runs in this thread, but not for rpcnet.
+        """
+        loop = asyncio.get_running_loop()
+        while (guest := _here.guest) is not None and guest.loop is loop and guest.is_ending:
+            await asyncio.wait([guest._end])  # noqa: SLF001 - the same class
+        if guest is None or guest.loop is not loop:
+            guest = Guest(loop)
+            guest._start(wakes_on_signals=handles_signals and not _has_wakeup_descriptor())
+            _here.guest = guest
+        return guest.keep()
+
+    @staticmethod
+    def here() -> Guest | None:
+        """Return the run of this thread; None if there is none."""
+        return _here.guest
+
+    def keep(self) -> Self:
+        """Acquire the run once more."""
+        self._users += 1
+        return self
+
+    async def release(self) -> None:
+        """Release the run. The last release ends it, and waits until it has ended, even if cancelled."""
+        self._users -= 1
+        if self._users:
+            return
+        if not self._end.done():
+            self._leaving.set()
+        cancelled: asyncio.CancelledError | None = None
+        while not self._end.done():
+            try:
+                await asyncio.wait([self._end])
+            except asyncio.CancelledError as error:
+                cancelled = cancelled or error
+        if cancelled is not None:
+            raise cancelled
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the run has ended, or is about to."""
+        return self._leaving.is_set() or self._end.done()
+
+    def _spawn(self, guest_task: GuestTask[Any], name: str) -> None:
+        self._guest_tasks.add(guest_task)
+        trio.lowlevel.spawn_system_task(self._run, guest_task, name=name, context=copy_context())
+
+    def _refusal(self) -> Exception:
+        return closed_error() if self._crash is None else _crashed(self._crash)
+
+    async def _run(self, guest_task: GuestTask[Any]) -> None:
+        await guest_task.run()
+        self._guest_tasks.discard(guest_task)
+
+    def _start(self, *, wakes_on_signals: bool) -> None:
+        handler = signal.getsignal(signal.SIGINT)
+        try:
+            Context().run(
+                trio.lowlevel.start_guest_run,
+                self._leaving.wait,
+                run_sync_soon_threadsafe=self.loop.call_soon_threadsafe,
+                run_sync_soon_not_threadsafe=self.loop.call_soon,
+                done_callback=self._ended,
+                host_uses_signal_set_wakeup_fd=not wakes_on_signals,
+            )
+        except RuntimeError as error:
+            raise RuntimeError(f"rpcnet.ext.asyncio cannot start in this thread: {_why_trio_is_running()}") from error
+        if signal.getsignal(signal.SIGINT) is not handler:
+            signal.signal(signal.SIGINT, handler)
+
+    def _ended(self, outcome: Outcome[None]) -> None:
+        if isinstance(outcome, Error):
+            self._crash = outcome.error
+        for guest_task in tuple(self._guest_tasks):
+            guest_task.finish(Error(self._refusal()))
+        self._guest_tasks.clear()
+        self._end.set_result(None)
+        if _here.guest is self:
+            _here.guest = None
+        interrupt = _interrupt_in(self._crash)
+        if interrupt is not None:
+            raise interrupt  # it interrupted Trio, but was meant for the program
+
+
+def bridge_here() -> Bridge:
+    """Return the bridge of the current handler, or the run of this thread.
+
+    Raises:
+        RuntimeError: there is none.
+    """
+    bridge = _here.guest or current_bridge.get()
+    if not isinstance(bridge, Bridge):
+        raise RuntimeError(  # noqa: TRY004 - not about a type
+            "there is no open block of rpcnet.ext.asyncio in this thread, and this is not a part of an asyncio service"
+        )
+    return bridge
+
+
+async def acquire_bridge() -> Bridge:
+    """Return the bridge of the running loop, which must be released; without one, Trio starts as a guest."""
+    bridge = current_bridge.get()
+    if isinstance(bridge, Bridge) and bridge.loop is asyncio.get_running_loop() and not bridge.is_ending:
+        return bridge.keep()
+    return await Guest.acquire()
+
+
+def _has_wakeup_descriptor() -> bool:
+    """Return whether signals wake the loop already, or cannot be made to."""
+    if threading.current_thread() is not threading.main_thread():
+        return True
+    descriptor = signal.set_wakeup_fd(-1)
+    signal.set_wakeup_fd(descriptor)
+    return descriptor != -1
+
+
+class _Here(threading.local):
+    guest: Guest | None = None
+
+
+_here = _Here()
+
+
+def _why_trio_is_running() -> str:
+    """Return the reason why Trio already runs in this thread."""
+    if _here.guest is not None:
+        return "an earlier asyncio loop was closed while a block was open in it"
+    return (
+        "Trio runs here already; trio-asyncio, once it is imported, runs each asyncio loop on Trio, unless "
+        "asyncio.Runner is given a loop_factory"
+    )
+
+
+def _crashed(error: BaseException) -> NodeCrashed:
+    crashed = NodeCrashed(f"the run of Trio inside of asyncio has failed: {error!r}")
+    crashed.__cause__ = error
+    return crashed
+
+
+def _interrupt_in(error: BaseException | None) -> KeyboardInterrupt | None:
+    """Return the KeyboardInterrupt that caused a failure, if any."""
+    if error is None or isinstance(error, KeyboardInterrupt):
+        return error
+    causes = [error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())]
+    return next(filter(None, map(_interrupt_in, causes)), None)

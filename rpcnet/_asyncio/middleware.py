@@ -1,0 +1,110 @@
+"""Middleware that is written for asyncio, as middleware for Trio.
+
+The rules of this file:
+
+* The function runs in an asyncio task of its own. The rest of the call stays in the Trio task that it came from, and
+  runs there when the function proceeds.
+* Cancelling either side cancels the other one. Context variables that the function has set are visible to the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import Context, copy_context
+from typing import Any, Generic, TypeVar
+
+import trio
+from outcome import Error, Outcome, Value
+
+from rpcnet._util.middleware import NEEDS_ASYNCIO, Call, Middleware, Proceed
+from rpcnet.errors import ConfigError
+
+from .bridge import Bridge, GuestTask
+from .guest import bridge_here
+from .host import run_in_host
+
+C = TypeVar("C", bound=Call)
+_UNSET = object()
+
+
+def middleware(function: Middleware[C], /) -> Middleware[C]:
+    """Mark middleware that awaits anything of asyncio, such as a lock, a timeout or a database.
+
+    It then runs in an asyncio task, in clients and in servers, and around handlers of every kind. Middleware that only
+    awaits ``proceed()`` does not need this.
+
+    Raises:
+        ConfigError: the argument is not a function.
+    """
+    if not callable(function):
+        raise ConfigError(f"middleware: {function!r}: must be an async function (call, proceed)")
+
+    @functools.wraps(function, updated=())
+    async def in_trio(call: C, proceed: Proceed, /) -> Any:
+        return await _Run(bridge_here(), function, call, proceed).run()
+
+    setattr(in_trio, NEEDS_ASYNCIO, True)
+    return in_trio
+
+
+class _Run(Generic[C]):
+    """One call through one middleware."""
+
+    def __init__(self, bridge: Bridge, function: Middleware[C], call: C, proceed: Proceed) -> None:
+        self._bridge = bridge
+        self._function = function
+        self._call = call
+        self._rest = proceed
+        self._guest_task: GuestTask[Any] | None = None
+        self._has_decided = trio.Event()
+        self._outcome: Outcome[Any] = Value(None)
+
+    async def run(self) -> Any:
+        """Run the middleware and, if it proceeds, the rest of the call. Called from Trio."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._wait_for_function)
+            with trio.CancelScope(shield=True):  # the other task passes a cancellation on, and then ends
+                await self._has_decided.wait()
+            if self._guest_task is not None:
+                await self._guest_task.run_or_cancel()
+        return self._outcome.unwrap()
+
+    async def _wait_for_function(self) -> None:
+        try:
+            self._outcome = Value(await run_in_host(self._bridge, lambda: self._function(self._call, self._proceed)))
+        except trio.Cancelled:
+            raise
+        except BaseException as error:  # noqa: BLE001 - raised by run(), without a group
+            self._outcome = Error(error)
+        finally:
+            self._has_decided.set()
+
+    async def _proceed(self) -> Any:
+        if self._has_decided.is_set():
+            raise RuntimeError("a middleware can proceed once")
+        context = copy_context()
+
+        async def rest(_: object) -> Any:
+            with _variables_of(context):
+                return await self._rest()
+
+        self._guest_task = guest_task = GuestTask(rest, self._bridge.deadline())
+        self._has_decided.set()
+        cancelled: asyncio.CancelledError | None = await guest_task.wait()
+        if cancelled is not None:
+            raise cancelled
+        return guest_task.result()
+
+
+@contextmanager
+def _variables_of(context: Context) -> Iterator[None]:
+    """Give context variables the values that they have in another context, for the duration of a block."""
+    tokens = [variable.set(value) for variable, value in context.items() if variable.get(_UNSET) is not value]
+    try:
+        yield
+    finally:
+        for token in tokens:
+            token.var.reset(token)

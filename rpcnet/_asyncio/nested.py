@@ -1,0 +1,76 @@
+"""An asyncio loop inside a Trio program, provided by trio-asyncio.
+
+Only this file imports trio-asyncio, and only when a service needs it: it is an extra, and importing it changes asyncio
+for the whole process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import trio
+
+from rpcnet.errors import ConfigError
+
+from .bridge import Bridge, GuestTask
+
+_FIRST_WITHOUT_TRIO_ASYNCIO = (3, 14)
+
+
+class NestedLoop(Bridge):
+    """The bridge to a loop of trio-asyncio.
+
+    Args:
+        loop: the loop.
+        nursery: runs the Trio tasks.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, nursery: trio.Nursery) -> None:
+        super().__init__(loop)
+        self._nursery = nursery
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the loop has been closed."""
+        return self.loop.is_closed()
+
+    def make_current(self) -> None:
+        """Use this bridge in the current context, also for the functions of trio-asyncio."""
+        super().make_current()
+        sys.modules["trio_asyncio"].current_loop.set(self.loop)
+
+    def _spawn(self, guest_task: GuestTask[Any], name: str) -> None:
+        self._nursery.start_soon(guest_task.run_or_cancel, name=name)
+
+
+@asynccontextmanager
+async def open_nested_loop(user: str) -> AsyncGenerator[NestedLoop, None]:
+    """Run a loop for the duration of a block. Tasks that are left in it are cancelled.
+
+    Args:
+        user: the method or middleware that needs it, for the error.
+
+    Raises:
+        ConfigError: trio-asyncio is not installed, or does not run on this Python.
+    """
+    try:
+        import trio_asyncio  # noqa: PLC0415 - an extra
+    except (ImportError, AttributeError) as error:  # the second if it uses a name that asyncio has removed
+        raise ConfigError(f"{user} runs under asyncio{_remedy(error)}") from error
+    async with trio.open_nursery() as nursery:  # outside, because asyncio tasks may need Trio while they clean up
+        async with trio_asyncio.open_loop() as loop:
+            yield NestedLoop(loop, nursery)
+        nursery.cancel_scope.cancel()
+
+
+def _remedy(error: Exception) -> str:
+    """Return what to do after trio-asyncio could not be imported. Version 0.16 fails on Python 3.14."""
+    others = "serve it with `rpcnet run` and @rpcnet.service(asyncio=True), or with rpcnet.ext.asyncio.Node"
+    if isinstance(error, ModuleNotFoundError) and sys.version_info[:2] < _FIRST_WITHOUT_TRIO_ASYNCIO:
+        return f": pip install trio-asyncio, or {others}"
+    version = f"{sys.version_info[0]}.{sys.version_info[1]}"
+    return f", but trio-asyncio does not run on Python {version} ({error}); {others}, or use Python 3.11 to 3.13"

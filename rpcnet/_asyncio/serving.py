@@ -1,0 +1,94 @@
+"""Run the parts of an asyncio service for Trio: handlers of all shapes, ``__aenter__`` and ``__aexit__``.
+
+The rules of this file:
+
+* A handler is one asyncio task, from its first line until its results are closed. So a generator may keep timeouts and
+  task groups open across its yields.
+* That task sends the values of a stream itself. It only needs Trio to wait for credit, and for bulky values and files.
+* One asyncio task enters a service, stays in it and leaves it, so that the service may keep a task group open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncGenerator, AsyncIterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from typing import Any
+
+import trio
+
+from rpcnet._core.bulky import Bulky
+from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._net.rpc.codec_threads import encode_in_thread
+from rpcnet._net.rpc.stream_values import BATCH, SMALL_BYTES, Encode, send_values
+from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
+from rpcnet._util.middleware import sole_error
+from rpcnet.files import FileBlocks
+
+from .guest import bridge_here
+from .host import run_in_host
+
+
+async def send_results(stream: CallStream, values: AsyncIterable[object], encode: Encode) -> None:
+    """Send the results of a handler until the caller accepts no more, and close them. Called from asyncio."""
+    bridge = bridge_here()
+    if isinstance(values, FileBlocks):
+        await bridge.call(send_values, stream, values, encode)
+        return
+    iterator, left = aiter(values), BATCH
+    try:
+        async for value in iterator:
+            try:
+                body = encode(value, may_block=False)
+            except Bulky:
+                body = await bridge.call(encode_in_thread, encode, value)
+            if not stream.send_nowait(body) and not await bridge.call(stream.send, body):
+                return
+            left -= 1 + len(body) // SMALL_BYTES
+            if left <= 0:
+                left = BATCH
+                await asyncio.sleep(0)
+    finally:
+        await _close(iterator)
+
+
+async def _close(iterator: object) -> None:
+    """Close the results of a handler, within a limited time."""
+    if inspect.isasyncgen(iterator) and iterator.ag_frame is None:
+        return
+    task = asyncio.current_task()
+    while task is not None and task.uncancel():  # since Python 3.13, a task group would cancel the cleanup again
+        pass
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CLOSE_TIMEOUT):
+            await close_iterator(iterator)
+
+
+@asynccontextmanager
+async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> AsyncGenerator[None, None]:
+    """Enter an asyncio context manager for the duration of a Trio block; if it fails meanwhile, so does the block."""
+    entered, leave = trio.Event(), asyncio.Event()
+    failure: Exception | None = None
+
+    async def stay() -> None:
+        async with service:
+            entered.set()
+            await leave.wait()
+            if failure is not None:
+                raise failure
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_in_host, bridge_here(), stay, name=f"lifetime of {type(service).__name__}")
+            await entered.wait()
+            try:
+                yield
+            except Exception as error:  # noqa: BLE001 - the service gets it, and raises it again
+                failure = error
+            leave.set()
+    except BaseExceptionGroup as group:
+        ending = sole_error(group)
+    else:
+        return
+    raise ending

@@ -1,0 +1,90 @@
+"""Recognize code that uses asyncio but runs in Trio, because its service lacks ``asyncio=True``.
+
+The rules of this file:
+
+* At startup, only direct uses can be seen: a function of asyncio, or a lock or queue of the service. They are logged
+  and not rejected, because the code may pass them to another loop.
+* Any other use fails when it first waits. Its error then gets a note.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import logging
+import sys
+import types
+from collections.abc import Iterator
+from itertools import pairwise
+
+from rpcnet._util.middleware import sole_error
+from rpcnet.service import Kind, ServiceDefinition
+
+log = logging.getLogger("rpcnet.rpc")
+
+HINT = (
+    "code that uses asyncio runs in Trio here: declare its service with @rpcnet.service(asyncio=True), or mark its "
+    "middleware with @rpcnet.ext.asyncio.middleware"
+)
+_SYMPTOMS = (
+    "no running event loop",
+    "no current event loop",
+    "trio.run received unrecognized yield message",
+    "should be used inside a task",
+    "cannot determine the parent task",
+)
+_NEED_A_LOOP = frozenset(
+    {
+        *("sleep", "gather", "wait", "wait_for", "as_completed", "timeout", "timeout_at", "shield", "to_thread"),
+        *("create_task", "TaskGroup", "open_connection", "create_subprocess_exec", "create_subprocess_shell"),
+    }
+)
+_WAITING_METHODS = {"Queue": {"get", "put", "join"}, "Event": {"wait"}}
+_LOCKS = ("Lock", "Semaphore", "Condition")
+
+
+def lacks_asyncio(error: BaseException) -> bool:
+    """Return whether an error says that asyncio was used outside an asyncio task."""
+    error = sole_error(error)
+    return type(error) in (RuntimeError, TypeError) and any(symptom in str(error) for symptom in _SYMPTOMS)
+
+
+def add_hint(error: BaseException, where: str = "") -> None:
+    """Add a note that names the flag to an error, if the flag is what it lacks."""
+    if lacks_asyncio(error):
+        error.add_note(f"{where}: {HINT}" if where else HINT)
+
+
+def warn_of_asyncio(service: object, definition: ServiceDefinition) -> None:
+    """Log the first method of a service that visibly uses asyncio, and would run in Trio."""
+    if "asyncio" not in sys.modules or definition.asyncio or definition.is_builtin:
+        return
+    names = [name for name, method in definition.methods.items() if method.kind is Kind.ASYNC]
+    for name in (*names, "__aenter__", "__aexit__"):
+        function = inspect.unwrap(getattr(type(service), name, len))
+        used = next(_uses(function, service), None) if isinstance(function, types.FunctionType) else None
+        if used is not None:
+            log.warning(
+                "%s.%s uses asyncio.%s, but runs in Trio: declare the service with @rpcnet.service(asyncio=True)",
+                *(definition.name, name, used),
+            )
+            return
+
+
+def _uses(function: types.FunctionType, service: object) -> Iterator[str]:
+    """Yield the names in asyncio that a function uses, and that need a running loop."""
+    asyncio, names = sys.modules["asyncio"], set(function.__code__.co_names)
+    if names & {"trio_asyncio", "aio_as_trio", "run_aio_coroutine", "run_coroutine_threadsafe"}:
+        return
+    for load, following in pairwise(dis.get_instructions(function)):
+        found = function.__globals__.get(load.argval) if load.opname == "LOAD_GLOBAL" else None
+        if found is asyncio and following.argval in _NEED_A_LOOP:
+            yield following.argval
+        elif found is not None:
+            yield from (name for name in sorted(_NEED_A_LOOP) if found is getattr(asyncio, name, None))
+        elif load.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            value = getattr(service, "__dict__", {}).get(load.argval)
+            yield from (kind for kind in _LOCKS if isinstance(value, getattr(asyncio, kind)))
+            for kind, methods in _WAITING_METHODS.items():
+                if isinstance(value, getattr(asyncio, kind)) and following.argval in methods:
+                    yield kind

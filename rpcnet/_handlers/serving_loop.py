@@ -1,0 +1,36 @@
+"""Choose the event loop for a program that only serves, such as ``rpcnet run`` or a worker process."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+import trio
+
+from rpcnet._services.definitions import asyncio_services
+
+T = TypeVar("T")
+
+
+def run_serving(main: Callable[[], Awaitable[T]], application: object) -> T:
+    """Run a Trio function that serves an application, as the guest of an asyncio loop if the services need one.
+
+    Args:
+        main: the function.
+        application: a service, its class, or a sequence of these. For anything else, such as a factory, the loop is
+            asyncio if any asyncio service has been declared.
+    """
+    if not _needs_asyncio(application):
+        return trio.run(main)
+    from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
+
+    return run_as_guest(main)
+
+
+def _needs_asyncio(application: object) -> bool:
+    definition = getattr(application, "__rpcnet_service__", None)
+    if definition is not None:
+        return bool(definition.asyncio)
+    if isinstance(application, Sequence) and not isinstance(application, str):
+        return any(map(_needs_asyncio, application))
+    return bool(asyncio_services)
