@@ -45,6 +45,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ),
     ("rpcnet._core",),
     ("rpcnet._net",),
+    ("rpcnet._asyncio",),
     ("rpcnet._handlers",),
     ("rpcnet._tasks",),
     ("rpcnet._clients",),
@@ -70,7 +71,8 @@ TASKS = frozenset(
 )
 QUIC_FILES = "rpcnet/_net/quic/*.py"
 ASYNCIO_FILES = (
-    "rpcnet/_handlers/asyncio_handlers.py",
+    "rpcnet/_asyncio/*.py",
+    "rpcnet/_handlers/asyncio_dispatch.py",
     "rpcnet/ext/asyncio/*.py",
     "rpcnet/ext/mdns.py",
     "rpcnet/ext/gateway/*.py",
@@ -322,7 +324,7 @@ REFUSED = {
     "a harness that imports the command line": ("rpcnet/testing/harness.py", "from ..cli.app import app"),
     "a command that imports the harness": ("rpcnet/cli/app.py", "import rpcnet.testing"),
     "a node that imports an extension": ("rpcnet/node.py", "import rpcnet.ext.asyncio"),
-    "an extension that imports the harness": ("rpcnet/ext/asyncio/_guest.py", "from rpcnet.testing import run"),
+    "an extension that imports the harness": ("rpcnet/ext/asyncio/__init__.py", "from rpcnet.testing import run"),
     "a file outside of all layers": ("rpcnet/utils.py", ""),
     "a task that imports another": ("rpcnet/_tasks/registry.py", "from .membership import MembershipTask"),
     "a task that imports another by name": ("rpcnet/_tasks/registry.py", "from . import rpc_server"),
@@ -364,8 +366,8 @@ ACCEPTED = {
     "the moment as an argument": ("rpcnet/_core/membership/swim.py", "def f(self, now):\n    self.now(now)"),
     "a method that opens": ("rpcnet/_core/membership/swim.py", "self.relays.open(now)"),
     "a set in order": ("rpcnet/_core/membership/swim.py", "for x in sorted(set(names)):\n    send(x)"),
-    "asyncio where it is allowed": ("rpcnet/_handlers/asyncio_handlers.py", "import trio_asyncio"),
-    "asyncio where it is the host": ("rpcnet/ext/asyncio/_guest.py", "import asyncio"),
+    "asyncio where it is allowed": ("rpcnet/_asyncio/nested.py", "import trio_asyncio"),
+    "asyncio where it is the host": ("rpcnet/ext/asyncio/__init__.py", "import asyncio"),
     "the engine in its folder": ("rpcnet/_net/quic/python_engine/engine.py", "import aioquic"),
     "a generator with its own seed": ("rpcnet/node.py", "import random\nrng = random.Random(7)"),
     "tasks on their bus": ("rpcnet/_tasks/registry.py", "from .bus import Bus\nfrom .._core import registry"),

@@ -39,6 +39,7 @@ import typer
 
 import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
+from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._prometheus import metrics_endpoint
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
@@ -200,14 +201,18 @@ class _Serving:
         self.output.say(text, {"event": event, "time": time, **data})
 
 
-def run_until_signal(serve: Callable[[], Awaitable[int]]) -> None:
+def run_until_signal(serve: Callable[[], Awaitable[int]], application: Callable[[], object] = tuple) -> None:
     """Run a function that serves and returns the exit code; end the command with that code.
+
+    Args:
+        serve: the function.
+        application: imports what it serves, which decides about the event loop.
 
     Raises:
         typer.Exit: always.
     """
     try:
-        code = trio.run(serve)
+        code = run_serving(serve, application())
     except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError) as error:
         code = _say(f"rpcnet: {error}", 1 if may_pass(error) else 2)
     except rpcnet.RpcNetError as error:

@@ -19,7 +19,7 @@ import sys
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
+from functools import cache, partial
 from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Annotated
@@ -78,8 +78,10 @@ def run(
     if ends_with is not None:
         _end_with(ends_with)
 
+    imported = cache(partial(import_application, application))
+
     async def serve_it() -> int:
-        found = await make_application(application, import_application(application))
+        found = await make_application(application, imported())
         begin = partial(serve, output=options.output, metrics=options.metrics, shows_events=False)
         if isinstance(found, list):
             node = options.node(found)
@@ -88,7 +90,7 @@ def run(
         timeout = getattr(getattr(found, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
         return await begin(found, drain_timeout=timeout)
 
-    run_until_signal(serve_it)
+    run_until_signal(serve_it, imported)
 
 
 def _refuse_options(context: typer.Context, application: str, server: Server) -> None:
