@@ -85,6 +85,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._core.detector.accrual import PhiAccrualDetector as PhiAccrualDetector
     from ._net.security.identity import Security as Security
     from ._net.seeds.seed_sources import SeedSource as SeedSource
+    from ._services.batched import batched as batched
     from ._util.context import detached as detached
     from ._util.logs import LogFields as LogFields
     from ._util.middleware import Call as Call, Middleware as Middleware, Proceed as Proceed
@@ -202,6 +203,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_clients.middleware": ("ClientAttempt", "ClientCall"),
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
     "_clients.scatter": ("ScatterResults", "scatter"),
+    "_services.batched": ("batched",),
     "_util.context": ("detached",),
     "_core.detector.accrual": ("PhiAccrualDetector",),
     "_core.balancing.balancing": ("LeastConnections", "LoadBalancingStrategy", "Random", "RoundRobin", "WorkerView"),

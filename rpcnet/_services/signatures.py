@@ -27,6 +27,7 @@ from rpcnet.errors import ApplicationError, ConfigError
 from rpcnet.selectors import Selector
 
 from .annotations import Unsupported, check_annotation, class_fields, is_plain_stream, is_stream, show, stream_item
+from .batched import batching_of, item_annotations
 from .binding import default_of, misplaced
 from .constraints import is_dependency, is_field_info, with_constraints
 from .definitions import Kind, MethodDefinition, Parameter, Requirement, Shape
@@ -131,7 +132,7 @@ def _resolve(
 ) -> dict[str, Any]:
     holder = types.SimpleNamespace(__annotations__=own_annotations(function), __wrapped__=function)
     try:
-        return typing.get_type_hints(holder, localns=dict(names), include_extras=include_extras)
+        hints = typing.get_type_hints(holder, localns=dict(names), include_extras=include_extras)
     except NameError as error:
         word = re.compile(rf"\b{re.escape(str(error.name))}\b")
         texts = own_annotations(function).items()
@@ -142,6 +143,7 @@ def _resolve(
         ) from None
     except (TypeError, SyntaxError) as error:
         raise ConfigError(f"{where}: its annotations cannot be read: {error}") from None
+    return hints if batching_of(function) is None else item_annotations(hints, where)
 
 
 def _unannotated(function: Callable[..., Any]) -> dict[str, Any]:
@@ -313,6 +315,7 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     if not isinstance(member, types.FunctionType) or is_covered(member):
         raise ConfigError(f"{where}: must be a plain method, with no decorator above @rpc")
     function = written(member)
+    batching_of(function)  # raises if a decorator would be skipped
     _check_fit(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
     name = misplaced(function, method)
     if name is not None:

@@ -1,0 +1,205 @@
+"""``@batched``: a method that is written for lists of items, and called with one.
+
+The rules of this file:
+
+* The decorator returns the method for one item, which runs a batch of one. That is what the contract describes, and
+  what a call on the service object runs. A server finds the original function with :func:`batching_of`.
+* The server would skip a decorator between ``@rpc`` and ``@batched``, which might check permissions. So there must be
+  none.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import functools
+import inspect
+import types
+import typing
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Protocol, TypeAlias, TypeVar, overload
+
+import attrs
+
+from rpcnet._util.introspection import signature_of
+from rpcnet.errors import ConfigError, Internal
+
+from .annotations import is_stream, show
+from .arrays import read_array_type
+from .constraints import is_field_info
+
+S = TypeVar("S")
+A = TypeVar("A")
+B = TypeVar("B")
+R = TypeVar("R")
+_Results: TypeAlias = Sequence[R | Exception]
+_Async: TypeAlias = Coroutine[Any, Any, R]
+
+_BATCHING = "__rpcnet_batched__"
+_RPC_MARK = "__rpcnet_rpc__"
+_LISTS = (list, collections.abc.Sequence)
+
+
+@attrs.frozen(eq=False)
+class Batching:
+    """What ``@batched`` has recorded about a method."""
+
+    function: Callable[..., Any]
+    """The method as it is written, for lists."""
+    for_one: Callable[..., Any]
+    """The method for one item."""
+    max_size: int
+    """The most calls in a batch."""
+    max_wait: float
+    """Seconds that a call waits for others while the handler is free."""
+
+
+class _Decorator(Protocol):
+    """How ``@batched(...)`` changes the type of a method. Python's types lose the names of the parameters here."""
+
+    @overload
+    def __call__(self, method: Callable[[S, list[A]], _Async[_Results[R]]], /) -> Callable[[S, A], _Async[R]]: ...
+    @overload
+    def __call__(self, method: Callable[[S, list[A]], _Results[R]], /) -> Callable[[S, A], R]: ...
+    @overload
+    def __call__(
+        self, method: Callable[[S, list[A], list[B]], _Async[_Results[R]]], /
+    ) -> Callable[[S, A, B], _Async[R]]: ...
+    @overload
+    def __call__(self, method: Callable[[S, list[A], list[B]], _Results[R]], /) -> Callable[[S, A, B], R]: ...
+    @overload
+    def __call__(self, method: Callable[..., _Async[Any]], /) -> Callable[..., _Async[Any]]: ...
+    @overload
+    def __call__(self, method: Callable[..., Any], /) -> Callable[..., Any]: ...
+
+
+def batched(method: None = None, /, *, max_size: int = 32, max_wait: float = 0.0) -> _Decorator:
+    """Pass the calls that wait for a method to its handler together; put it directly below ``@rpc``.
+
+    The handler gets a list for each parameter, and returns a list or an array with one result for each call. An
+    exception in that list fails only its call. Each caller sends one item and gets one result, and the contract is that
+    of the method for one item. One batch of a method runs at a time.
+
+    Args:
+        method: must not be given; the decorator is written with parentheses.
+        max_size: the most calls in a batch.
+        max_wait: seconds that a call waits for others while the handler is free. With 0, a batch is whatever waits when
+            the handler becomes free.
+
+    Raises:
+        ConfigError: a setting is invalid, or the decorated object is not a method that can be batched.
+    """
+    if method is not None:
+        raise ConfigError("batched: write @batched() or @batched(max_size=32), with parentheses")
+    if type(max_size) is not int or max_size < 1:
+        raise ConfigError(f"batched: max_size = {max_size!r}: must be a whole number from 1")
+    if type(max_wait) not in (int, float) or not 0 <= max_wait < float("inf"):
+        raise ConfigError(f"batched: max_wait = {max_wait!r}: must be a number of seconds from 0")
+
+    def decorate(method: Any, /) -> Any:
+        if not isinstance(method, types.FunctionType):
+            raise ConfigError(f"batched: {method!r} is not a method written with def")
+        if hasattr(method, _RPC_MARK) or hasattr(method, _BATCHING):
+            raise ConfigError(f"{method.__qualname__}: put @batched directly below @rpc, and only once")
+        for_one = _for_one(method)
+        setattr(for_one, _BATCHING, Batching(method, for_one, max_size, max_wait))
+        return for_one
+
+    return decorate
+
+
+def batching_of(function: Callable[..., Any]) -> Batching | None:
+    """Return how a method is batched, given the function below ``@rpc``; None if it is not.
+
+    Raises:
+        ConfigError: there is a decorator between ``@rpc`` and ``@batched``.
+    """
+    found: Batching | None = getattr(function, _BATCHING, None)
+    if found is not None and found.for_one is not function:
+        raise ConfigError(f"{function.__qualname__}: put @batched directly below @rpc, and other decorators below it")
+    return found
+
+
+def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
+    name, signature = method.__qualname__, signature_of(method)
+    if inspect.isgeneratorfunction(inspect.unwrap(method)) or inspect.isasyncgenfunction(inspect.unwrap(method)):
+        raise ConfigError(f"{name}: a batched method returns a list, and cannot be a generator")
+    if len(signature.parameters) < 2:
+        raise ConfigError(f"{name}: a batched method needs a parameter, whose list tells the size of the batch")
+    signature = signature.replace(parameters=[_with_default_of_one(one, name) for one in signature.parameters.values()])
+
+    def start(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        service, *values = bound.args
+        return method(service, *([value] for value in values), **{key: [value] for key, value in bound.kwargs.items()})
+
+    def result_of(returned: object) -> Any:
+        (result,) = split_results(returned, 1, name)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return result_of(await start(args, kwargs))
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return result_of(start(args, kwargs))
+
+    is_async = inspect.iscoroutinefunction(inspect.unwrap(method, stop=inspect.iscoroutinefunction))
+    for_one: Any = functools.wraps(method)(call_async if is_async else call)
+    for_one.__signature__ = signature
+    return for_one  # type: ignore[no-any-return]
+
+
+def _with_default_of_one(parameter: inspect.Parameter, method: str) -> inspect.Parameter:
+    default = parameter.default
+    if default is parameter.empty:
+        return parameter
+    if type(default) not in (list, tuple) or len(default) != 1 or is_field_info(default[0]):
+        raise ConfigError(
+            f"{method}: parameter {parameter.name!r}: the default of a batched method is a batch of one value, "
+            "as in `top: Sequence[int] = (5,)`"
+        )
+    return parameter.replace(default=default[0])
+
+
+def split_results(returned: Any, size: int, method: str) -> list[Any]:
+    """Return the result or the exception of each call of a batch.
+
+    Raises:
+        Internal: the handler has not returned a list or an array of the batch's size.
+    """
+    dimensions = getattr(returned, "ndim", 0)
+    if not dimensions and not isinstance(returned, (list, tuple)):
+        raise Internal(f"{method} returned {type(returned).__name__} for a batch; it must return a list or an array")
+    if len(returned) != size:
+        raise Internal(f"{method} returned {len(returned)} results for a batch of {size}")
+    return list(returned.tolist() if dimensions == 1 else returned)
+
+
+def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
+    """Return the annotations for one item, given those of a batched method.
+
+    Raises:
+        ConfigError: one of them is not a list.
+    """
+    found = {}
+    for name, hint in hints.items():
+        if typing.get_origin(hint) is typing.Annotated:
+            raise ConfigError(f"{method}: {name!r}: put Annotated inside the list, where it describes one item")
+        if name == "self" or (name == "return" and read_array_type(hint) is not None):
+            found[name] = hint  # each call gets a row of the array
+            continue
+        item = (*typing.get_args(hint), Any)[0]
+        if (typing.get_origin(hint) or hint) not in _LISTS or is_stream(item):
+            place = "the result" if name == "return" else f"parameter {name!r}"
+            raise ConfigError(f"{method}: {place}: {show(hint)} is not a list of values, one for each call of a batch")
+        found[name] = _without_exceptions(item) if name == "return" else item
+    return found
+
+
+def _without_exceptions(item: Any) -> Any:
+    if typing.get_origin(item) not in (typing.Union, types.UnionType):
+        return item
+    kept = [one for one in typing.get_args(item) if not (isinstance(one, type) and issubclass(one, Exception))]
+    return typing.Union[tuple(kept or [None])]  # noqa: UP007 - computed
