@@ -61,6 +61,7 @@ def test_a_simulated_node_enters_and_leaves_them():
     async def scenario(cluster):
         [server] = await cluster.start(services=lambda _: [Model(log)])
         await server.node.stub(Model, wait_for_worker=60).ask()
+        await cluster.stop(server)
 
     run(scenario)
     assert log == ["enter a", "call", "exit a"]
