@@ -143,7 +143,7 @@ def rpc(
 ) -> Callable[..., Any]:
     """Mark a method of a service as callable from other nodes.
 
-    Used as ``@rpc`` or as ``@rpc(idempotent=True)``. Every parameter and the result need an annotation.
+    Used as ``@rpc`` or as ``@rpc(idempotent=True)``. Without an annotation, a value must be plain data.
 
     ==============================================  =================================================================
     definition                                      call

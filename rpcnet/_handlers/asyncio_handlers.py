@@ -90,6 +90,10 @@ class AsyncioLoop:
 
         return invoke
 
+    async def run(self, function: Callable[..., Any], *arguments: object) -> object:
+        """Run an async function in an asyncio task, for a Trio task, and return its result."""
+        return await run_in_host(self.bridge, lambda: function(*arguments))
+
     async def provide(self, _: Call, proceed: Proceed) -> Any:
         """Make this the loop of the middleware after this one."""
         self.bridge.make_current()

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import functools
+import types
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 import attrs
+import trio
 
 from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
 from rpcnet._core.contracts.contracts import contract_of
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.batched import batching_of
+from rpcnet._services.binding import by_position
+from rpcnet._services.direct import written
 from rpcnet._util.middleware import NEEDS_ASYNCIO, Call, Middleware, check_middleware
+from rpcnet._util.threads import run_in_thread
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.service import (
@@ -27,6 +34,7 @@ from rpcnet.service import (
 )
 
 from .asyncio_hints import warn_of_asyncio
+from .batcher import Batcher, check_limits_for_batches
 from .handlers import (
     Handler,
     Host,
@@ -74,6 +82,8 @@ class HandlerTable:
         self._middleware = check_middleware(middleware)
         self.threads = ThreadPool(config)
         """The threads of the plain ``def`` handlers."""
+        self.batchers: dict[str, Batcher] = {}
+        """The queues of the batched methods, by name."""
         self.asyncio: AsyncioLoop | None = None
         """The loop of the asyncio handlers and middleware; None if there are none."""
         if any(hasattr(each, NEEDS_ASYNCIO) for each in self._middleware):
@@ -130,7 +140,9 @@ class HandlerTable:
         function = implementation_of(service, method)
         plain: Callable[..., Any] | None = None
         window = self._config.stream_window_bytes
-        if method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
+        if (batcher := self._batcher(service, method)) is not None:
+            method, invoke = attrs.evolve(method, kind=Kind.ASYNC), batcher.invoke  # its calls wait in Trio
+        elif method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
             invoke = streaming_in_thread(method, codec, function, window, self.threads.limiter)
         elif method.kind is Kind.ASYNCIO:
             invoke = self._asyncio_loop(method.full_name).invoking(method, codec, function, window)
@@ -153,6 +165,19 @@ class HandlerTable:
             handler = encoding_bulky_results(handler)
         limits = self._limits_of(handler)
         return limited(handler, limits) if limits else handler
+
+    def _batcher(self, service: object, method: MethodDefinition) -> Batcher | None:
+        """Return the queue of a batched method; None for other methods."""
+        name, batching = method.full_name, batching_of(written(getattr(type(service), method.name)))
+        if batching is not None and name not in self.batchers:
+            check_limits_for_batches(method, batching, self._config)
+            run = by_position(types.MethodType(batching.function, service), method)
+            if method.kind is Kind.THREAD:
+                run = functools.partial(run_in_thread, run, limiter=trio.CapacityLimiter(1))
+            elif method.kind is Kind.ASYNCIO:
+                run = functools.partial(self._asyncio_loop(name).run, run)
+            self.batchers[name] = Batcher(method, batching, run)
+        return self.batchers.get(name)
 
     def _asyncio_loop(self, user: str) -> AsyncioLoop:
         from .asyncio_handlers import AsyncioLoop  # noqa: PLC0415 - Trio programs do not import asyncio

@@ -67,6 +67,13 @@ def by_position(function: Callable[..., Any], method: MethodDefinition) -> Calla
     return call
 
 
+def with_own_defaults(function: Callable[..., Any], method: MethodDefinition) -> list[Parameter]:
+    """Return the parameters of a method, with the defaults of an implementation where that has one."""
+    own = signature_of(function).parameters
+    defaults = {name: default_of(one) for name, one in own.items() if one.default is not one.empty}
+    return [attrs.evolve(one, default=defaults.get(one.name, one.default)) for one in method.parameters]
+
+
 def _defaults(own: Mapping[str, inspect.Parameter], method: MethodDefinition) -> dict[str, Parameter]:
     """Return the optional parameters to which Python would not give the right default."""
     found = {}

@@ -1,0 +1,54 @@
+"""Counters of a batched method: the sizes of its batches, and how long calls waited for them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+
+import attrs
+
+from .call_meter import DURATIONS
+
+BATCH_SIZES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
+"""The upper bounds of the buckets for sizes; the last bucket has none."""
+
+
+@attrs.frozen
+class BatchStatistics:
+    """The batches of one method that have started."""
+
+    sizes: tuple[int, ...]
+    """How many batches had at most 1, 2, 4 and so on up to 1,024 calls, and how many had more."""
+    calls: int
+    """The calls in all of them."""
+    waits: tuple[int, ...]
+    """How many calls waited for a time in each bucket of the durations of calls."""
+    wait_seconds: float
+    """The total time that calls waited for their batches."""
+    waiting: int
+    """The calls that wait now."""
+
+    @property
+    def batches(self) -> int:
+        """The number of batches."""
+        return sum(self.sizes)
+
+
+class BatchMeter:
+    """Counts the batches of one method."""
+
+    def __init__(self) -> None:
+        self._sizes = [0] * (len(BATCH_SIZES) + 1)
+        self._waits = [0] * (len(DURATIONS) + 1)
+        self._seconds = 0.0
+
+    def record(self, waits: Sequence[float]) -> None:
+        """Count a batch, given the seconds that each of its calls has waited."""
+        self._sizes[bisect_left(BATCH_SIZES, len(waits))] += 1
+        self._seconds += sum(waits)
+        for seconds in waits:
+            self._waits[bisect_left(DURATIONS, seconds)] += 1
+
+    def statistics(self, waiting: int) -> BatchStatistics:
+        """Return the counters, given the number of calls that wait."""
+        return BatchStatistics(tuple(self._sizes), sum(self._waits), tuple(self._waits), self._seconds, waiting)

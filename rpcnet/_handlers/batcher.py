@@ -1,0 +1,197 @@
+"""Collects the calls of a ``@batched`` method, and runs its handler once for each batch.
+
+The rules of this file:
+
+* Each call waits in its own task, inside its middleware, limits and cancel scope. The oldest one leads: it takes the
+  next batch from the queue and runs it in a child task. So there is no task while nobody calls, and a node drains and
+  ends batches like any other handler.
+* A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
+  the latest of theirs.
+* A call that is cancelled or has expired does not enter a batch.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import logging
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+
+import attrs
+import outcome
+import trio
+
+from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
+from rpcnet._net.environment import clean_context
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.batched import Batching, split_results
+from rpcnet._services.binding import with_own_defaults
+from rpcnet._services.definitions import MethodDefinition
+from rpcnet.config import RpcConfig
+from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
+
+log = logging.getLogger("rpcnet.rpc")
+
+RunBatch = Callable[..., Awaitable[object]]
+"""Runs the handler, given a list for each parameter."""
+
+
+@attrs.define(eq=False)
+class _Member:
+    """A call that waits for a batch, or is in one."""
+
+    call: IncomingCall
+    arguments: list[object]
+    arrived: float
+    deadline: float
+    woken: trio.Event = attrs.field(factory=trio.Event)
+    """Set when it has a result, or is to lead."""
+    batch: _Batch | None = None
+    result: outcome.Outcome[object] | None = None
+
+    def is_live(self, now: float) -> bool:
+        """Return whether its caller still waits for it."""
+        return now < self.deadline and not self.call.is_cancelled
+
+
+@attrs.define(eq=False)
+class _Batch:
+    members: list[_Member]
+    scope: trio.CancelScope
+    left: int = 0
+    """How many of its calls no longer wait for it."""
+
+
+class Batcher:
+    """The queue of one batched method.
+
+    Args:
+        method: the method for one item.
+        batching: the settings.
+        run: runs the handler.
+    """
+
+    def __init__(self, method: MethodDefinition, batching: Batching, run: RunBatch) -> None:
+        self._method = method
+        self._parameters = with_own_defaults(batching.for_one, method)
+        self._max_size, self._max_wait = batching.max_size, batching.max_wait
+        self._run = run
+        self._waiting: OrderedDict[_Member, None] = OrderedDict()
+        self._leader: _Member | None = None
+        self._collecting = trio.CancelScope()
+        self._meter = BatchMeter()
+
+    def statistics(self) -> BatchStatistics:
+        """Return the counters."""
+        return self._meter.statistics(len(self._waiting))
+
+    async def invoke(self, call: IncomingCall, arguments: list[object]) -> object:
+        """Run a call as part of a batch, and return its result."""
+        omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
+        member = _Member(call, arguments + omitted, trio.current_time(), trio.current_effective_deadline())
+        self._waiting[member] = None
+        try:
+            if self._leader is None:
+                self._leader = member
+            else:
+                self._shorten_wait(member)
+                await member.woken.wait()
+            if self._leader is member:
+                await self._lead(member)
+        finally:
+            self._leave(member)
+        if member.result is None:
+            await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
+            raise DeadlineExceeded("the deadline passed before the batch had ended")
+        return member.result.unwrap()
+
+    def _leave(self, member: _Member) -> None:
+        self._waiting.pop(member, None)
+        self._abandon(member)
+        if self._leader is member:
+            self._leader = next(iter(self._waiting), None)
+            if self._leader is not None:
+                self._leader.woken.set()
+
+    def _abandon(self, member: _Member) -> None:
+        """Record that a call no longer waits for its batch, and cancel the batch if none does."""
+        batch, member.batch = member.batch, None
+        if batch is not None:
+            batch.left += 1
+            if batch.left == len(batch.members):
+                batch.scope.cancel("all calls of the batch have ended")
+
+    async def _lead(self, leader: _Member) -> None:
+        if self._max_wait:
+            with trio.CancelScope() as self._collecting:
+                for member in itertools.islice(self._waiting, self._max_size):
+                    self._shorten_wait(member)
+                await trio.sleep_forever()
+        now = trio.current_time()
+        if not leader.is_live(now):
+            return
+        batch = self._take(now)
+        leader.woken = trio.Event()
+        async with trio.open_nursery() as nursery:
+            clean_context().run(functools.partial(nursery.start_soon, name=self._method.full_name), self._serve, batch)
+            try:
+                await leader.woken.wait()
+            finally:
+                self._abandon(leader)
+
+    def _shorten_wait(self, member: _Member) -> None:
+        """End the wait for more calls when the batch is full, or in time for a call: after half of its time at most."""
+        if len(self._waiting) >= self._max_size:
+            self._collecting.cancel()
+        else:
+            wait = min(self._max_wait, (member.deadline - member.arrived) / 2)
+            self._collecting.deadline = min(self._collecting.deadline, member.arrived + wait)
+
+    def _take(self, now: float) -> _Batch:
+        members = list(itertools.islice((one for one in self._waiting if one.is_live(now)), self._max_size))
+        batch = _Batch(members, trio.CancelScope(deadline=max(one.deadline for one in members), shield=True))
+        for member in members:
+            del self._waiting[member]
+            member.batch = batch
+        self._meter.record([now - member.arrived for member in members])
+        return batch
+
+    async def _serve(self, batch: _Batch) -> None:
+        columns = [list(column) for column in zip(*(member.arguments for member in batch.members), strict=True)]
+        try:
+            with batch.scope:
+                results = self._results(await self._run(*columns), len(batch.members))
+                for member, result in zip(batch.members, results, strict=True):
+                    member.result = outcome.Error(result) if isinstance(result, Exception) else outcome.Value(result)
+        except BaseException as error:  # a handler may raise anything, and only its calls end
+            if isinstance(error, (KeyboardInterrupt, GeneratorExit, trio.Cancelled)):
+                raise
+            for member in batch.members:
+                member.result = outcome.Error(error)
+        finally:
+            for member in batch.members:
+                member.woken.set()
+
+    def _results(self, returned: object, size: int) -> list[object]:
+        try:
+            return split_results(returned, size, self._method.full_name)
+        except Internal as error:
+            log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
+            raise
+
+
+def check_limits_for_batches(method: MethodDefinition, batching: Batching, config: RpcConfig) -> None:
+    """Reject limits that would keep a method's batches from filling.
+
+    Raises:
+        ConfigError: there is one.
+    """
+    names = (method.service_name, method.full_name)
+    limits = {f"method_limits[{name!r}]": most for name, most in (config.method_limits or {}).items() if name in names}
+    for setting, most in {**limits, "max_running_handlers": config.max_running_handlers}.items():
+        if most < batching.max_size:
+            raise ConfigError(
+                f"RpcConfig.{setting} = {most} counts calls, so {method.full_name} could never have a batch of "
+                f"max_size = {batching.max_size}: raise the limit, or lower max_size"
+            )
