@@ -41,7 +41,7 @@ from ._core.contracts.compatibility import Compatibility, count_arguments, expla
 from ._core.registry.readiness import ready_first
 from ._core.registry.snapshots import best_of
 from ._net.endpoint import Endpoint
-from ._tasks.subscriptions import EventStream, Listeners
+from ._tasks.channels.subscriptions import EventStream, Listeners
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
 from ._util.middleware import Middleware

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ._clients.nursery import ClusterNursery
     from ._net.security.identity import Security
     from ._net.seeds.seeds import SeedSource
-    from ._tasks.subscriptions import EventStream
+    from ._tasks.channels.subscriptions import EventStream
     from .call import ServerCall
     from .client import ClientHost, ClusterClient
     from .statistics import NodeStatistics

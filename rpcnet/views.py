@@ -16,8 +16,8 @@ from ._core.detector.detector import DetectorSnapshot
 from ._core.partition.partition import PartitionSnapshot
 from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
-from ._tasks.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
-from ._tasks.subscriptions import EventStream, SubscriptionHub
+from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
+from ._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from ._util.blocks import Block
 from .errors import NoWorkers
 from .events import ClusterEvent, NodeInfo, NodeState, PartitionStatus

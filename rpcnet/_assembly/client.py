@@ -28,7 +28,7 @@ from rpcnet._net.ports import DatagramPort, Environment
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import Seed, SeedBook
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.subscriptions import SubscriptionHub
+from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.checks import checked
 from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet._util.randomness import child, random_name

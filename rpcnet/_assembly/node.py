@@ -33,13 +33,13 @@ from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.channels.snapshots import MembershipSnapshot, own_tags
+from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._tasks.failure_detector import FailureDetectorTask
-from rpcnet._tasks.joining import Joiner, SeedTask
 from rpcnet._tasks.membership import MembershipTask
 from rpcnet._tasks.registry import RegistryTask
-from rpcnet._tasks.snapshot_writer import SnapshotWriter
-from rpcnet._tasks.snapshots import MembershipSnapshot, own_tags
-from rpcnet._tasks.subscriptions import SubscriptionHub
+from rpcnet._tasks.seeds.joining import Joiner, SeedTask
+from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter
 from rpcnet._tasks.supervisor import NodeTask
 from rpcnet._util.checks import checked
 from rpcnet._util.middleware import Middleware, check_middleware

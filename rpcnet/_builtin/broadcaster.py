@@ -15,7 +15,7 @@ import trio
 from rpcnet._core.broadcast.user_messages import check_answer, check_event, check_where
 from rpcnet._core.signals import Ask, Publish, QueryCancelled, QueryOutcome, Respond
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.snapshots import nodes_of
+from rpcnet._tasks.channels.snapshots import nodes_of
 from rpcnet.config import GossipConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import QueryReceived

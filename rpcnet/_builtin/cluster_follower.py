@@ -32,7 +32,7 @@ from rpcnet._core.registry.following import ClusterReport, FollowedCluster, Repo
 from rpcnet._net.client_ports import ClientPorts, Route, first_to_answer
 from rpcnet._net.seeds.seeds import SeedBook
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.subscriptions import SubscriptionHub
+from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.randomness import child
 from rpcnet.config import RpcConfig
 from rpcnet.errors import JoinError, RpcNetError, Unavailable

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from rpcnet._tasks.bus import Mailbox
-from rpcnet._tasks.subscriptions import EventStream, SubscriptionHub
+from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from rpcnet.events import ClusterEvent, NodeInfo
 
 

@@ -18,7 +18,7 @@ import trio
 
 from rpcnet._core.balancing.warm_policy import WarmPolicy, choose_warm_nodes
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._tasks.subscriptions import EventStream
+from rpcnet._tasks.channels.subscriptions import EventStream
 from rpcnet.errors import RpcNetError
 from rpcnet.events import NodeInfo
 

@@ -221,7 +221,7 @@ class QueryCancelled(Signal):
     number: int
 
 
-# --- commands from the node to membership, and their results; see ``_tasks/commands.py``
+# --- commands from the node to membership, and their results; see ``_tasks/channels/commands.py``
 
 
 @attrs.frozen

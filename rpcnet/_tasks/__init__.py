@@ -1,1 +1,4 @@
-"""The four supervised tasks of a node, the bus between them, and their supervisor."""
+"""The four tasks of a node: ``membership``, ``failure_detector``, ``registry`` and ``rpc_server``.
+
+They communicate only over the ``bus``, and the ``supervisor`` restarts them.
+"""

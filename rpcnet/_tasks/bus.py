@@ -27,7 +27,7 @@ from rpcnet._core.signals import Accused, ProbeAnswered, ProbeDue, QueryCancelle
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeReaped, QueryReceived, UserEvent
 
-from .commands import CommandChannel
+from .channels.commands import CommandChannel
 
 P = ParamSpec("P")
 S = TypeVar("S")

@@ -25,8 +25,8 @@ from rpcnet.config import DetectorConfig, GossipConfig
 from rpcnet.events import ClusterEvent, EventsDropped
 
 from .bus import Bus
-from .routes import DETECTOR_EVENTS
-from .snapshots import nodes_of
+from .channels.routes import DETECTOR_EVENTS
+from .channels.snapshots import nodes_of
 
 _CALM_FACTOR = 5
 _SLACK = 0.0005

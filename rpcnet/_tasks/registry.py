@@ -31,8 +31,8 @@ from rpcnet.events import (
 )
 
 from .bus import Bus
-from .snapshots import nodes_of
-from .subscriptions import SubscriptionHub
+from .channels.snapshots import nodes_of
+from .channels.subscriptions import SubscriptionHub
 
 _FOR_APPLICATIONS = (
     NodeEvent,

@@ -19,7 +19,7 @@ from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced
 
 from .bus import Bus
-from .snapshots import nodes_of
+from .channels.snapshots import nodes_of
 
 _BUSY_INTERVAL = 0.1
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet._tasks.partition_watch import PartitionWatch
+from rpcnet._tasks.membership import PartitionWatch
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
 pytestmark = pytest.mark.traced

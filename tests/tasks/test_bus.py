@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from rpcnet._core.signals import Accused, PeerHeard, ProbeDue, SeedsResolved, Verdict
 from rpcnet._tasks.bus import Bus, Mailbox
-from rpcnet._tasks.subscriptions import EventStream, SubscriptionHub
+from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from rpcnet.events import (
     ClusterEvent,
     EventsDropped,

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from rpcnet._core.signals import Command, Publish, Result
-from rpcnet._tasks.commands import CommandChannel
+from rpcnet._tasks.channels.commands import CommandChannel
 
 pytestmark = pytest.mark.quick
 

@@ -17,8 +17,8 @@ from rpcnet._core.membership.members import MemberRecord
 from rpcnet._net.seeds.snapshot_file import KnownPeer, Snapshot, SnapshotFile, decode_snapshot
 from rpcnet._simulator.net.memory import MemoryNetwork, SimulatedEnvironment
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.snapshot_writer import SnapshotWriter, snapshot_of
-from rpcnet._tasks.snapshots import MembershipSnapshot
+from rpcnet._tasks.channels.snapshots import MembershipSnapshot
+from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter, snapshot_of
 from rpcnet.events import NodeInfo, NodeJoined, NodeState
 
 PATH = "a.snapshot"

@@ -14,8 +14,7 @@ import enum
 
 import attrs
 
-from .connection import Ended
-from .python_engine.engine import CONNECTION_REFUSED, IDLE_MESSAGE, error_name
+from .connection import IDLE_MESSAGE, Ended
 
 CLOSE_UNAUTHENTICATED = 0x01
 """The application error code of a connection closed because its peer could not be verified."""
@@ -27,7 +26,60 @@ CLOSE_INTERNAL_ERROR = 0x04
 """The application error code of a connection closed because this side failed to handle an event of it."""
 
 _MAX_MESSAGE_BYTES = 256
-_APPLICATION_ERROR = 0x0C
+_CONNECTION_REFUSED, _APPLICATION_ERROR = 0x02, 0x0C
+_CRYPTO_ERRORS = range(0x100, 0x200)
+"""Each of these codes carries a TLS alert (RFC 9001, 4.8)."""
+_ERRORS = {
+    0x00: "no_error",
+    0x01: "internal_error",
+    0x02: "connection_refused",
+    0x03: "flow_control_error",
+    0x04: "stream_limit_error",
+    0x05: "stream_state_error",
+    0x06: "final_size_error",
+    0x07: "frame_encoding_error",
+    0x08: "transport_parameter_error",
+    0x09: "connection_id_limit_error",
+    0x0A: "protocol_violation",
+    0x0B: "invalid_token",
+    0x0C: "application_error",
+    0x0D: "crypto_buffer_exceeded",
+    0x0E: "key_update_error",
+    0x0F: "aead_limit_reached",
+    0x10: "no_viable_path",
+    0x11: "version_negotiation_error",
+}
+"""The error codes of QUIC (RFC 9000, 20.1; RFC 9368)."""
+_ALERTS = {
+    0: "close_notify",
+    10: "unexpected_message",
+    20: "bad_record_mac",
+    22: "record_overflow",
+    40: "handshake_failure",
+    42: "bad_certificate",
+    43: "unsupported_certificate",
+    44: "certificate_revoked",
+    45: "certificate_expired",
+    46: "certificate_unknown",
+    47: "illegal_parameter",
+    48: "unknown_ca",
+    49: "access_denied",
+    50: "decode_error",
+    51: "decrypt_error",
+    70: "protocol_version",
+    71: "insufficient_security",
+    80: "internal_error",
+    86: "inappropriate_fallback",
+    90: "user_canceled",
+    109: "missing_extension",
+    110: "unsupported_extension",
+    112: "unrecognized_name",
+    113: "bad_certificate_status_response",
+    115: "unknown_psk_identity",
+    116: "certificate_required",
+    120: "no_application_protocol",
+}
+"""The alerts of TLS (RFC 8446, 6)."""
 _IDENTITY_ALERTS = frozenset(
     {
         *("bad_certificate", "unsupported_certificate", "certificate_revoked", "certificate_expired"),
@@ -68,6 +120,14 @@ class LinkClosed:
     kind: CloseKind
 
 
+def error_name(code: int) -> str | None:
+    """Return the name of a QUIC error code, or of the TLS alert in it; None if it is unknown."""
+    if code not in _CRYPTO_ERRORS:
+        return _ERRORS.get(code)
+    alert = code - _CRYPTO_ERRORS.start
+    return _ALERTS.get(alert, f"alert_{alert}")
+
+
 def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool) -> LinkClosed:
     """Return the reason why a connection ended.
 
@@ -82,7 +142,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     kind = CloseKind.CLOSED
     if name in _IDENTITY_ALERTS or (ended.is_application and ended.code == CLOSE_UNAUTHENTICATED):
         kind = CloseKind.UNAUTHENTICATED
-    elif not was_ready and ended.by_peer and ended.code == CONNECTION_REFUSED and not ended.is_application:
+    elif not was_ready and ended.by_peer and ended.code == _CONNECTION_REFUSED and not ended.is_application:
         kind = CloseKind.BUSY
     elif not was_ready:
         kind = CloseKind.HANDSHAKE_FAILED

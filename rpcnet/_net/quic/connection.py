@@ -15,6 +15,15 @@ import attrs
 
 from rpcnet._net.addresses import Address
 
+from .resets import ID_BYTES
+
+CID_BYTES = ID_BYTES
+"""The length of a connection id."""
+VERSION = 1
+"""The version of QUIC (RFC 9000)."""
+IDLE_MESSAGE = "Idle timeout"
+"""An engine's message when the idle timeout has expired."""
+
 
 @attrs.frozen
 class Ended:

@@ -49,7 +49,6 @@ from .close import (
 )
 from .closed_connections import ClosedConnections
 from .connection import Connection, Ended
-from .first import refusal
 from .link import (
     NEVER,
     DialKey,
@@ -60,6 +59,7 @@ from .link import (
     QuicLink,
     StreamsExhausted,
 )
+from .python_engine.first_packets import refusal
 from .resets import StatelessResets
 from .statistics import EndpointCounters, EndpointStatistics
 from .tickets import Ticket

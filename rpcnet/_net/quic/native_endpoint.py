@@ -30,10 +30,9 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from . import _native as native
 from .admission import Verdict
-from .connection import Connection, Ended
+from .connection import CID_BYTES, IDLE_MESSAGE, VERSION, Connection, Ended
 from .endpoint import SOON, QuicEndpoint
 from .link import LinkHandler, QuicLink
-from .python_engine.engine import CID_BYTES, IDLE_MESSAGE, VERSION
 from .tickets import Ticket
 
 _DATA, _RESET, _STOPPED, _CONNECTED, _MORE_STREAMS, _CLOSED, _TICKET = range(7)

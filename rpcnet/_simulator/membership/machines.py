@@ -23,7 +23,7 @@ from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.swim import Effect, SwimMachine
 from rpcnet._core.partition.partition import PartitionMachine
 from rpcnet._core.signals import Stalled
-from rpcnet._tasks.routes import DETECTOR_EVENTS, PARTITION_EVENTS, announce_halt, membership_routes
+from rpcnet._tasks.channels.routes import DETECTOR_EVENTS, PARTITION_EVENTS, announce_halt, membership_routes
 from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, NodeInfo
 

@@ -14,8 +14,8 @@ from aioquic.quic.connection import QuicConnectionState
 from rpcnet._net.addresses import Address
 from rpcnet._net.quic.admission import Admission, Place, Verdict
 from rpcnet._net.quic.endpoint import CLOSE_TOO_MANY, CloseKind
-from rpcnet._net.quic.first import RetryTokens
 from rpcnet._net.quic.python_engine.engine import Engine
+from rpcnet._net.quic.python_engine.first_packets import RetryTokens
 from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError
 

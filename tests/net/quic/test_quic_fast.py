@@ -30,7 +30,7 @@ from rpcnet._net.quic.python_engine.fast_streams import GRANTS_BY_DELIVERY, Stre
 
 MEGABYTE = 1 << 20
 _FOLDER = Path(rpcnet._net.quic.python_engine.fast.__file__).parent
-SOURCES = [*sorted(_FOLDER.glob("fast*.py")), _FOLDER / "engine.py", _FOLDER / "first.py"]
+SOURCES = [*sorted(_FOLDER.glob("fast*.py")), _FOLDER / "engine.py", _FOLDER / "first_packets.py"]
 
 
 @contextmanager

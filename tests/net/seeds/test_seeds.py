@@ -25,7 +25,7 @@ from rpcnet._net.udp.files import read_head_now
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._simulator.net.memory import MemoryNetwork, SimulatedEnvironment
 from rpcnet._tasks.bus import Bus
-from rpcnet._tasks.joining import SeedTask
+from rpcnet._tasks.seeds.joining import SeedTask
 
 A, B, C = "10.0.0.1:7946", "10.0.0.2:7946", "10.0.0.3:7946"
 NAME, SERVICE = "dns://nodes.example:7946", "dns+srv://_rpcnet._udp.example"

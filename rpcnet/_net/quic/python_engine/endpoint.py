@@ -12,15 +12,14 @@ from typing import Any, cast
 from rpcnet._net.addresses import Address
 from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
 from rpcnet._net.quic.admission import Verdict
+from rpcnet._net.quic.connection import CID_BYTES, VERSION
 from rpcnet._net.quic.endpoint import SOON, QuicEndpoint
-from rpcnet._net.quic.first import RetryTokens, packet_number, version_negotiation
 from rpcnet._net.quic.link import LinkHandler, QuicLink
+from rpcnet._net.quic.python_engine.first_packets import RetryTokens, packet_number, version_negotiation
 from rpcnet._net.quic.resets import TOKEN_BYTES
 from rpcnet._net.quic.tickets import Ticket
 
 from .engine import (
-    CID_BYTES,
-    VERSION,
     ConnectionIdRetired,
     Engine,
     HandshakeCompleted,

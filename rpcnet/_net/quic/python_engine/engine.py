@@ -3,7 +3,7 @@
 The rules of this file:
 
 * aioquic, including its private names, is used only here, in the files of the fast paths (``fast*.py``) and in
-  ``first.py``. Their tests fail if one of the private names changes its meaning.
+  ``first_packets.py``. Their tests fail if one of the private names changes its meaning.
 * A private switch requests client certificates, and the engine only checks that the peer holds their key (RFC 8446,
   4.4.3). It does not check server certificates either (``CERT_NONE``). So nothing that a connection receives may be
   used before :attr:`Engine.peer_chain` has been verified.
@@ -57,24 +57,19 @@ from aioquic.quic.events import (
 )
 from aioquic.quic.packet import (
     QuicErrorCode,
-    QuicProtocolVersion,
 )
 from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.tls import SessionTicket
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from rpcnet._net.quic.connection import Ended
-from rpcnet._net.quic.resets import ID_BYTES, StatelessResets
+from rpcnet._net.quic.connection import CID_BYTES, IDLE_MESSAGE, VERSION, Ended
+from rpcnet._net.quic.resets import StatelessResets
 from rpcnet._net.security.certificates import Credentials
 
 from .fast import FastConnection
 
 __all__ = [
     "ALPN",
-    "CID_BYTES",
-    "CONNECTION_REFUSED",
-    "IDLE_MESSAGE",
-    "VERSION",
     "Configuration",
     "ConnectionIdRetired",
     "Engine",
@@ -84,17 +79,10 @@ __all__ = [
     "StreamDataReceived",
     "StreamReset",
     "configure",
-    "error_name",
     "with_ticket",
 ]
 
 ALPN = "rpcnet/1"
-CID_BYTES = ID_BYTES
-CONNECTION_REFUSED: int = QuicErrorCode.CONNECTION_REFUSED
-"""QUIC's code for a connection that the server rejects."""
-IDLE_MESSAGE = "Idle timeout"
-"""The engine's message when the idle timeout has expired."""
-VERSION: int = QuicProtocolVersion.VERSION_1
 
 Configuration = QuicConfiguration
 """The engine's settings, from :func:`configure`."""
@@ -106,8 +94,6 @@ _CIPHERS = [
     tls.CipherSuite.AES_256_GCM_SHA384,
     tls.CipherSuite.CHACHA20_POLY1305_SHA256,
 ]
-_ERRORS = frozenset(QuicErrorCode)
-_CRYPTO_ERRORS = range(QuicErrorCode.CRYPTO_ERROR, QuicErrorCode.CRYPTO_ERROR + 0x100)
 
 _engine_log = logging.getLogger("quic")
 if _engine_log.level == logging.NOTSET:
@@ -405,14 +391,3 @@ def with_ticket(configuration: QuicConfiguration, ticket: SessionTicket, *, earl
     """
     shown = ticket if early else dataclasses.replace(ticket, max_early_data_size=None)
     return dataclasses.replace(configuration, session_ticket=shown)
-
-
-def error_name(code: int) -> str | None:
-    """Return the name of a QUIC error code, or of the TLS alert in it; None if it is unknown."""
-    if code not in _CRYPTO_ERRORS:
-        return QuicErrorCode(code).name.lower() if code in _ERRORS else None
-    alert = code - QuicErrorCode.CRYPTO_ERROR
-    try:
-        return tls.AlertDescription(alert).name
-    except ValueError:
-        return f"alert_{alert}"

@@ -23,8 +23,9 @@ from aioquic.quic.packet import (
 from aioquic.quic.retry import QuicRetryTokenHandler
 from aioquic.tls import cipher_suite_hash, hkdf_expand_label, hkdf_extract
 
-from .python_engine.engine import CID_BYTES, VERSION
-from .python_engine.fast_packets import TAG_BYTES, write_varint
+from rpcnet._net.quic.connection import CID_BYTES, VERSION
+
+from .fast_packets import TAG_BYTES, write_varint
 
 _HASH = cipher_suite_hash(INITIAL_CIPHER_SUITE)
 _INITIAL = 0xC0

@@ -36,11 +36,10 @@ from rpcnet._net.membership_port import ReceivedRecords
 from rpcnet._net.rpc.client_session import UDP_HINT
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
 from rpcnet._net.udp.routes import NoRouteError
+from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.channels.snapshots import MembershipSnapshot
 from rpcnet.config import GossipConfig, NodeConfig
 from rpcnet.errors import JoinError, NameConflict, RpcNetError, Unauthenticated, VersionMismatch
-
-from .bus import Bus
-from .snapshots import MembershipSnapshot
 
 log = logging.getLogger("rpcnet.membership")
 _FIRST_PAUSE = 0.1

@@ -8,10 +8,9 @@ from threading import get_ident
 import trio
 
 from rpcnet._core.signals import Signal
+from rpcnet._tasks.bus import Mailbox
 from rpcnet._util.threads import check_run
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeInfo, NodeJoined
-
-from .bus import Mailbox
 
 Listeners = dict[Callable[[], None], None]
 """Functions that never block and never fail, in the order in which they are called."""

@@ -20,10 +20,9 @@ from trio.lowlevel import enable_ki_protection
 
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._net.seeds.snapshot_file import MAX_PEERS, KnownPeer, Snapshot, SnapshotFile
+from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.channels.snapshots import MembershipSnapshot
 from rpcnet.events import NodeEvent, NodeInfo, NodeState
-
-from .bus import Bus
-from .snapshots import MembershipSnapshot
 
 log = logging.getLogger("rpcnet.membership")
 _PAUSE = 5.0

@@ -7,9 +7,8 @@ from collections.abc import Mapping
 import attrs
 
 from rpcnet._core.membership.members import MemberRecord
+from rpcnet._tasks.bus import Bus
 from rpcnet.events import NodeInfo
-
-from .bus import Bus
 
 
 @attrs.frozen

@@ -1,0 +1,1 @@
+"""The unsupervised tasks that help a node find its cluster: joining through seeds, and saving known nodes."""
