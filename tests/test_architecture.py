@@ -26,7 +26,7 @@ Nodes = list[ast.AST]
 """All nodes of a syntax tree: walking it once per file takes most of the time."""
 
 ROOT = Path(__file__).resolve().parent.parent
-TREES = ("rpcnet", "tests", "examples", "benchmarks", "campaign")
+TREES = ("rpcnet", "tests", "examples", "benchmarks")
 MAX_FILE_LINES = 1000
 MAX_FUNCTION_LINES = 60
 
@@ -56,7 +56,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         *("rpcnet._assembly", "rpcnet._builtin", "rpcnet._dashboard"),
     ),
     ("rpcnet",),  # the facade: rpcnet/__init__.py
-    ("rpcnet._simulator", "rpcnet._prometheus", "rpcnet._json", "rpcnet.ext"),
+    ("rpcnet._simulator", "rpcnet._json", "rpcnet.ext"),
     ("rpcnet.testing", "rpcnet.cli"),
     ("rpcnet.__main__",),
 )
@@ -69,7 +69,7 @@ TASKS = frozenset(
         "rpcnet._tasks.rpc_server",
     }
 )
-QUIC_FILES = "rpcnet/_net/quic/*.py"
+QUIC_FILES = "rpcnet/_net/quic/python_engine/*.py"
 ASYNCIO_FILES = (
     "rpcnet/_asyncio/*.py",
     "rpcnet/_handlers/asyncio_dispatch.py",
@@ -304,7 +304,8 @@ def test_a_cycle_of_domains_is_found_if_no_two_modules_import_each_other() -> No
 
 
 def test_file_names_of_tests_are_unique() -> None:
-    names = Counter(Path(path).name for path in FILES if path.startswith("tests/"))
+    programs = ("tests/campaign/", "tests/fuzz/")  # pytest does not collect these
+    names = Counter(Path(path).name for path in FILES if path.startswith("tests/") and not path.startswith(programs))
     assert [name for name, count in names.items() if count > 1] == []  # pytest imports them by name, without folders
 
 
@@ -333,6 +334,7 @@ REFUSED = {
         "if TYPE_CHECKING:\n    from rpcnet._tasks.failure_detector import FailureDetectorTask",
     ),
     "the engine outside its folder": ("rpcnet/_net/udp/udp.py", "from aioquic.quic.connection import QuicConnection"),
+    "the engine beside its folder": ("rpcnet/_net/quic/link.py", "from aioquic import tls"),
     "the engine in a machine": ("rpcnet/_core/calls/framing.py", "import aioquic.buffer"),
     "asyncio": ("rpcnet/_tasks/bus.py", "import asyncio"),
     "trio-asyncio": ("rpcnet/node.py", "from trio_asyncio import open_loop"),

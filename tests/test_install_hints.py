@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-FOLDERS = ("rpcnet", "docs", "examples", "deploy", "benchmarks", "campaign", "fuzz", ".github")
+FOLDERS = ("rpcnet", "docs", "examples", "deploy", "benchmarks", "tests/campaign", "tests/fuzz", ".github")
 FILES = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",

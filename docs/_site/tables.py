@@ -15,7 +15,7 @@ from pathlib import Path
 import attrs
 
 from rpcnet import config
-from rpcnet._prometheus import metrics
+from rpcnet.ext.prometheus import _metrics as metrics
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 _TABLE = re.compile(r"(<!-- (settings|metrics): (\w+) -->\n)\n*(?:\|.*\n)*\n*")

@@ -41,10 +41,10 @@ import rpcnet
 from rpcnet._builtin.event_forms import as_data, as_line, timed
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._net.addresses import is_loopback, parse_address
-from rpcnet._prometheus import metrics_endpoint
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
 
 from ._lines import Output
+from ._metrics import metrics_endpoint
 from ._options import LOCAL, is_taken
 from ._outcomes import may_pass
 from ._running import beside, ending_signals, started_in_background

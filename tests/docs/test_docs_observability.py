@@ -14,8 +14,8 @@ import pytest
 import yaml
 from _examples import ROOT, tables_of
 
-from rpcnet._prometheus.metrics import CALLS, COMMON, NODE, Metric
 from rpcnet.errors import Status
+from rpcnet.ext.prometheus._metrics import CALLS, COMMON, NODE, Metric
 
 METRICS: dict[str, Metric[Any]] = {metric.name: metric for table in (COMMON, NODE, CALLS) for metric in table}
 RULES = ROOT / "deploy" / "prometheus" / "alerts.yml"

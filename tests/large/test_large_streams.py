@@ -1,4 +1,4 @@
-"""Streams larger than the memory of those who handle them, on real sockets and processes. Run them with ``make large``.
+"""Streams larger than the memory of their processes, on real sockets. Run with ``pytest tests/large``.
 
 ``RPCNET_LARGE_BYTES`` and ``RPCNET_LARGE_VALUES`` make them smaller or larger.
 """

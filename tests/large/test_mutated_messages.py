@@ -1,4 +1,4 @@
-"""A million mutated membership messages, and as many to machines that live on. Run them with ``make large``.
+"""A million mutated messages for decoders, and as many for state machines. Run with ``pytest tests/large``.
 
 ``RPCNET_LARGE_MESSAGES`` makes them fewer or more, ``RPCNET_LARGE_SEED`` others.
 """

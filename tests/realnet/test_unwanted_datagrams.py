@@ -1,6 +1,6 @@
 """Datagrams from unknown sources: garbage faster than it can be processed, and handshakes that are never completed.
 
-Two cores can sustain the rate of garbage in these tests; ``make flood`` sends a hundred thousand datagrams a second for
+Two cores can sustain the rate of garbage in these tests; ``benchmarks/flood.py`` sends 100,000 datagrams a second for
 ten seconds while a thousand calls a second are served, and prints the results.
 """
 

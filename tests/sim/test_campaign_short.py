@@ -97,7 +97,7 @@ def test_a_missing_refutation_is_detected_and_the_command_to_repeat_the_run_is_p
     assert campaign_run.main(["--seeds", "1", "--short", "--workload", "membership", "--processes", "1"]) == 1
     printed = capsys.readouterr().out
     assert "convergence: after the last fault: not converged" in printed
-    assert "repeat it with: python -m campaign.run --seed 0 --workload membership --short" in printed
+    assert 'repeat it with: make campaign ARGS="--seed 0 --workload membership --short"' in printed
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """The memory of nodes does not grow with the number of calls, or of nodes that came and went.
 
-``make soak`` looks at the same for half an hour, in processes, where nobody can tell whose the memory is. Here objects
+``benchmarks/soak.py`` checks the same for half an hour, in processes, whose memory has no known owner. Here objects
 are counted: those of rpcnet and of its QUIC engine by their classes, and everything else by the blocks it takes.
 """
 

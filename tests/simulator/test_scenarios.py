@@ -1,4 +1,4 @@
-"""The scenarios that come with rpcnet, at sizes and with seeds that fit into a test run; ``make sim`` runs them whole.
+"""The built-in scenarios, at sizes and with seeds that fit into a test run; ``rpcnet sim all`` runs them in full.
 
 The bounds are those of the shipped scenarios, so what is required here is what is promised.
 """

@@ -8,6 +8,6 @@ For example::
 
 from __future__ import annotations
 
-from rpcnet._prometheus.exporter import ClientCalls, Exporter, serve_metrics
+from ._exporter import ClientCalls, Exporter, serve_metrics
 
 __all__ = ["ClientCalls", "Exporter", "serve_metrics"]

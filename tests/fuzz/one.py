@@ -1,6 +1,6 @@
-"""Fuzz one target until something is found or the time is over: ``python fuzz/one.py TARGET CORPUS [OPTION ...]``.
+"""Fuzz one target until it fails or the time is over: ``python tests/fuzz/one.py TARGET CORPUS [OPTION ...]``.
 
-Options are those of libFuzzer. An input that was found is played again with ``python fuzz/one.py TARGET FILE``.
+Options are those of libFuzzer. ``python tests/fuzz/one.py TARGET FILE`` repeats an input that was found.
 """
 
 from __future__ import annotations

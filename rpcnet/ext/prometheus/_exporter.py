@@ -18,7 +18,7 @@ from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
 from rpcnet._net.http import HttpListener
 from rpcnet.errors import Status
 
-from .metrics import CALLS, COMMON, NODE, NodeSeen
+from ._metrics import CALLS, COMMON, NODE, NodeSeen
 
 __all__ = ["ClientCalls", "Exporter", "HttpListener", "serve_at", "serve_metrics"]
 

@@ -1,6 +1,6 @@
 """Fuzz every target, one after the other; the exit code says whether anything was found.
 
-``FUZZ_SECONDS`` is the time for all of them, 600 if it is not set. ``python fuzz/run.py NAME ...`` takes only those.
+``FUZZ_SECONDS`` is the total time, by default 600. ``make fuzz ARGS="NAME ..."`` runs only the named targets.
 Corpora are kept in ``.fuzz/corpus`` and grow from run to run; what was found is in ``.fuzz/found``, as the bytes that
 do it. A run whose memory grows above ``_MEMORY_MIB``, or that hangs for ``_HANG_SECONDS``, has found something as well.
 """
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from targets import TARGETS, Target
 
-_ROOT = Path(__file__).resolve().parent.parent / ".fuzz"
+_ROOT = Path(__file__).resolve().parents[2] / ".fuzz"
 _MEMORY_MIB = 700
 _HANG_SECONDS = 20
 

@@ -1,7 +1,4 @@
-"""Metrics for Prometheus. Programs import them from :mod:`rpcnet.ext.prometheus`, the command line from here.
-
-The rule of this file: nothing of the extra ``prometheus`` is imported until metrics are requested.
-"""
+"""The endpoint of ``--metrics``. The extra ``prometheus`` is imported only if the option is used."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ async def metrics_endpoint(setting: str, bind: str) -> AsyncGenerator[Callable[.
         ConfigError: the address is invalid or cannot be bound, or the extra is missing.
     """
     try:
-        from .exporter import HttpListener, serve_at  # noqa: PLC0415 - an extra
+        from rpcnet.ext.prometheus._exporter import HttpListener, serve_at  # noqa: PLC0415 - an extra
     except ModuleNotFoundError as error:
         text = f"{setting} needs {error.name}: pip install prometheus-client h11 starlette"
         raise rpcnet.ConfigError(text) from None

@@ -1,6 +1,6 @@
 """Insert each deliberate bug into a copy of the project and run the campaign against it; each must be detected.
 
-``python -m campaign.mutations.run [NAME ...]`` prints which check detected which bug, and after how many seeds. The
+``make mutations ARGS="[NAME ...]"`` prints which check detected which bug, and after how many seeds. The
 exit code is 1 if one was not detected, or cannot be inserted because its text has changed.
 """
 
@@ -22,8 +22,8 @@ from .table import MUTATIONS, Mutation, NotFound, apply
 
 __all__ = ["Finding", "hunt", "main"]
 
-_ROOT = Path(__file__).resolve().parent.parent.parent
-_COPIED = ("rpcnet", "campaign", "examples")
+_ROOT = Path(__file__).resolve().parents[3]
+_COPIED = ("rpcnet", "tests/campaign", "examples")
 _SECONDS = 1800
 
 
@@ -56,7 +56,7 @@ def hunt(mutation: Mutation) -> Finding:
             ended = subprocess.run(
                 [*command, str(mutation.seeds)],
                 cwd=root,
-                env={**os.environ, "PYTHONPATH": str(root), "PYTHONHASHSEED": "0"},
+                env={**os.environ, "PYTHONPATH": f"{root}{os.pathsep}{root / 'tests'}", "PYTHONHASHSEED": "0"},
                 check=False,
                 capture_output=True,
                 text=True,

@@ -34,7 +34,7 @@ __all__ = ["Injected", "Supervision"]
 
 _PAUSE = 4.0
 _WORKER = "rpcnet._handlers.dispatch.Dispatcher._work"
-_SUPERVISE = NodeAssembly._supervise.__code__  # noqa: SLF001 - identifies supervised tasks
+_SUPERVISE = NodeAssembly._supervise.__code__
 
 
 class Injected(Exception):
@@ -60,11 +60,11 @@ def _is_swim(machine: Any, start: Start) -> bool:
 
 
 def _is_detector(machine: Any, start: Start) -> bool:
-    return bool(machine._local_id == start.node.id)  # noqa: SLF001 - it says so nowhere else
+    return bool(machine._local_id == start.node.id)
 
 
 def _has_bus(task: Any, start: Start) -> bool:
-    return bool(task._bus is start.node._running.bus)  # noqa: SLF001 - it says so nowhere else
+    return bool(task._bus is start.node._running.bus)
 
 
 STEPS = (
@@ -115,8 +115,8 @@ class Supervision(Load):
         def fail() -> None:
             raise Injected(f"{victim.name} of {start.name}")
 
-        if victim._abort_func is not None:  # noqa: SLF001 - it waits, and may be interrupted
-            victim._attempt_abort(fail)  # noqa: SLF001 - as Trio itself interrupts with Ctrl-C
+        if victim._abort_func is not None:
+            victim._attempt_abort(fail)
             self._count(start, name)
             await trio.testing.wait_all_tasks_blocked()
 
@@ -140,14 +140,14 @@ def inner_tasks(start: Start) -> list[tuple[str, trio.lowlevel.Task]]:
     found = []
     for task in sorted(tasks(), key=_age):
         frame = task.coro.cr_frame if task.coro.cr_code is _SUPERVISE else None
-        if frame is not None and frame.f_locals["self"] is start.node._running:  # noqa: SLF001
+        if frame is not None and frame.f_locals["self"] is start.node._running:
             below = sorted(tasks(task), key=_age)
             found += [(frame.f_locals["name"], each) for each in below if each.name != _WORKER]
     return found
 
 
 def _age(task: trio.lowlevel.Task) -> int:
-    return task._counter  # noqa: SLF001 - sets of tasks have no order that repeats
+    return task._counter
 
 
 @contextmanager

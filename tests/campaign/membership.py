@@ -116,7 +116,7 @@ class Membership(Load):
 
     async def _check_cut(self, observer: Start, gone: NodeInfo) -> None:
         """Check that the connections that there are with a node that has gone are closed."""
-        endpoint = observer.node._running.endpoint  # noqa: SLF001 - nobody else may know of connections
+        endpoint = observer.node._running.endpoint
         open_ones = [session for session in endpoint.sessions() if _is_with(session, gone)]
         for _ in range(_CUT_LOOKS):
             await trio.sleep(_CUT_WITHIN / _CUT_LOOKS)

@@ -147,7 +147,7 @@ class Outsiders(Load):
     def _datagram(self, heard: _Overheard, victim: Start) -> bytes:
         """Return random bytes, a recorded datagram, or a recorded datagram with one wrong bit."""
         rng = self.rng
-        sealer = victim.node._running.endpoint._sealer  # noqa: SLF001 - identifies the node's records
+        sealer = victim.node._running.endpoint._sealer
         recorded = list(heard.by_sealer.get(sealer, ()))
         if not recorded or rng.random() < 0.3:
             return bytes([rng.choice((0x00, 0x20, 0x2F, 0x45, 0x80))]) + rng.randbytes(rng.randrange(1200))

@@ -7,8 +7,6 @@ The rules of this file:
 * When all nodes have ended, no task and no port is left, and soon none of their objects.
 """
 
-# ruff: noqa: SLF001 - the checks read private attributes
-
 from __future__ import annotations
 
 import gc

@@ -1,6 +1,6 @@
 """Run many seeds on all cores and print the violations; the exit code is 1 if there are any.
 
-``python -m campaign.run`` runs seeds from 0 on for ``CAMPAIGN_SECONDS``, by default an hour. Each failure is printed
+``make campaign`` runs seeds from 0 on for ``CAMPAIGN_SECONDS``, by default an hour. Each failure is printed
 with the command that repeats it. ``--help`` lists the options.
 """
 
@@ -59,7 +59,7 @@ def play_one(job: Job) -> Report:
 def command_of(plan: Plan) -> str:
     """Return the command that repeats a run."""
     short = " --short" if plan.size == "short" else ""
-    return f"python -m campaign.run --seed {plan.seed} --workload {plan.workload}{short}"
+    return f'make campaign ARGS="--seed {plan.seed} --workload {plan.workload}{short}"'
 
 
 def _jobs(options: argparse.Namespace, until: float) -> Iterator[Job]:
@@ -121,7 +121,7 @@ def _table(totals: dict[str, Counter[str]], virtual: Counter[str]) -> str:
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m campaign.run", description=(__doc__ or "").split("\n")[0])
+    parser = argparse.ArgumentParser(prog="make campaign", description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--seed", type=int, action="append", help="run this seed; repeatable")
     parser.add_argument("--seeds", type=int, help="run this many seeds, however long it takes")
     parser.add_argument("--first", type=int, default=0, help="the first seed (%(default)s)")

@@ -17,7 +17,7 @@ import attrs
 import trio
 import trio.testing
 
-sys.path[:0] = [str(Path(__file__).resolve().parent.parent / "tests" / folder) for folder in ("core", "net")]
+sys.path[:0] = [str(Path(__file__).resolve().parent.parent / folder) for folder in ("core", "net")]
 
 from _decoders import DECODERS
 from _session_programs import against_a_client, against_a_server
