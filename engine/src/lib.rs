@@ -5,6 +5,7 @@
 //! only its own connection.
 
 mod clock;
+mod codec;
 mod congestion;
 mod connection;
 mod delivery;
@@ -23,6 +24,7 @@ use pyo3::prelude::*;
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
+    module.add_class::<codec::Codec>()?;
     module.add_class::<endpoint::Endpoint>()?;
     module.add_class::<endpoint::Incoming>()?;
     module.add_class::<connection::Connection>()?;

@@ -9,6 +9,7 @@ import attrs
 
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._core.contracts.values import MethodCodec, compile_method
+from rpcnet._net.quic.engines import native_codec
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
@@ -83,4 +84,5 @@ class MethodsByName:
     def _compile(self, service: str, method: str, annotations: tuple[Any, ...]) -> MethodCodec:
         parameters = tuple(Parameter(f"argument {i}", kind) for i, kind in enumerate(annotations, 1))
         definition = MethodDefinition(method, service, Shape.UNARY, parameters, Any, idempotent=False)
-        return compile_method(definition, max_depth=self._config.max_depth, max_bytes=self._config.max_message_bytes)
+        depth, size = self._config.max_depth, self._config.max_message_bytes
+        return compile_method(definition, max_depth=depth, max_bytes=size, engine=native_codec())

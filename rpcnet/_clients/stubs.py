@@ -21,6 +21,7 @@ import trio
 
 from rpcnet._core.contracts.contracts import Contract, contract_of
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
@@ -149,7 +150,7 @@ def make_stub(caller: Caller[Any], service: Callable[..., Any], config: RpcConfi
     """
     definition = definition_of(service)
     contract = contract_of(definition)
-    codecs = contract.codecs(config.max_depth, config.max_message_bytes)
+    codecs = contract.codecs(config.max_depth, config.max_message_bytes, native_codec())
     methods: dict[str, object] = {}
     for method in definition.methods.values():
         target = make_target(

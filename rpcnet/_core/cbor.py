@@ -54,12 +54,6 @@ _KNOWN_TAGS = (0, 1, 4, 5, 25, 28, 29, 30, 35, 36, 37, 100, 256, 258, 260, 261, 
 """The tags that cbor2 decodes by default, except the two for integers."""
 
 
-HEADS = tuple([cbor2.dumps(bytes(size))[: -size or None] for size in range(256)])
-"""What comes before a string of so many bytes."""
-BYTES = 0x58
-"""The first byte of a string of 24 to 255 bytes."""
-_SHORT = 0xFF
-
 LARGE = 2000
 """The arrays in a message with so many values are copied; finding out whether they must be would take longer."""
 _FEW = 16
@@ -135,13 +129,9 @@ class MessageSizer:
         Raises:
             TooLarge: the message exceeds the limit. The caller must check the length of the result as well.
         """
-        if type(packed) is bytes:
-            size = len(packed)
-            if size <= _SHORT:
-                return HEADS[size] + packed
-            if size > LONG_STRING:
-                return cast(bytes, long_bytes(packed))
-        elif type(packed) is str and len(packed) > self.max_bytes:
+        if type(packed) is bytes and len(packed) > LONG_STRING:
+            return cast(bytes, long_bytes(packed))
+        if type(packed) is str and len(packed) > self.max_bytes:
             raise TooLarge
         write: Callable[..., bytes] = cbor2.dumps if self.count < _FEW and not self.is_for_bulky else self._measure
         try:
@@ -265,10 +255,7 @@ def reader(
         if type(body) is LongBody:
             rest, put_back = body.cut_out(buffers=buffers)
             return load_long(rest, semantic_decoders={**decoders, **put_back})
-        size = len(body)
-        if 2 < size <= _SHORT and body[0] == BYTES and body[1] == size - 2:
-            return body[2:]  # many messages are a single string of bytes; this takes a fifth of the time
-        return load(body) if size <= BULKY_BYTES else load_long(bytes(body))
+        return load(body) if len(body) <= BULKY_BYTES else load_long(bytes(body))
 
     return read
 

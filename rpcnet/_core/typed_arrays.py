@@ -263,6 +263,11 @@ class LongBody(bytearray):
         super().__init__(data)
         self._cut: tuple[bytes, list[bytes | slice]] | None = None
 
+    @property
+    def is_cut(self) -> bool:
+        """Whether :meth:`cut_out` has been called, after which the bytes are no longer the message."""
+        return self._cut is not None
+
     def cut_out(self, *, buffers: bool = False) -> tuple[bytes, Mapping[int, Callable[[Any, bool], object]]]:
         """Cut out the long strings of bytes, so that decoding the rest does not copy them.
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime as dt
+import enum
 import importlib
 import types
 import typing
@@ -24,7 +25,7 @@ from typing import Any
 import attrs
 
 from .fields import Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
-from .pydantic_classes import read_pydantic_dataclass, read_pydantic_model
+from .pydantic_classes import field_adapters, read_pydantic_dataclass, read_pydantic_model
 
 _PYDANTIC_TYPES: Mapping[str, Any] = {
     "EmailStr": str,
@@ -161,6 +162,9 @@ def _struct(cls: Any) -> Model:
 
     def build(found: dict[str, Any]) -> Any:
         given = types.SimpleNamespace(**found)
+        for name, adapt in numbers.items():
+            if name in found:
+                setattr(given, name, adapt(found[name]))
         for name, default in defaults:
             if name in found and is_default(found[name], default):
                 delattr(given, name)  # msgspec does not validate defaults
@@ -177,10 +181,18 @@ def _struct(cls: Any) -> Model:
     is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
     needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
     keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    numbers = field_adapters(hints, _enum_number)
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
     if not any(field.may_be_absent for field in fields.values()):
         content = msgspec.structs.asdict
     return Model(fields, build, content, has_code=hasattr(cls, "__post_init__"), is_validated=True)
+
+
+def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
+    """Return a function that replaces a member of an enum by its number; msgspec only takes those that are ints."""
+    if not isinstance(annotation, enum.EnumType) or issubclass(annotation, (int, str)):
+        return None
+    return lambda value: value.value if isinstance(value, annotation) and type(value.value) is int else value
 
 
 def explain(error: Exception) -> tuple[str, str]:

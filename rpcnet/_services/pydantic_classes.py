@@ -209,16 +209,18 @@ def _by_alias(found: _Fields, paths: Mapping[str, Sequence[str]]) -> _Fields:
 def _has_code(schema: Any) -> bool:
     """Return whether validating with a core schema runs functions that are not pydantic's own."""
     return any(
-        part.get("post_init") or part.get("custom_init") or _is_foreign(part.get("function")) for part in _parts(schema)
+        part.get("post_init") or part.get("custom_init") or _is_foreign(part.get("function"))
+        for part in schema_parts(schema)
     )
 
 
 def _reject_imports(schema: Any) -> None:
-    if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in _parts(schema)):
+    if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in schema_parts(schema)):
         raise Unsupported("it has an ImportString, with which a peer could import any module")
 
 
-def _parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield a core schema and all schemas inside it that take part in validation."""
     if isinstance(schema, dict):
         is_schema = isinstance(schema.get("type"), str)  # and no dict of fields, which may have any names
         if is_schema:
@@ -226,7 +228,7 @@ def _parts(schema: Any) -> Iterator[Mapping[str, Any]]:
         schema = [inner for key, inner in schema.items() if not is_schema or key not in _NOT_VALIDATING]
     if isinstance(schema, (list, tuple)):
         for inner in schema:
-            yield from _parts(inner)
+            yield from schema_parts(inner)
 
 
 _NOT_VALIDATING = ("serialization", "metadata", "default", "computed_fields")
@@ -253,7 +255,12 @@ def _adapted(found: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
 
 def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
     """Return an adapter for each field whose annotation has a part that needs one."""
-    found = {name: _adapter(info.rebuild_annotation(), for_part, ()) for name, info in infos.items()}
+    return field_adapters({name: info.rebuild_annotation() for name, info in infos.items()}, for_part)
+
+
+def field_adapters(annotations: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
+    """Do the same for any class, given the annotation of each field."""
+    found = {name: _adapter(annotation, for_part, ()) for name, annotation in annotations.items()}
     return {name: adapt for name, adapt in found.items() if adapt is not None}
 
 

@@ -10,12 +10,15 @@ from typing import Annotated, Any, NamedTuple, NewType, NotRequired, Required, T
 import attrs
 
 from rpcnet._core.contracts.values import MethodCodec, compile_method, compile_service
+from rpcnet._net.quic.engines import _installed_codec
 from rpcnet._services.annotations import strip
 from rpcnet.errors import ApplicationError
 from rpcnet.service import MethodDefinition, Parameter, Shape, definition_of, rpc, service
 
 LIMIT = 1 << 20
 NO_STREAM = object()
+NATIVE = _installed_codec()
+"""The native codec; None if it is not built. Tests use the Python codec unless they pass this."""
 
 
 class Color(enum.Enum):
@@ -106,6 +109,7 @@ def codec(
     raises: tuple[type[ApplicationError], ...] = (),
     max_bytes: int = LIMIT,
     max_depth: int = 64,
+    engine: Any = None,
 ) -> MethodCodec:
     takes_stream = requests is not NO_STREAM
     definition = MethodDefinition(
@@ -120,7 +124,7 @@ def codec(
         requests_name="items" if takes_stream else "",
         requests_index=len(annotations) if takes_stream else None,
     )
-    return compile_method(definition, max_depth=max_depth, max_bytes=max_bytes)
+    return compile_method(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
 
 
 def failure_of(annotation: Any) -> type[Any]:
@@ -138,6 +142,9 @@ def round_trip(annotation: Any, value: Any) -> Any:
     sent = one.encode_error(failure(value))
     assert sent is not None
     error: Any = one.decode_application_error(*sent)
+    native = codec(result=annotation, engine=NATIVE)
+    assert bytes(native.encode_result(value)) == bytes(one.encode_result(value))
+    assert repr(native.decode_result(one.encode_result(value))) == repr(result)
     assert repr(argument) == repr(result) == repr(item) == repr(error.value)
     return argument
 

@@ -35,6 +35,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import ApplicationError, ConfigError, Status
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
 
+from .native import Engine
 from .schema import (
     ABSENT,
     ErrorDescription,
@@ -124,15 +125,16 @@ class Contract:
     """The service as declared by its class."""
     reported: BoundedDict[str, None] = attrs.field(factory=lambda: BoundedDict(_MAX_REPORTED), init=False)
     """The warnings about other versions that have been logged."""
-    _codecs: dict[tuple[int, int], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
+    _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
     _described: Mapping[str, Mapping[str, Any]] | None = None
 
-    def codecs(self, max_depth: int, max_bytes: int) -> Mapping[str, MethodCodec]:
-        """Return the codec of each method, by name."""
-        key = (max_depth, max_bytes)
+    def codecs(self, max_depth: int, max_bytes: int, engine: Engine | None = None) -> Mapping[str, MethodCodec]:
+        """Return the codec of each method, by name. ``engine`` is the native codec, from ``native_codec()``."""
+        key = (max_depth, max_bytes, engine)
         found = self._codecs.get(key)
         if found is None:
-            found = self._codecs[key] = compile_service(self.definition, max_depth=max_depth, max_bytes=max_bytes)
+            found = compile_service(self.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+            self._codecs[key] = found
         return found
 
     @functools.cached_property

@@ -133,16 +133,16 @@ class Conversions:
 
 _LONG = 100
 """Containers with more elements than this are measured while they are packed."""
-_MEASURED = 5000
+MEASURED = 5000
 """How many values of a container are packed before it is first measured."""
-_HUGE = 1_000_000
+HUGE = 1_000_000
 """A loop in C over more elements than this would keep other threads waiting."""
-_MAX_COLLISIONS = 256
+MAX_COLLISIONS = 256
 """How many keys of a container may have the same hash; each is compared with all the others."""
 
 
 def _elements(values: Collection[Any]) -> Iterable[Any]:
-    return values if len(values) <= _HUGE else paced(values)
+    return values if len(values) <= HUGE else paced(values)
 
 
 def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer) -> list[Any]:
@@ -166,7 +166,7 @@ def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer
 
 def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: MessageSizer) -> None:
     start = sizer.count
-    due = start + _MEASURED
+    due = start + MEASURED
     for value in paced(values) if sizer.is_for_bulky else values:
         packed.append(pack(value))
         sizer.count += 1
@@ -175,7 +175,7 @@ def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: Mess
 
 
 def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
-    if len(values) > _MEASURED:
+    if len(values) > MEASURED:
         return _unpack_long(values, element)
     if element.exact.issuperset(map(type, values)):
         return values
@@ -213,7 +213,7 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
             raise Bulky
         if sizer.is_for_bulky:
             value = list(value)
-        if element.exact.issuperset(map(type, value if count <= _HUGE else _elements(value))):
+        if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
             sizer.count = count
             return value
         return _pack_each(value, element, sizer)
@@ -228,10 +228,10 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
 
 def _check_hashes(keys: list[Any], key: Conversion) -> list[Any]:
     """Return keys or elements, unless too many objects among them collide, as those that hash like numbers can."""
-    if len(keys) > _MAX_COLLISIONS and not key.exact.issuperset(map(type, _elements(keys))):
+    if len(keys) > MAX_COLLISIONS and not key.exact.issuperset(map(type, _elements(keys))):
         counts = collections.Counter(map(hash, _elements(keys)))
-        if max(counts.values()) > _MAX_COLLISIONS:
-            raise Mismatch(f"more than {_MAX_COLLISIONS} of its keys or elements have the same hash")
+        if max(counts.values()) > MAX_COLLISIONS:
+            raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     return keys
 
 
@@ -240,7 +240,7 @@ def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
         if not isinstance(value, kind):
             raise Mismatch.of(kind.__name__, value)
         packed = _pack_each(without_state(kind, value), element, sizer)
-        if len(packed) > _HUGE:
+        if len(packed) > HUGE:
             return packed
         try:
             packed.sort()  # if the elements are ordered, equal sets give equal bytes in every process
@@ -305,13 +305,13 @@ def _at(step: object, function: Callable[..., Any], *arguments: Any) -> Any:
 
 def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) -> bool:
     """Return whether the keys and values of a mapping need no conversion."""
-    if len(mapping) > _HUGE:
+    if len(mapping) > HUGE:
         return all(type(name) in key.exact and type(inner) in value.exact for name, inner in mapping.items())
     return key.exact.issuperset(map(type, mapping)) and value.exact.issuperset(map(type, mapping.values()))
 
 
 def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -> dict[Any, Any]:
-    if len(mapping) <= _MAX_COLLISIONS:
+    if len(mapping) <= MAX_COLLISIONS:
         return {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
     keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key)
     items = zip(keys, mapping.items(), strict=True)
@@ -332,7 +332,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
             sizer.count += len(mapping)
             return dict(mapping)
         packed: dict[Any, Any] = {}
-        due = start + _MEASURED
+        due = start + MEASURED
         for name, inner in mapping.items():
             packed[_key(key.pack, name)] = _at(name, value.pack, inner)
             sizer.count += 1
@@ -390,11 +390,7 @@ def _union(described: Description, members: Mapping[Any, Conversion]) -> Convers
     if tags:
         return Conversion(exact, _tagged_pack(name, members, tags), _tagged_unpack(name, members, tags))
 
-    by_wire = {kind: member for annotation, member in members.items() for kind in wire_types(annotation)}
-    if float in members and int not in by_wire:
-        by_wire[int] = members[float]
-    if bytes in by_wire:
-        by_wire[memoryview] = by_wire[bytes]
+    by_wire = {kind: members[annotation] for kind, annotation in members_by_wire(members).items()}
 
     def unpack(value: Any, _: Any) -> Any:
         member = by_wire.get(type(value))
@@ -406,14 +402,29 @@ def _union(described: Description, members: Mapping[Any, Conversion]) -> Convers
     return Conversion(exact, lambda value: members[choose(value)].pack(value), unpack)
 
 
-def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], Any]:
-    """Return a function that finds the union member to which a value belongs."""
+def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
+    """Return the member of a union without tags that reads each type of packed data."""
+    by_wire = {kind: annotation for annotation in members for kind in wire_types(annotation)}
+    if float in members and int not in by_wire:
+        by_wire[int] = float
+    if bytes in by_wire:
+        by_wire[memoryview] = by_wire[bytes]
+    return by_wire
+
+
+def members_by_class(members: Collection[Any]) -> dict[type, Any]:
+    """Return the member of a union that sends the values of exactly each class."""
     exactly = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
     if float in members and int not in exactly:
         exactly[int] = float
     others = [(other, annotation) for kind, annotation in exactly.items() for other in same_classes(kind)]
     classes = [other for other, _ in others]
-    exactly |= {other: annotation for other, annotation in others if classes.count(other) == 1}
+    return exactly | {other: annotation for other, annotation in others if classes.count(other) == 1}
+
+
+def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], Any]:
+    """Return a function that finds the union member to which a value belongs."""
+    exactly = members_by_class(members)
 
     def choose(value: Any) -> Any:
         annotation = exactly.get(type(value))

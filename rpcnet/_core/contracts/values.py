@@ -15,8 +15,8 @@ The rules of this file:
 * Encoding stops early at a bulky value, and starts again with a second codec, whose conversions suit a thread. With
   ``may_block=False`` it raises ``Bulky`` instead, and the caller tries again in a thread. See ``bulky.py``.
 * Running out of memory is ``ResourceExhausted``: it says nothing about the data.
-* Plain builtins need only a type check and the CBOR encoding; everything else is converted by ``conversion.py``. A
-  single short string of bytes is encoded and decoded here, which takes a fifth of the time.
+* The native codec gets each message first, except declared errors; see ``native.py``. What it declines is converted by
+  ``conversion.py`` and cbor2.
 """
 
 from __future__ import annotations
@@ -25,10 +25,8 @@ from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NoReturn, cast
 
-from cbor2 import dumps
-
-from rpcnet._core.bulky import BULKY_ELEMENTS, MAX_VALUES, Bulky, TooManyValues, is_out_of_memory
-from rpcnet._core.cbor import CBOR_ERRORS, HEADS, MAX_INTEGER_BYTES, TooLarge, reader, reason
+from rpcnet._core.bulky import BULKY_BYTES, BULKY_ELEMENTS, MAX_VALUES, Bulky, TooManyValues, is_out_of_memory
+from rpcnet._core.cbor import CBOR_ERRORS, MAX_INTEGER_BYTES, TooLarge, reader, reason
 from rpcnet._core.typed_arrays import Parts
 from rpcnet._services.annotations import Form, class_fields, describe, parts
 from rpcnet._services.models import read_model
@@ -36,6 +34,7 @@ from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceE
 from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
 
 from .conversion import Conversions
+from .native import DECLINING, Codec, Engine, NativeCodecs, decode_long
 from .scalars import Conversion, Mismatch
 
 __all__ = ["MAX_INTEGER_BYTES", "ErrorCodec", "MethodCodec", "compile_method", "compile_service"]
@@ -122,18 +121,6 @@ _ONE = b"\x81"
 """The header of an array with one element. Prepending it gives the same bytes as encoding a list, in half the time."""
 _MOST = b"\x97"
 """The header of the longest array whose length fits into the first byte."""
-_FEW = 25
-"""Messages of up to this many bytes are left to cbor2, because short strings have a shorter header."""
-_LISTED = tuple([_ONE + head for head in HEADS])
-"""The header of a string that is the only argument, by the length of the string."""
-_STRING_OF_SIZE, _LISTED_OF_SIZE = (
-    tuple([heads[size - more] if size > _FEW + more - 2 else bytes(size + 1) for size in range(len(HEADS))])
-    for heads, more in ((HEADS, 2), (_LISTED, 3))
-)
-"""What a message of so many bytes begins with if it is one string, alone or as the only argument.
-
-For a short message, it is longer than the message, so that no message begins with it.
-"""
 _NO_STREAMS = (str, bytes, bytearray, memoryview, Mapping)
 _SHORT = 16 << 10
 """Up to this many bytes, an invalid body is read several times to find the error."""
@@ -171,6 +158,7 @@ class MethodCodec:
     """Converts the arguments, stream items, results and errors of one method to bytes and back.
 
     Args:
+        native: creates the native codecs.
         max_depth: how deep values may nest.
         max_bytes: the size limit of a body.
     """
@@ -178,21 +166,24 @@ class MethodCodec:
     __slots__ = (
         "_bulky",
         "_conversions",
+        "_engine",
         "_errors",
         "_exact",
-        "_first",
+        "_has_buffers",
         "_is_plain",
         "_lists_unset",
         "_max_bytes",
         "_max_depth",
+        "_max_values",
+        "_native_arguments",
+        "_native_request",
+        "_native_result",
         "_read",
         "_request",
         "_request_exact",
         "_required",
         "_result",
         "_result_exact",
-        "_short_argument",
-        "_short_result",
         "_signature",
         "_sizer",
         "definition",
@@ -201,33 +192,37 @@ class MethodCodec:
     )
 
     def __init__(
-        self, definition: MethodDefinition, conversions: Conversions, *, max_depth: int, max_bytes: int
+        self,
+        definition: MethodDefinition,
+        conversions: Conversions,
+        native: NativeCodecs,
+        *,
+        max_depth: int,
+        max_bytes: int,
     ) -> None:
         self.definition: MethodDefinition = definition
+        self._engine = native.engine
+        self._native_arguments, self._native_request, self._native_result = native.of(definition)
         self._sizer = conversions.sizer
         self._conversions = [conversions.of(parameter.annotation) for parameter in definition.parameters]
         self._exact = [conversion.exact for conversion in self._conversions]
         self._is_plain = all(self._exact)
         self._signature = [(parameter.name, parameter) for parameter in definition.parameters]
         self._required = definition.least_arguments
-        # The types of a single argument that needs neither binding nor conversion.
-        self._first = self._conversions[0].exact if self._conversions and self._required <= 1 else frozenset[type]()
         self._result = conversions.of(definition.result)
         self._result_exact = self._result.exact
-        # Below these sizes, a string of bytes needs neither a conversion nor a check of its length.
-        short = min(len(HEADS), max_bytes - 2)
-        self._short_argument = short if bytes in self._first else 0
-        self._short_result = short if bytes in self._result_exact else 0
         self._request = _NO_STREAM if definition.requests is None else conversions.of(definition.requests)
         self._request_exact = self._request.exact
         annotations = [parameter.annotation for parameter in definition.parameters]
         annotations += [definition.result, definition.requests, *definition.raises]
+        self._max_values = max(MAX_VALUES, max_bytes // 4)
+        self._has_buffers = _has(annotations, Form.ARRAY, Form.BUFFER)
         self._read = reader(
             max_depth=max_depth,
             other_keys=_has_other_keys(annotations),
             arrays=_has(annotations, Form.ANY, Form.ARRAY),
             buffers=_has(annotations, Form.BUFFER),
-            max_values=max(MAX_VALUES, max_bytes // 4),
+            max_values=self._max_values,
         )
         self._errors = ErrorCodec(definition, conversions, self._read, max_bytes)
         self._max_bytes, self._max_depth = max_bytes, max_depth
@@ -255,7 +250,12 @@ class MethodCodec:
     def _variant(self, *, lists_unset: bool, is_for_bulky: bool = False) -> MethodCodec:
         conversions = Conversions(self._max_depth, self._max_bytes, lists_unset=lists_unset)
         conversions.sizer.is_for_bulky = is_for_bulky
-        return MethodCodec(self.definition, conversions, max_depth=self._max_depth, max_bytes=self._max_bytes)
+        native = NativeCodecs(None if is_for_bulky else self._engine, conversions, self._max_depth)
+        return MethodCodec(self.definition, conversions, native, max_depth=self._max_depth, max_bytes=self._max_bytes)
+
+    def _decode_long(self, codec: Codec, body: bytes) -> Any:
+        """Try the native codec on a body that is long or in parts, unless arrays or buffers could keep its memory."""
+        return decode_long(DECLINING if self._has_buffers else codec, body, self._max_values)
 
     def encode_arguments(
         self,
@@ -270,28 +270,23 @@ class MethodCodec:
             InvalidArgument: the arguments do not match the parameters; the message names method and parameter.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
-        if len(args) == 1 and not kwargs:
-            argument = args[0]
-            if type(argument) is bytes and len(argument) < self._short_argument:
-                return _LISTED[len(argument)] + argument
+        if kwargs or not self._required <= len(args) <= len(self._signature):
+            args = self._bind(args, kwargs)
+        body: bytes = self._native_arguments.encode(args, may_block)
+        if body is not NotImplemented:
+            return body
         packed: Sequence[object] = args
         try:
-            if len(args) == 1 and not kwargs and type(args[0]) in self._first:
-                is_short = type(argument) is not bytes and (type(argument) is not str or len(argument) < _SHORT)
-                only: bytes | Parts = dumps(argument) if is_short else self._sizer.encode(argument)
-                body = _ONE + only if type(only) is bytes else cast(bytes, cast(Parts, only).after(_ONE))
+            self._sizer.count = 0
+            packed = self._pack(args)
+            found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
+            if isinstance(found, Parts):
+                found = found.without_resizable() if len(found) <= self._max_bytes else found
+                body = cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
             else:
-                sizer = self._sizer
-                sizer.count = 0
-                packed = self._pack(args, kwargs)
-                found: bytes | Parts = sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
-                if isinstance(found, Parts):
-                    found = found.without_resizable() if len(found) <= self._max_bytes else found
-                    body = cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
-                else:
-                    body = _ONE + found if len(packed) == 1 else found
+                body = _ONE + found if len(packed) == 1 else found
         except Bulky:
-            return self._for_bulky(may_block=may_block).encode_arguments(args, kwargs)
+            return self._for_bulky(may_block=may_block).encode_arguments(args, {})
         except TooLarge:
             raise self._too_large("arguments", None) from None
         except CBOR_ERRORS as error:
@@ -309,16 +304,16 @@ class MethodCodec:
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
         size = len(body)
-        if size < self._short_argument and body.startswith(_LISTED_OF_SIZE[size]):
-            return [body[3:]]
         if size > self._max_bytes:
             raise self._too_large("arguments", body)
+        native, is_short = self._native_arguments, type(body) is bytes and size <= BULKY_BYTES
+        values: list[object] = native.decode(body) if is_short else self._decode_long(native, body)
+        if values is not NotImplemented:
+            return values
         try:
             values = self._read(body)
         except CBOR_ERRORS as error:
             raise self._exhausted("arguments", error) or self._unreadable(body, error) from None
-        if type(values) is list and len(values) == 1 and type(values[0]) in self._first:
-            return values
         return self._unpack(values)
 
     def split_requests(
@@ -356,6 +351,9 @@ class MethodCodec:
                 parameter.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
+        body: bytes = self._native_request.encode(item, may_block)
+        if body is not NotImplemented:
+            return body
         self._sizer.count = 0
         try:
             packed = item if type(item) in self._request_exact else self._request.pack(item)
@@ -377,8 +375,13 @@ class MethodCodec:
             InvalidArgument: the item does not match the annotation; the message names the parameter.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
-        if len(body) > self._max_bytes:
+        size = len(body)
+        if size > self._max_bytes:
             raise self._too_large("item", body)
+        native, is_short = self._native_request, type(body) is bytes and size <= BULKY_BYTES
+        value = native.decode(body) if is_short else self._decode_long(native, body)
+        if value is not NotImplemented:
+            return value
         try:
             value = self._read(body)
             return value if type(value) in self._request_exact else self._request.unpack(value, None)
@@ -427,8 +430,9 @@ class MethodCodec:
             TypeError: the value does not match the annotation, or cannot be sent; the message names the method.
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
-        if type(value) is bytes and len(value) < self._short_result:
-            return HEADS[len(value)] + value
+        body: bytes = self._native_result.encode(value, may_block)
+        if body is not NotImplemented:
+            return body
         self._sizer.count = 0
         try:
             packed = value if type(value) in self._result_exact else self._result.pack(value)
@@ -457,10 +461,12 @@ class MethodCodec:
             ResourceExhausted: the body is larger than ``max_bytes``.
         """
         size = len(body)
-        if size < self._short_result and body.startswith(_STRING_OF_SIZE[size]):
-            return body[2:]
         if size > self._max_bytes:
             raise self._too_large("result", body)
+        native, is_short = self._native_result, type(body) is bytes and size <= BULKY_BYTES
+        value = native.decode(body) if is_short else self._decode_long(native, body)
+        if value is not NotImplemented:
+            return value
         try:
             value = self._read(body)
             return value if type(value) in self._result_exact else self._result.unpack(value, None)
@@ -470,7 +476,7 @@ class MethodCodec:
             exhausted, problem = self._exhausted("result", error), f"the result cannot be read: {reason(error)}"
         raise exhausted or Internal(f"{self.definition.full_name}: {problem}")
 
-    def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[object]:
+    def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> tuple[object, ...]:
         bound = list(args)
         named = 0
         for name, parameter in self._signature[len(args) :]:
@@ -483,7 +489,7 @@ class MethodCodec:
                 bound.append(parameter.make_default())
         if named != len(kwargs) or len(args) > len(self._signature):
             raise self._unbound(args, kwargs, f"takes {len(self._signature)} arguments, got {len(args)}")
-        return bound
+        return tuple(bound)
 
     def _unbound(self, args: tuple[object, ...], kwargs: Mapping[str, object], otherwise: str) -> InvalidArgument:
         names = [name for name, _ in self._signature]
@@ -494,8 +500,7 @@ class MethodCodec:
                 return self._invalid(f"got parameter {name!r} twice")
         return self._invalid(otherwise)
 
-    def _pack(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Sequence[object]:
-        bound = self._bind(args, kwargs) if kwargs or len(args) != len(self._signature) else args
+    def _pack(self, bound: tuple[object, ...]) -> Sequence[object]:
         if self._is_plain and self._are_exact(bound):
             return bound
         return [
@@ -595,22 +600,30 @@ def _quick_conversions(max_depth: int, max_bytes: int) -> Conversions:
     return conversions
 
 
-def compile_method(definition: MethodDefinition, *, max_depth: int, max_bytes: int) -> MethodCodec:
+def compile_method(
+    definition: MethodDefinition, *, max_depth: int, max_bytes: int, engine: Engine | None = None
+) -> MethodCodec:
     """Compile the codec of one method.
 
     Args:
         definition: the method; the service decorator has checked its annotations.
         max_depth: how deep values may nest.
         max_bytes: the size limit of a request or a response.
+        engine: the native codec; None to do without.
     """
-    return MethodCodec(definition, _quick_conversions(max_depth, max_bytes), max_depth=max_depth, max_bytes=max_bytes)
+    conversions = _quick_conversions(max_depth, max_bytes)
+    native = NativeCodecs(engine, conversions, max_depth)
+    return MethodCodec(definition, conversions, native, max_depth=max_depth, max_bytes=max_bytes)
 
 
-def compile_service(definition: ServiceDefinition, *, max_depth: int, max_bytes: int) -> Mapping[str, MethodCodec]:
+def compile_service(
+    definition: ServiceDefinition, *, max_depth: int, max_bytes: int, engine: Engine | None = None
+) -> Mapping[str, MethodCodec]:
     """Compile the codecs of all methods of a service, by method name."""
     conversions = _quick_conversions(max_depth, max_bytes)
+    native = NativeCodecs(engine, conversions, max_depth)
     codecs = {
-        name: MethodCodec(method, conversions, max_depth=max_depth, max_bytes=max_bytes)
+        name: MethodCodec(method, conversions, native, max_depth=max_depth, max_bytes=max_bytes)
         for name, method in definition.methods.items()
     }
     return MappingProxyType(codecs)

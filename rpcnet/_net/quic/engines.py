@@ -7,6 +7,7 @@ The rules of this file:
 * Simulations use aioquic unless ``RPCNET_ENGINE`` is set: the same seed gives another run with the other engine.
 * An installed engine that does not load, or has another version, is reported once, and aioquic is used.
 * A missing engine is reported once, when a port has moved so much data that it matters.
+* The native engine includes the native codec. With aioquic, only the Python codec is used, except in simulations.
 * One cluster may mix engines.
 
 Both pass the same tests. The native engine differs in this:
@@ -29,9 +30,11 @@ import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import cast
 
 import trio
 
+from rpcnet._core.contracts.native import Engine
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.security.identity import Security
 from rpcnet._net.variables import read_variable
@@ -44,7 +47,8 @@ from .python_engine.endpoint import AioquicEndpoint
 from .python_engine.engine import configure
 
 _VARIABLE = "RPCNET_ENGINE"
-_VERSION = "0.3"
+_MODULE = "rpcnet._net.quic._native"
+_VERSION = "0.4"
 """The version of the native engine that rpcnet needs; the last part may be any number."""
 _NOT_BUILT = "was not built"
 _REASON = Path(__file__).with_name("_native_missing.txt")
@@ -73,6 +77,16 @@ def engine_name(usual: str | None = None) -> str:
     if name == "native" and (problem := _native_problem()):
         raise ConfigError(f"{_VARIABLE}=native: the native engine {problem}")
     return name
+
+
+def native_codec() -> Engine | None:
+    """Return the native codec; None if the native engine is missing, or ``RPCNET_ENGINE`` selects aioquic."""
+    return None if read_variable(_VARIABLE) == "aioquic" else _installed_codec()
+
+
+@functools.cache
+def _installed_codec() -> Engine | None:
+    return None if _native_problem() else cast(Engine, importlib.import_module(_MODULE).Codec)
 
 
 def engine_advice() -> str:
@@ -112,7 +126,7 @@ def _best_engine() -> str:
 def _native_problem() -> str:
     """Return why the native engine cannot be used; an empty string if it can."""
     try:
-        native = importlib.import_module("rpcnet._net.quic._native")
+        native = importlib.import_module(_MODULE)
     except ModuleNotFoundError:
         try:
             return f"{_NOT_BUILT}: {_REASON.read_text(encoding='utf-8').strip()}"

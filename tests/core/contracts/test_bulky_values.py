@@ -64,8 +64,8 @@ def peak_of(function: Callable[[], object]) -> int:
 @pytest.fixture
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values, "BULKY_ELEMENTS", MOST)
-    monkeypatch.setattr(conversion, "_HUGE", MOST)
-    monkeypatch.setattr(conversion, "_MEASURED", MOST)
+    monkeypatch.setattr(conversion, "HUGE", MOST)
+    monkeypatch.setattr(conversion, "MEASURED", MOST)
 
 
 @pytest.mark.usefixtures("low_limits")

@@ -19,7 +19,7 @@ import attrs
 import cbor2
 import pydantic
 import pytest
-from _contracts import codec, failure_of
+from _contracts import NATIVE, codec, failure_of
 
 from rpcnet._services.annotations import check_annotation
 from rpcnet.errors import InvalidArgument
@@ -273,7 +273,7 @@ def state(shape: Shape, value: Any) -> Any:
 def routes(cls: type) -> list[Callable[[Any], Any]]:
     """Return functions that send a value as an argument, a result, an item of a stream, and in an error."""
     failure = failure_of(cls)
-    one: Any = codec(cls, result=cls, requests=cls, raises=(failure,))
+    one: Any = codec(cls, result=cls, requests=cls, raises=(failure,), engine=NATIVE)
     return [
         lambda value: one.decode_arguments(one.encode_arguments((value,), {}))[0],
         lambda value: one.decode_result(one.encode_result(value)),
@@ -340,7 +340,7 @@ def test_a_peer_gets_nothing_past_the_validators(kind: str, seeds: range) -> Non
     for seed in seeds:
         rng = random.Random(f"peer {kind} {seed}")
         shape = next(one for one in iter(lambda rng=rng: draw_shape(rng, 2, kind), None) if not may_be_rejected(one))  # type: ignore[misc]
-        one = codec(shape.cls)
+        one = codec(shape.cls, engine=NATIVE)
         message = cbor2.loads(one.encode_arguments((draw_object(rng, shape),), {}))
         for holder, part in list(places(shape, message[0])):
             leaf: Any = part.content

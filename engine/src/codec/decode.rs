@@ -1,0 +1,244 @@
+//! Reads Python objects from untrusted CBOR. Containers grow as their elements arrive, whatever length they claim.
+
+mod classes;
+
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PySet, PyString};
+
+use super::keys::{Collisions, SentKeys};
+use super::pace::Pace;
+use super::plan::{Node, NodeId, Plan, Union};
+use super::wire::{Item, Kind, Reader};
+use super::{new_bytes, require, Limits, Outcome, Stop};
+
+type Object<'py> = Bound<'py, PyAny>;
+
+pub struct Decoder<'a, 'py> {
+    py: Python<'py>,
+    plan: &'a Plan,
+    limits: &'a Limits,
+    pace: Pace<'a, 'py>,
+    input: Reader<'a>,
+    /// How many containers are open.
+    depth: usize,
+    /// The fields of the open objects, in the order of their classes; None for those that were not sent.
+    fields: Vec<Option<Object<'py>>>,
+}
+
+impl<'a, 'py> Decoder<'a, 'py> {
+    pub fn new(py: Python<'py>, plan: &'a Plan, limits: &'a Limits, pace: Pace<'a, 'py>, body: &'a [u8]) -> Self {
+        Self {
+            py,
+            plan,
+            limits,
+            pace,
+            input: Reader::new(body),
+            depth: 0,
+            fields: Vec::new(),
+        }
+    }
+
+    pub fn message(mut self) -> Outcome<Object<'py>> {
+        let value = self.value(&self.plan[self.plan.root])?;
+        require(self.input.is_at_end())?;
+        Ok(value)
+    }
+
+    #[inline]
+    fn value(&mut self, node: &'a Node) -> Outcome<Object<'py>> {
+        self.pace.step()?;
+        match node {
+            Node::Plain(kind) => self.plain(*kind),
+            _ => self.composite(node),
+        }
+    }
+
+    fn composite(&mut self, node: &'a Node) -> Outcome<Object<'py>> {
+        let (py, plan) = (self.py, self.plan);
+        Ok(match node {
+            Node::Unsupported | Node::Checked { check: None, .. } => return Err(Stop::Declined),
+            Node::Plain(kind) => self.plain(*kind)?,
+            Node::AnyScalar => self.input.item().and_then(|item| self.scalar(item))?,
+            Node::Any => self.any()?,
+            Node::Choice(choice) => choice
+                .values
+                .get(self.input.encoded_item()?)
+                .ok_or(Stop::Declined)?
+                .bind(py)
+                .clone(),
+            Node::Leaf(leaf) => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
+            Node::Checked {
+                inner,
+                check: Some(check),
+            } => check.bind(py).call1((self.value(&plan[*inner])?,))?,
+            Node::List {
+                element,
+                takes_list: true,
+                ..
+            } => self.list(&plan[*element])?.into_any(),
+            Node::List { element, .. } => self.list(&plan[*element])?.as_sequence().to_tuple()?.into_any(),
+            Node::Set { element, is_frozen } => self.set(*element, *is_frozen)?,
+            Node::Tuple(elements) => self.row(elements, elements.len())?.to_tuple().into_any(),
+            Node::Arguments { parameters, required } => self.row(parameters, *required)?.into_any(),
+            Node::Dict { key, value } => {
+                let is_simple = plan.is_simple_key(*key) || matches!(plan[*key], Node::AnyScalar);
+                self.dict(&plan[*key], is_simple, &plan[*value])?
+            }
+            Node::Union(union) => self.union(union)?,
+            Node::Class(class) => self.object(class)?,
+        })
+    }
+
+    #[inline]
+    fn plain(&mut self, kind: Kind) -> Outcome<Object<'py>> {
+        match self.input.item()? {
+            item if item.kind() == kind => self.scalar(item),
+            Item::Unsigned(number) if kind == Kind::Float => self.scalar(Item::Float(number as f64)),
+            Item::Negative(number) if kind == Kind::Float => self.scalar(Item::Float(number as f64)),
+            _ => Err(Stop::Declined),
+        }
+    }
+
+    #[inline]
+    fn scalar(&mut self, item: Item<'_>) -> Outcome<Object<'py>> {
+        let py = self.py;
+        Ok(match item {
+            Item::Null => py.None().into_bound(py),
+            Item::Bool(value) => PyBool::new(py, value).to_owned().into_any(),
+            Item::Unsigned(number) => PyInt::new(py, number).into_any(),
+            Item::Negative(number) => PyInt::new(py, number).into_any(),
+            Item::Float(number) => PyFloat::new(py, number).into_any(),
+            Item::Text(text) => {
+                self.pace.add_bytes(text.len());
+                PyString::from_bytes(py, text)?.into_any()
+            }
+            Item::Bytes(bytes) => {
+                self.pace.add_bytes(bytes.len());
+                new_bytes(py, bytes)?.into_any()
+            }
+            Item::Array(_) | Item::Map(_) => return Err(Stop::Declined),
+        })
+    }
+
+    /// Reads plain data.
+    pub fn any(&mut self) -> Outcome<Object<'py>> {
+        let before = self.input;
+        match self.input.item()? {
+            Item::Array(_) => {
+                self.input = before;
+                Ok(self.list(&Node::Any)?.into_any())
+            }
+            Item::Map(_) => {
+                self.input = before;
+                self.dict(&Node::AnyScalar, true, &Node::Any)
+            }
+            item => self.scalar(item),
+        }
+    }
+
+    fn union(&mut self, union: &'a Union) -> Outcome<Object<'py>> {
+        let kind = self.input.peek()?.kind();
+        if union.is_tagged && kind != Kind::Null {
+            let member = union
+                .members
+                .iter()
+                .find(|one| !one.prefix.is_empty() && self.input.skip(&one.prefix));
+            let node = &self.plan[member.ok_or(Stop::Declined)?.node];
+            return self.nested(|this| this.value(node));
+        }
+        let member = union
+            .members
+            .iter()
+            .find(|one| one.prefix.is_empty() && one.kinds.contains(&kind));
+        self.value(&self.plan[member.ok_or(Stop::Declined)?.node])
+    }
+
+    /// Reads the content of a container.
+    #[inline]
+    fn nested<T>(&mut self, content: impl FnOnce(&mut Self) -> Outcome<T>) -> Outcome<T> {
+        require(self.depth < self.limits.max_depth)?;
+        self.depth += 1;
+        let result = content(self);
+        self.depth -= 1;
+        result
+    }
+
+    fn array_length(&mut self) -> Outcome<usize> {
+        let Item::Array(length) = self.input.item()? else {
+            return Err(Stop::Declined);
+        };
+        Ok(length)
+    }
+
+    fn map_length(&mut self) -> Outcome<usize> {
+        let Item::Map(length) = self.input.item()? else {
+            return Err(Stop::Declined);
+        };
+        Ok(length)
+    }
+
+    fn list(&mut self, element: &'a Node) -> Outcome<Bound<'py, PyList>> {
+        let (length, list) = (self.array_length()?, PyList::empty(self.py));
+        self.nested(|this| (0..length).try_for_each(|_| Ok(list.append(this.value(element)?)?)))?;
+        Ok(list)
+    }
+
+    /// Reads an array whose elements each have their own type. Those after the required ones may be missing.
+    fn row(&mut self, elements: &'a [NodeId], required: usize) -> Outcome<Bound<'py, PyList>> {
+        let (length, list) = (self.array_length()?, PyList::empty(self.py));
+        require((required..=elements.len()).contains(&length))?;
+        self.nested(|this| {
+            elements[..length]
+                .iter()
+                .try_for_each(|id| Ok(list.append(this.value(&this.plan[*id])?)?))
+        })?;
+        Ok(list)
+    }
+
+    fn set(&mut self, element: NodeId, is_frozen: bool) -> Outcome<Object<'py>> {
+        let (length, set) = (self.array_length()?, PySet::empty(self.py)?);
+        let mut collisions = self.collisions(length, self.plan.is_simple_key(element));
+        self.nested(|this| {
+            for _ in 0..length {
+                let value = this.value(&this.plan[element])?;
+                if let Some(collisions) = &mut collisions {
+                    collisions.add(value.hash()?)?;
+                }
+                set.add(value)?;
+            }
+            require(set.len() == length)
+        })?;
+        Ok(if is_frozen {
+            self.py.get_type::<PyFrozenSet>().call1((set,))?
+        } else {
+            set.into_any()
+        })
+    }
+
+    /// Reads a dict. `is_simple` says that its keys arrive as they are sent.
+    fn dict(&mut self, key: &'a Node, is_simple: bool, inner: &'a Node) -> Outcome<Object<'py>> {
+        let (length, dict) = (self.map_length()?, PyDict::new(self.py));
+        let sent = if is_simple { None } else { Some(SentKeys::new(self.py)?) };
+        let mut collisions = self.collisions(length, is_simple);
+        self.nested(|this| {
+            for _ in 0..length {
+                let item = this.input.peek()?;
+                require(item != Item::Text(this.limits.unset_key.as_bytes()))?;
+                if let Some(sent) = &sent {
+                    sent.add(this.scalar(item)?)?;
+                }
+                let name = this.value(key)?;
+                if let Some(collisions) = &mut collisions {
+                    collisions.add(name.hash()?)?;
+                }
+                dict.set_item(name, this.value(inner)?)?;
+            }
+            require(dict.len() == length)
+        })?;
+        Ok(dict.into_any())
+    }
+
+    fn collisions(&self, length: usize, is_simple: bool) -> Option<Collisions> {
+        (!is_simple && length > self.limits.max_collisions).then(|| Collisions::new(self.limits.max_collisions))
+    }
+}

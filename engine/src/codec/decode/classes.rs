@@ -1,0 +1,130 @@
+//! Creates objects from maps of their fields, which must be known and in the order of the class.
+
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PySet, PyTuple};
+
+use super::{Decoder, Object};
+use crate::codec::plan::{Attributes, Class, Direct, Field, Missing, Model, Storage};
+use crate::codec::wire::Item;
+use crate::codec::{require, Outcome, Stop};
+
+impl<'a, 'py> Decoder<'a, 'py> {
+    pub(super) fn object(&mut self, class: &'a Class) -> Outcome<Object<'py>> {
+        require(!matches!(
+            class.storage,
+            Storage::Attributes(Attributes { build: None, .. })
+        ))?;
+        let (length, start) = (self.map_length()?, self.fields.len());
+        let object = self.nested(|this| {
+            let others = length - this.read_fields(class, length)?;
+            match &class.storage {
+                Storage::Model(model) if others == 1 => {
+                    let unset = this.unset_fields(class, start)?;
+                    this.model(class, model, start, &unset)
+                }
+                _ if others > 0 => Err(Stop::Declined),
+                Storage::Model(model) => this.model(class, model, start, &[]),
+                Storage::Attributes(attributes) => this.construct(class, attributes, start),
+                Storage::Items => Ok(this.sent_fields(class, start)?.into_any()),
+            }
+        });
+        self.fields.truncate(start);
+        object
+    }
+
+    /// Adds an entry for each field to `self.fields`, and returns how many of them were sent.
+    fn read_fields(&mut self, class: &'a Class, length: usize) -> Outcome<usize> {
+        let mut count = 0;
+        for field in &class.fields {
+            if count < length && self.input.skip(&field.key) {
+                let value = self.value(&self.plan[field.node])?;
+                self.fields.push(Some(value));
+                count += 1;
+            } else {
+                require(field.if_missing != Missing::Decline)?;
+                self.fields.push(None);
+            }
+        }
+        Ok(count)
+    }
+
+    /// Reads the list of the fields that were sent although they were never set.
+    fn unset_fields(&mut self, class: &'a Class, start: usize) -> Outcome<Vec<&'a Field>> {
+        require(self.input.item()? == Item::Text(self.limits.unset_key.as_bytes()))?;
+        let length = self.array_length()?;
+        self.nested(|this| {
+            let mut unset = Vec::new();
+            for (field, value) in class.fields.iter().zip(&this.fields[start..]) {
+                if unset.len() < length && field.is_optional && value.is_some() && this.input.skip(&field.key) {
+                    unset.push(field);
+                }
+            }
+            require(unset.len() == length)?;
+            Ok(unset)
+        })
+    }
+
+    fn sent_fields(&self, class: &Class, start: usize) -> Outcome<Bound<'py, PyDict>> {
+        let dict = PyDict::new(self.py);
+        for (field, value) in class.fields.iter().zip(&self.fields[start..]) {
+            if let Some(value) = value {
+                dict.set_item(&field.name, value)?;
+            }
+        }
+        Ok(dict)
+    }
+
+    /// Returns whether each field was sent, or has a default that all objects share.
+    fn is_complete(&self, class: &Class, start: usize) -> bool {
+        let mut fields = class.fields.iter().zip(&self.fields[start..]);
+        fields.all(|(field, value)| value.is_some() || field.if_missing == Missing::UseDefault)
+    }
+
+    fn construct(&mut self, class: &Class, attributes: &Attributes, start: usize) -> Outcome<Object<'py>> {
+        let py = self.py;
+        match (&attributes.constructor, &attributes.build) {
+            (Some(constructor), _) if self.is_complete(class, start) => {
+                let values = self.fields.drain(start..).zip(&class.fields);
+                let values = values.map(|(value, field)| value.unwrap_or_else(|| field.default.bind(py).clone()));
+                Ok(constructor.bind(py).call1(PyTuple::new(py, values)?)?)
+            }
+            (_, Some(build)) => Ok(build.bind(py).call1((self.sent_fields(class, start)?,))?),
+            (_, None) => Err(Stop::Declined),
+        }
+    }
+
+    fn model(&self, class: &Class, model: &Model, start: usize, unset: &[&Field]) -> Outcome<Object<'py>> {
+        let py = self.py;
+        let object = match &model.direct {
+            Some(direct) if self.is_complete(class, start) => self.without_validation(class, direct, start)?,
+            _ => model.validate.bind(py).call1((self.sent_fields(class, start)?,))?,
+        };
+        if !unset.is_empty() {
+            let given = object.getattr(intern!(py, "__pydantic_fields_set__"))?;
+            for field in unset {
+                given.cast_exact::<PySet>()?.discard(&field.name)?;
+            }
+        }
+        Ok(object)
+    }
+
+    /// Creates a model in the way that `pickle` does.
+    fn without_validation(&self, class: &Class, direct: &Direct, start: usize) -> Outcome<Object<'py>> {
+        let py = self.py;
+        let stored = PyDict::new(py);
+        let given = direct.names.bind(py).call_method0(intern!(py, "copy"))?;
+        for (field, value) in class.fields.iter().zip(&self.fields[start..]) {
+            stored.set_item(&field.name, value.as_ref().unwrap_or(field.default.bind(py)))?;
+            if value.is_none() {
+                given.cast_exact::<PySet>()?.discard(&field.name)?;
+            }
+        }
+        let object = direct.new.bind(py).call0()?;
+        direct.set_dict.bind(py).call1((&object, stored))?;
+        direct.set_given.bind(py).call1((&object, given))?;
+        direct.set_extra.bind(py).call1((&object, py.None()))?;
+        direct.set_private.bind(py).call1((&object, py.None()))?;
+        Ok(object)
+    }
+}

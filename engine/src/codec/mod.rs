@@ -1,0 +1,132 @@
+//! The native codec: converts between Python objects and CBOR in one pass, led by a plan from the annotations.
+//!
+//! The rules of this module:
+//!
+//! * The Python codec in `rpcnet/_core/contracts` is the reference. This one gives the same bytes and values, or
+//!   declines. It reports no errors of its own: the Python codec then handles the whole message.
+//! * It runs no code of the application, so it may decline at any point without a visible effect.
+//! * It holds the interpreter lock. During a long conversion it calls a Python function at intervals, which lets other
+//!   threads run and may end the work.
+
+mod decode;
+mod encode;
+mod keys;
+mod pace;
+mod plan;
+mod wire;
+
+use pyo3::exceptions::PyException;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use decode::Decoder;
+use encode::Encoder;
+use pace::Pace;
+use plan::Plan;
+
+/// Why a conversion has ended without a result.
+#[derive(Debug)]
+enum Stop {
+    /// The value or the message is invalid, or only the Python codec knows what to do with it.
+    Declined,
+    /// The value is too large to be encoded without pauses.
+    Bulky,
+    /// A Python function has raised an exception.
+    Raised(Box<PyErr>),
+}
+
+impl From<PyErr> for Stop {
+    fn from(error: PyErr) -> Self {
+        Self::Raised(Box::new(error))
+    }
+}
+
+impl From<pyo3::CastError<'_, '_>> for Stop {
+    fn from(_: pyo3::CastError<'_, '_>) -> Self {
+        Self::Declined
+    }
+}
+
+type Outcome<T> = Result<T, Stop>;
+
+/// Declines unless a condition holds.
+fn require(condition: bool) -> Outcome<()> {
+    if condition {
+        Ok(())
+    } else {
+        Err(Stop::Declined)
+    }
+}
+
+/// The limits of a conversion; `rpcnet/_core/contracts/native.py` describes them.
+#[derive(FromPyObject)]
+struct Limits {
+    max_depth: usize,
+    max_bytes: usize,
+    long_string_bytes: usize,
+    bulky_elements: usize,
+    bulky_bytes: usize,
+    many_elements: usize,
+    max_sorted: usize,
+    max_collisions: usize,
+    unset_key: String,
+    bulky: Py<PyAny>,
+    checkpoint: Py<PyAny>,
+}
+
+/// Converts the values of one annotation.
+#[pyclass(frozen, module = "rpcnet._net.quic._native")]
+pub struct Codec {
+    plan: Plan,
+    limits: Limits,
+}
+
+#[pymethods]
+impl Codec {
+    #[new]
+    fn new(plan: &Bound<'_, PyAny>, limits: Limits) -> PyResult<Self> {
+        Ok(Self {
+            plan: Plan::read(plan)?,
+            limits,
+        })
+    }
+
+    /// Returns the bytes of a value, or `NotImplemented`. Raises `Bulky` for a bulky value unless it may block.
+    #[pyo3(signature = (value, may_block, /))]
+    fn encode<'py>(&self, value: &Bound<'py, PyAny>, may_block: bool) -> PyResult<Bound<'py, PyAny>> {
+        let py = value.py();
+        let pace = Pace::new(may_block.then(|| self.limits.checkpoint.bind(py)));
+        let body = Encoder::new(py, &self.plan, &self.limits, pace).message(value);
+        self.finish(py, body.and_then(|body| Ok(new_bytes(py, &body)?.into_any())))
+    }
+
+    /// Returns the value in a message, or `NotImplemented`.
+    #[pyo3(signature = (body, /))]
+    fn decode<'py>(&self, py: Python<'py>, body: &[u8]) -> PyResult<Bound<'py, PyAny>> {
+        let pace = Pace::new(Some(self.limits.checkpoint.bind(py)));
+        self.finish(py, Decoder::new(py, &self.plan, &self.limits, pace, body).message())
+    }
+}
+
+impl Codec {
+    fn finish<'py>(&self, py: Python<'py>, outcome: Outcome<Bound<'py, PyAny>>) -> PyResult<Bound<'py, PyAny>> {
+        match outcome {
+            Ok(result) => Ok(result),
+            Err(Stop::Bulky) => Err(PyErr::from_value(self.limits.bulky.bind(py).call0()?)),
+            // Ctrl-C, or nobody waits for the result any more.
+            Err(Stop::Raised(error)) if !error.is_instance_of::<PyException>(py) => Err(*error),
+            Err(Stop::Declined | Stop::Raised(_)) => Ok(py.NotImplemented().into_bound(py)),
+        }
+    }
+}
+
+/// Copies bytes into Python. `PyBytes::new` is faster, but panics if there is not enough memory.
+fn new_bytes<'py>(py: Python<'py>, data: &[u8]) -> PyResult<Bound<'py, PyBytes>> {
+    if data.len() <= 1 << 20 {
+        return Ok(PyBytes::new(py, data));
+    }
+    PyBytes::new_with(py, data.len(), |target| {
+        target.copy_from_slice(data);
+        Ok(())
+    })
+}

@@ -1,0 +1,228 @@
+"""Makes the plans of the native codec from annotations.
+
+The rules of this file:
+
+* Whatever is not known here is ``Unsupported``. That only affects the messages that contain such a value.
+* The native codec may decline a message at any point, after which the Python codec starts again. So no plan runs code
+  of the application: validators, converters, constructors, factories, properties or finalizers.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import enum
+import functools
+import inspect
+import types
+from collections.abc import Callable, Mapping
+from typing import Any, Literal
+
+import attrs
+import cbor2
+
+from rpcnet._services.annotations import (
+    LEAF_TYPES,
+    PLAIN_TYPES,
+    Description,
+    Form,
+    describe,
+    fields_of,
+    parts,
+    runtime_types,
+    sent_literal,
+    strip,
+    union_members,
+    union_tags,
+    wire_types,
+)
+from rpcnet._services.constraints import Constraint, constraints_of
+from rpcnet._services.fields import Field, Model, empty_object, is_default
+from rpcnet._services.models import is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._services.validation import Validation, is_pure, validation_of
+from rpcnet._util.introspection import signature_of
+
+from . import plans
+from .conversion import Conversions, members_by_class, members_by_wire
+from .copies import IMMUTABLE
+from .plans import Plan
+from .rebuilding import Rebuilder
+
+_TEXT_LIBRARIES = ("pathlib", "ipaddress", "fractions", "zoneinfo", "pydantic")
+_WIRE_TYPES = (*PLAIN_TYPES, list, dict)
+_EMPTY = (list, dict, set, frozenset, tuple, bytearray)
+"""Factories that have no effect."""
+_SLOTS = (types.MemberDescriptorType, type(collections.namedtuple("Pair", "first").first))  # type: ignore[attr-defined]  # noqa: PYI024
+_MODEL_SLOTS = ("__dict__", "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
+
+
+class Planner:
+    """Creates plans, and caches them by annotation.
+
+    Args:
+        conversions: those of the Python codec, which the plans use for dates and the like.
+    """
+
+    def __init__(self, conversions: Conversions) -> None:
+        self._conversions = conversions
+        self._made: dict[Description, Plan] = {}
+
+    def of(self, annotation: Any) -> Plan:
+        """Return the plan for an annotation that :func:`check_annotation` has accepted."""
+        described = describe(annotation)
+        if described not in self._made:
+            self._made[described] = forward = plans.Forward()
+            self._made[described] = forward.target = self._make(described)
+        return functools.reduce(_checked, constraints_of(annotation), self._made[described])
+
+    def _hashable(self, annotation: Any) -> Plan:
+        """Return the plan for a dict's keys or a set's elements."""
+        if describe(annotation).form is not Form.ANY:
+            return self.of(annotation)
+        return functools.reduce(_checked, constraints_of(annotation), plans.AnyScalar())  # type: ignore[return-value]
+
+    def _make(self, described: Description) -> Plan:  # noqa: PLR0912 - a table
+        kind, arguments = described.type, described.arguments
+        match described.form:
+            case Form.ANY:
+                return plans.AnyData()
+            case Form.PLAIN:
+                return plans.Plain(kind)
+            case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
+                return self._leaf(kind)
+            case Form.ENUM if issubclass(kind, enum.Flag) and kind._missing_.__module__ == "enum":
+                return self._leaf(kind)
+            case Form.ENUM:
+                return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
+            case Form.LITERAL:
+                return plans.Choice([(value, cbor2.dumps(sent_literal(value))) for value in arguments])
+            case Form.LIST if kind in (list, collections.abc.Sequence):
+                return plans.List(self.of(arguments[0]), takes_list=True, takes_tuple=kind is not list)
+            case Form.RUN:
+                return plans.List(self.of(arguments[0]), takes_list=False, takes_tuple=True)
+            case Form.SET:
+                return plans.Set(self._hashable(arguments[0]), is_frozen=kind is frozenset)
+            case Form.TUPLE:
+                return plans.Tuple([self.of(argument) for argument in arguments])
+            case Form.DICT if kind in (dict, collections.abc.Mapping):
+                return plans.Dict(self._hashable(arguments[0]), self.of(arguments[1]))
+            case Form.UNION:
+                return self._union(described)
+            case Form.CLASS if not is_root_model(kind):
+                return self._class(described)
+        return plans.Unsupported()
+
+    def _leaf(self, kind: type) -> Plan:
+        conversion = self._conversions.of(kind)
+        unpack = conversion.unpack
+        return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
+
+    def _union(self, described: Description) -> Plan:
+        members = {strip(member): self.of(member) for member in union_members(described.type)}
+        tags, by_class, by_wire = union_tags(described.arguments), members_by_class(members), members_by_wire(members)
+        found = []
+        for member, plan in members.items():
+            classes = [kind for kind, chosen in by_class.items() if chosen == member]
+            wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
+            found.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
+        return plans.Union(found)
+
+    def _class(self, described: Description) -> Plan:
+        cls, fields = described.type, fields_of(described)
+        model = model_of(cls, fields)
+        storage = self._storage(cls, model)
+        if storage is None:
+            return plans.Unsupported()
+        planned = [
+            plans.Field(
+                field.name,
+                self.of(field.annotation),
+                field.default,
+                field.is_optional,
+                field.may_be_absent,
+                _if_missing(field, copies_defaults=model.knows_unset),
+            )
+            for field in sorted(fields.values(), key=lambda field: field.argument is None)  # as in classes.py
+        ]
+        return plans.Class((dict,) if is_typed_dict(cls) else (cls, *same_classes(cls)), planned, storage)
+
+    def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
+        if is_typed_dict(cls):
+            return plans.Items()
+        has_code = model.has_code or _has_hooks(cls)
+        if not model.is_validated:
+            can_read = _has_plain_attributes(cls, model.fields)
+            if has_code:
+                return plans.Attributes(can_read)
+            return plans.Attributes(can_read, model.build, _constructor(cls, model.fields))
+        validation = Validation.CODE if has_code else validation_of(cls)
+        if validation is Validation.CODE:
+            return None
+        if model.knows_unset:
+            validate = functools.partial(cls.__pydantic_validator__.validate_python, by_name=True, by_alias=False)
+            direct = _direct(cls, model) if validation is Validation.TYPES else None
+            return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
+        can_read = _has_plain_attributes(cls, model.fields)
+        if validation is Validation.TYPES:
+            return plans.Attributes(can_read, lambda found: cls(**found), _constructor(cls, model.fields))
+        if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
+            return None  # the library may create the objects inside again
+        return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
+
+
+def _checked(inner: Plan, constraint: Constraint) -> Plan:
+    return plans.Checked(inner, constraint.apply if is_pure(constraint.metadata) else None)
+
+
+def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "use default", "leave out"]:
+    default: Any = field.default
+    if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
+        return "leave out" if default.factory in _EMPTY else "decline"
+    if default is attrs.NOTHING:
+        return "leave out" if field.may_be_absent else "decline"
+    is_shared = not copies_defaults or type(default) in IMMUTABLE or isinstance(default, enum.Enum)
+    return "use default" if is_shared else "leave out"
+
+
+def _is_python(cls: type, name: str) -> bool:
+    """Return whether a class has a method of this name that is written in Python."""
+    return isinstance(getattr(cls, name, None), types.FunctionType)
+
+
+def _has_hooks(cls: type) -> bool:
+    """Return whether a class notices that an object is created or dropped, apart from its constructor."""
+    has_own_new = _is_python(cls, "__new__") and not issubclass(cls, tuple)  # that of a named tuple is generated
+    return has_own_new or _is_python(type(cls), "__call__") or hasattr(cls, "__del__")
+
+
+def _runs_code(part: Description) -> bool:
+    return part.form is Form.CLASS and (model_of(part.type, fields_of(part)).has_code or _has_hooks(part.type))
+
+
+def _has_plain_attributes(cls: type, fields: Mapping[str, Field]) -> bool:
+    """Return whether reading the fields of an object runs no code."""
+    found = (inspect.getattr_static(cls, name, None) for name in fields)
+    has_properties = any(hasattr(type(one), "__get__") and not isinstance(one, _SLOTS) for one in found)
+    return not (has_properties or _is_python(cls, "__getattribute__") or _is_python(cls, "__getattr__"))
+
+
+def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:
+    """Return the class if it takes exactly its fields as positional arguments."""
+    parameters = signature_of(cls).parameters.values()
+    names = [parameter.name if parameter.kind is parameter.POSITIONAL_OR_KEYWORD else "" for parameter in parameters]
+    return cls if names == [field.argument for field in fields.values()] else None
+
+
+def _direct(cls: type, model: Model) -> plans.Direct:
+    base = next(base for base in cls.__mro__ if _MODEL_SLOTS[1] in vars(base))
+    set_dict, set_given, set_extra, set_private = (vars(base)[name].__set__ for name in _MODEL_SLOTS)
+    return plans.Direct(empty_object(cls), set_dict, set_given, set_extra, set_private, set(model.fields))
+
+
+def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:
+    check_round_trip = Rebuilder(cls, model).check_round_trip
+
+    def check(value: Any) -> None:
+        content = model.content(value)
+        check_round_trip(value, content, content)
+
+    return check

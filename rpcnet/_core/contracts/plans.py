@@ -1,0 +1,206 @@
+"""The plans that lead the native codec, as plain data; ``engine/src/codec/plan.rs`` reads them by their names.
+
+The rules of this file:
+
+* A plan says how to convert the usual values of one annotation. The codec declines all others; see ``native.py``.
+* No function in a plan runs code of the application, or has a lasting effect. If one raises, the codec declines.
+* ``wire`` is the Python type that stands for a type of CBOR: one of the plain types, ``list`` or ``dict``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+import attrs
+
+Function = Callable[..., Any]
+
+
+class Plan:
+    """The base class of all plans."""
+
+    __slots__ = ()
+
+
+@attrs.frozen
+class Unsupported(Plan):
+    """Only the Python codec converts these values."""
+
+
+@attrs.define(eq=False)
+class Forward(Plan):
+    """Stands for a plan that contains itself, while that is being made."""
+
+    target: Plan = attrs.field(factory=Unsupported, repr=False)
+
+
+@attrs.frozen
+class Plain(Plan):
+    """None, bool, int, float, str or bytes. An int is accepted as a float."""
+
+    wire: type
+
+
+@attrs.frozen
+class AnyData(Plan):
+    """Plain data of any shape."""
+
+
+@attrs.frozen
+class AnyScalar(Plan):
+    """A value of any plain type."""
+
+
+@attrs.frozen
+class Choice(Plan):
+    """An enum or a literal."""
+
+    values: list[tuple[Any, bytes]]
+    """Each value with its encoding."""
+
+
+@attrs.frozen
+class Leaf(Plan):
+    """A value that functions convert to a scalar and back, such as a date."""
+
+    classes: tuple[type, ...]
+    wire: type
+    write: Function
+    read: Function
+
+
+@attrs.frozen
+class Checked(Plan):
+    """A value with a constraint, which only the receiver checks."""
+
+    inner: Plan
+    check: Function | None
+    """Returns the value to use; None if that would run code of the application."""
+
+
+@attrs.frozen
+class List(Plan):
+    """Any number of elements. They arrive as a list if a list can be sent, otherwise as a tuple."""
+
+    element: Plan
+    takes_list: bool
+    takes_tuple: bool
+
+
+@attrs.frozen
+class Set(Plan):
+    """A set or a frozenset."""
+
+    element: Plan
+    is_frozen: bool
+
+
+@attrs.frozen
+class Tuple(Plan):
+    """A tuple of fixed length."""
+
+    elements: list[Plan]
+
+
+@attrs.frozen
+class Arguments(Plan):
+    """The arguments of a call, which are sent from a tuple and arrive as a list."""
+
+    parameters: list[Plan]
+    required: int
+
+
+@attrs.frozen
+class Dict(Plan):
+    """A dict."""
+
+    key: Plan
+    value: Plan
+
+
+@attrs.frozen
+class Member:
+    """A member of a union."""
+
+    plan: Plan
+    classes: list[type]
+    """The values that it sends."""
+    wire: list[type]
+    """The items that it reads, unless it has a tag."""
+    tag: str | None
+
+
+@attrs.frozen
+class Union(Plan):
+    """A union."""
+
+    members: list[Member]
+
+
+@attrs.frozen
+class Field:
+    """A field of a class."""
+
+    name: str
+    plan: Plan
+    default: Any
+    is_optional: bool
+    may_be_absent: bool
+    """Whether it is not sent if it has its default, or for a typed dict, if its key is missing."""
+    if_missing: Literal["decline", "use default", "leave out"]
+    """What the receiver does if it was not sent. If it is left out, the class provides its value."""
+
+
+@attrs.frozen
+class Attributes:
+    """The fields are attributes of the object."""
+
+    can_read: bool
+    """Whether objects can be sent."""
+    build: Function | None = None
+    """Creates an object from a dict of the fields that arrived; None if objects cannot be received."""
+    constructor: Function | None = None
+    """Does the same faster, with all fields as positional arguments."""
+    check: Function | None = None
+    """Raises an error at the sender if an object would not arrive as it is."""
+
+
+@attrs.frozen
+class Items:
+    """The fields are the items of a typed dict."""
+
+
+@attrs.frozen
+class Direct:
+    """The steps that create a pydantic model without validation. The setters take the object and the value."""
+
+    new: Function
+    set_dict: Function
+    set_given: Function
+    set_extra: Function
+    set_private: Function
+    names: set[str]
+    """The names of all fields."""
+
+
+@attrs.frozen
+class Model:
+    """The fields are those of a pydantic model, which knows which of them were set."""
+
+    validate: Function
+    """Creates an object from a dict of fields. The sender does so too, and declines unless it gets the same fields."""
+    is_default: Function
+    lists_unset: bool
+    direct: Direct | None
+    """Replaces ``validate`` on both sides if that only checks the types, which the codec has done already."""
+
+
+@attrs.frozen
+class Class(Plan):
+    """An object that is sent as a map of its fields."""
+
+    classes: tuple[type, ...]
+    fields: list[Field]
+    """In the order in which they are sent."""
+    storage: Attributes | Items | Model

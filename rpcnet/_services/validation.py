@@ -1,0 +1,142 @@
+"""Finds out how much pydantic and msgspec do when they validate an object.
+
+The rules of this file:
+
+* The answer is for fields that have exactly the annotated types already, as those that the native codec has read.
+* Only what is listed here counts as harmless. An option that a later version of a library adds does not.
+"""
+
+from __future__ import annotations
+
+import enum
+import importlib
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from .pydantic_classes import schema_parts
+
+
+class Validation(enum.Enum):
+    """What validating an object amounts to."""
+
+    TYPES = "types"
+    """It accepts the fields as they are."""
+    CONSTRAINTS = "constraints"
+    """It may reject or change them, but only runs code of the library."""
+    CODE = "code"
+    """It may run code of the application."""
+
+
+def validation_of(cls: Any) -> Validation:
+    """Return what validating amounts to, for a class of pydantic or msgspec that has no validators."""
+    if hasattr(cls, "__struct_fields__"):
+        return Validation.TYPES if _is_plain_struct(cls) else Validation.CONSTRAINTS
+    found = list(schema_parts(cls.__pydantic_core_schema__))
+    if any(map(_has_callback, found)):
+        return Validation.CODE
+    is_plain = hasattr(cls, "model_fields") and all(map(_is_plain_schema, found))
+    return Validation.TYPES if is_plain else Validation.CONSTRAINTS
+
+
+_PURE_CHECKS = frozenset(
+    {
+        *("Gt", "Ge", "Lt", "Le", "Interval", "MultipleOf", "MinLen", "MaxLen", "Len", "Meta"),
+        *("StringConstraints", "AllowInfNan", "UuidVersion", "UrlConstraints", "_PydanticGeneralMetadata"),
+    }
+)
+
+
+def is_pure(metadata: Iterable[Any]) -> bool:
+    """Return whether the constraints in an annotation only run code of their library."""
+    return all(
+        type(one).__name__ in _PURE_CHECKS
+        and type(one).__module__.partition(".")[0] in ("annotated_types", "pydantic", "msgspec")
+        for one in metadata
+    )
+
+
+# --- pydantic
+
+_ALIASES = ("validation_alias", "serialization_alias", "serialization_exclude", "serialization_exclude_if")
+_PLAIN_KEYS: Mapping[str, tuple[str, ...]] = {
+    **dict.fromkeys(("any", "none", "bool", "int", "float", "str", "bytes", "date", "uuid"), ()),
+    **dict.fromkeys(("datetime", "time", "timedelta"), ("microseconds_precision",)),
+    **dict.fromkeys(("list", "set", "frozenset"), ("items_schema",)),
+    "tuple": ("items_schema", "variadic_item_index"),
+    "dict": ("keys_schema", "values_schema"),
+    "literal": ("expected",),
+    "enum": ("cls", "members", "sub_type", "missing"),
+    "nullable": ("schema",),
+    "union": ("choices",),
+    "tagged-union": ("choices", "discriminator", "strict", "from_attributes"),
+    "default": ("schema", "default", "default_factory", "default_factory_takes_data"),
+    "definitions": ("schema", "definitions"),
+    "definition-ref": ("schema_ref",),
+    "model": ("cls", "schema", "config", "custom_init", "root_model", "frozen", "generic_origin"),
+    "model-fields": ("fields", "model_name", "computed_fields"),
+    "model-field": ("schema", "frozen", *_ALIASES),
+    "dataclass": ("cls", "schema", "config", "fields", "post_init", "frozen", "slots"),
+    "dataclass-args": ("dataclass_name", "fields", "computed_fields", "collect_init_only"),
+    "dataclass-field": ("name", "schema", "kw_only", "init", "frozen", *_ALIASES),
+}
+"""The types of core schemas that leave a value of their type as it is, each with the keys that it may have for that."""
+_COMMON_KEYS = ("type", "ref", "metadata", "serialization")
+_PLAIN_SETTINGS = (
+    *("title", "from_attributes", "validate_by_alias", "validate_by_name", "serialize_by_alias", "loc_by_alias"),
+    *("hide_input_in_errors", "validation_error_cause", "cache_strings", "ser_json_timedelta", "ser_json_bytes"),
+)
+
+
+def _is_plain_schema(part: Mapping[str, Any]) -> bool:
+    keys = _PLAIN_KEYS.get(part["type"])
+    if keys is None or any(key not in keys and key not in _COMMON_KEYS for key in part):
+        return False
+    return all(
+        name in _PLAIN_SETTINGS or (name == "extra_fields_behavior" and value in ("ignore", "forbid"))
+        for name, value in part.get("config", {}).items()
+    )
+
+
+def _has_callback(part: Mapping[str, Any]) -> bool:
+    """Return whether a schema calls a function that is not a validator: a discriminator or a predicate."""
+    closure = getattr(part.get("function"), "__closure__", None) or ()
+    names = (type(cell.cell_contents).__name__ for cell in closure)
+    return callable(part.get("discriminator")) or any(name in ("Predicate", "Not") for name in names)
+
+
+# --- msgspec
+
+_PLAIN_INFOS = frozenset(
+    {
+        *("AnyType", "NoneType", "BoolType", "IntType", "FloatType", "StrType", "BytesType", "UUIDType"),
+        *("DateTimeType", "DateType", "TimeType", "TimeDeltaType", "DecimalType", "EnumType", "LiteralType"),
+        *("ListType", "SetType", "FrozenSetType", "VarTupleType", "TupleType", "DictType", "UnionType"),
+        *("StructType", "Field"),
+    }
+)
+_INNER = ("fields", "type", "types", "item_type", "item_types", "key_type", "value_type")
+_DESCRIPTIVE = (
+    *("cls", "values", "name", "encode_name", "required", "default", "default_factory"),
+    *("tag_field", "tag", "array_like", "forbid_unknown_fields"),
+)
+"""The attributes of a type's description that are no constraints."""
+
+
+def _is_plain_struct(cls: type) -> bool:
+    msgspec: Any = importlib.import_module("msgspec")
+    try:
+        waiting, seen = [msgspec.inspect.type_info(cls)], set()
+    except TypeError:  # msgspec cannot validate it
+        return False
+    while waiting:
+        info = waiting.pop()
+        if type(info).__name__ not in _PLAIN_INFOS:
+            return False
+        if id(info) not in seen:
+            seen.add(id(info))
+            for name, value in msgspec.structs.asdict(info).items():
+                if name in _INNER:
+                    waiting += value if isinstance(value, tuple) else [value]
+                elif name not in _DESCRIPTIVE and value is not None:
+                    return False
+    return True
