@@ -279,6 +279,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
         "UserEvent",
         "WritableChanged",
     ),
+    "ext": (),
     "files": ("partial_size", "read_file", "save_file"),
     "node": ("Node",),
     "quorum": ("KeepMajority", "KeepOldest", "LeaseQuorum", "QuorumStrategy", "StaticQuorum"),

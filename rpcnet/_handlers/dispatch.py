@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import contextvars
 import logging
+import os
 import random
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -32,8 +33,9 @@ from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._util.context import call_maker, served_call
+from rpcnet._util.context import ServingRun, call_maker, served_call, serving_run
 from rpcnet._util.middleware import sole_error
+from rpcnet._util.threads import has_real_threads
 from rpcnet.errors import (
     DeadlineExceeded,
     ResourceExhausted,
@@ -154,6 +156,8 @@ class Dispatcher:
         self.base: contextvars.Context = clean_context()
         """The context that each handler gets a copy of."""
         self.base.run(call_maker.set, table.call_of)
+        token = trio.lowlevel.current_trio_token()
+        self.base.run(serving_run.set, ServingRun(token, self.now, pump.thread, os.getpid(), has_real_threads()))
 
     def statistics(self) -> DispatcherStatistics:
         """Return the counters."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from trio.lowlevel import TrioToken
 
 _NEVER = float("inf")
 
@@ -18,6 +21,20 @@ class ServedCall(Protocol):
     context: Any
     """The result of ``rpcnet.current_call()``, created on demand."""
 
+
+class ServingRun(NamedTuple):
+    """The Trio run in which a call is served, for the thread of a plain ``def`` handler."""
+
+    token: TrioToken
+    now: Callable[[], float]
+    """Returns its time, in any thread."""
+    thread: int
+    pid: int
+    has_real_threads: bool
+
+
+serving_run: ContextVar[ServingRun | None] = ContextVar("rpcnet serving run", default=None)
+"""The run of the current handler; the same for all calls of a node."""
 
 served_call: ContextVar[ServedCall | None] = ContextVar("rpcnet served call", default=None)
 """The call that the current handler serves; calls made by the handler inherit its deadline."""

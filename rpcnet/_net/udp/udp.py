@@ -112,6 +112,10 @@ class UdpPort:
     def local_address(self) -> str:
         return self._local_address
 
+    def fileno(self) -> int:
+        """Return the descriptor of the socket; -1 if it is closed."""
+        return self._socket.fileno()
+
     def receive(self) -> tuple[bytes, Address] | None:
         got = self.read_lent(self._receive)
         if got is None:
