@@ -12,13 +12,27 @@ from pathlib import Path
 import griffe
 import pytest
 
+import rpcnet.testing
+
 pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASE = "3931964"
 
-DELIBERATE = frozenset[str]()
+DELIBERATE = frozenset(
+    {
+        # The base class was private; see FORMER_ATTRIBUTES for what clients inherited from it.
+        "- `ClusterClient`: *Base class was removed*: `[rpcnet._clients.hedging.HedgingCaller]` -> `[]`",
+    }
+)
 """Accepted incompatible changes, each with the reason."""
+
+
+FORMER_ATTRIBUTES = (
+    *("begin", "call", "call_on", "choose", "close", "deadline", "end_failed", "explain", "finish", "give_up"),
+    *("middleware", "open", "retry", "send_all", "send_now", "send_requests", "thread", "unary"),
+)
+"""``ClusterClient.__getattr__`` provides them, which the source does not show."""
 
 
 def unpack_release(folder: Path) -> None:
@@ -81,7 +95,21 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
 
 def test_all_released_names_and_parameters_still_exist(tmp_path):
     unpack_release(tmp_path)
-    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE
+    hidden = {f"- `ClusterClient.{name}`: *Public object was removed*" for name in FORMER_ATTRIBUTES}
+    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE | hidden
+
+
+def test_former_attributes_of_a_client_exist_but_warn_and_are_not_listed():
+    async def scenario(cluster):
+        (node,) = await cluster.start(1)
+        client = node.node.client
+        for name in FORMER_ATTRIBUTES:
+            with pytest.warns(DeprecationWarning, match=f"ClusterClient.{name} is internal") as caught:
+                getattr(client, name)
+            assert caught[0].filename == __file__
+            assert name not in dir(client)
+
+    rpcnet.testing.run(scenario)
 
 
 def test_removed_names_and_parameters_are_detected(tmp_path):

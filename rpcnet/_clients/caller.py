@@ -3,6 +3,8 @@
 The rules of this file:
 
 * A :class:`Target` describes what is called, and is fixed when a stub is made. A subclass chooses the peer.
+* Every attempt begins in :meth:`Caller.start_attempt`, which counts it, chooses its peer and sends it, without waiting
+  and without a Trio task. Whatever has to wait follows in :meth:`Caller.finish`: for a peer, a connection or a retry.
 * An attempt is only retried if it cannot have run, or may run twice: see :class:`RetryPolicy`. All attempts share one
   deadline: that of the caller or of the call that the caller serves, whichever is earlier.
 * A peer with an incompatible version of the method is skipped before anything is sent. That does not count as an
@@ -17,26 +19,25 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from random import Random
-from typing import Any, Generic, NoReturn, TypeVar, cast
+from typing import Any, Generic, TypeAlias, TypeVar
 
 import trio
-from trio.lowlevel import current_task
 
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
-from rpcnet._core.bulky import BULKY_BYTES, Bulky
+from rpcnet._core.bulky import Bulky, is_bulky
 from rpcnet._core.calls.bodies import MethodEntry, join_metadata
-from rpcnet._core.calls.framing import CALL, FrameKind, timeout_to_wire
+from rpcnet._core.calls.framing import FrameKind, timeout_to_wire
 from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession
-from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread, encoded
+from rpcnet._net.rpc.codec_threads import decode_in_thread, decoded, encode_in_thread, encoded
 from rpcnet._net.rpc.early import EarlyDataLost
-from rpcnet._net.rpc.pending_call import PendingCall, Waiter
 from rpcnet._net.rpc.stream_values import send_values
-from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.context import served_call
 from rpcnet._util.middleware import Middleware, check_middleware
-from rpcnet._util.threads import check_run, task_and_deadline
+from rpcnet._util.threads import check_run
 from rpcnet.errors import (
     ApplicationError,
     DeadlineExceeded,
@@ -48,14 +49,17 @@ from rpcnet.errors import (
     StatusError,
     Unavailable,
 )
+from rpcnet.service import Shape
 
+from .attempt import Attempt, OpenCall
 from .contracts import Incompatible, compare_contracts, explain_refusal, is_compatible, method_entry
-from .targets import Attempt, OpenCall, Peer, Request, Route, Target, status_of, time_left
+from .targets import Peer, Request, Target, status_of, time_left
 
 T = TypeVar("T")
 P = TypeVar("P", bound=Peer)
-_NEVER = float("inf")
-_MAX_ROUTES = 1024
+Complete: TypeAlias = Callable[[Attempt[P], P], Awaitable[T]]
+"""Waits for the outcome of an attempt on a peer: a result, or an open stream."""
+_UNARY, _CALL = Shape.UNARY, FrameKind.CALL  # looking up the member of an enum is slow
 
 
 class Caller(ABC, Generic[P]):
@@ -76,21 +80,25 @@ class Caller(ABC, Generic[P]):
         self._endpoint = endpoint
         self.thread: int = endpoint.pump.thread
         """The thread of the Trio run that the caller belongs to."""
-        self._sessions = endpoint.sessions_in_use
+        self.pump: PortPump = endpoint.pump
+        """Sends the calls."""
         self._retry = retry
         self._budget = RetryBudget(retry)
         self._rng = rng
-        self._calls = self._retries = self._failures = self._cold = 0
+        self._calls = self._retries = self._failures = 0
+        self.cold: int = 0
+        """How many attempts had to wait for a connection."""
         self._idempotent: dict[tuple[str, str], bool] = {}
-        # The routes of targets with a single suitable peer; valid while there are no later workers than these.
-        self._routes: BoundedDict[Target, Route[P]] = BoundedDict(_MAX_ROUTES)
-        self._workers: object = None
-        self._latest_workers: Callable[[], object] = type(None)  # always returns None
 
     @property
     def name(self) -> str:
         """The name of this side of the calls."""
         return self._endpoint.name
+
+    @property
+    def counts(self) -> tuple[int, int, int]:
+        """The numbers of calls, of retries, and of failed calls."""
+        return self._calls, self._retries, self._failures
 
     # --- implemented by subclasses
 
@@ -114,6 +122,9 @@ class Caller(ABC, Generic[P]):
         """
         return None
 
+    async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:
+        """Wait for a connection before an attempt, for longer than one dial takes; by default, do not."""
+
     @abstractmethod
     def _begin(self, peer: P) -> None:
         """Count the start of an attempt on a peer."""
@@ -122,159 +133,143 @@ class Caller(ABC, Generic[P]):
     def _end(self, peer: P, error: StatusError | None) -> None:
         """Count the end of an attempt, with its error or None for a result."""
 
+    # --- attempts
+
+    def start_attempt(
+        self,
+        target: Target,
+        body: bytes,
+        deadline: float,
+        on_end: Callable[[Attempt[P]], object] | None = None,
+        *,
+        peer: P | None = None,
+    ) -> Attempt[P]:
+        """Count a call, choose its peer, and send it if that needs no waiting.
+
+        This needs the thread of the Trio run, but no task. If the attempt ``is_in_flight`` afterwards, ``on_end`` gets
+        its outcome later. With a ``result``, the call is complete. In all other cases it continues in :meth:`finish`.
+
+        Args:
+            target: what to call.
+            body: the encoded arguments.
+            deadline: when the caller stops waiting, in Trio time. It is only sent along: the caller must cancel then.
+            on_end: called with the attempt, where its answer is read; must not raise.
+            peer: the peer, if this is a further attempt of a call that has already been counted.
+        """
+        attempt: Attempt[P] = Attempt(target, body, deadline)
+        timeout = time_left(deadline)
+        if peer is None and timeout >= 0:
+            self._calls += 1
+            if not self._budget.is_full:
+                self._budget.deposit()
+            peer = self._select(target, body)
+        if peer is None:
+            return attempt
+        self._begin(peer)
+        attempt.peer, attempt.count_end = peer, self._end
+        session = self._endpoint.session(peer.address, peer.name)
+        if session is not None and timeout >= 0 and target.shape is _UNARY and target.on_attempt is None:
+            self._try_to_send(session, attempt, timeout)
+        if attempt.is_in_flight:  # only now, because sending may reveal that the connection has ended
+            attempt.on_end = on_end
+        return attempt
+
+    def _try_to_send(self, session: ClientSession, attempt: Attempt[P], timeout: int) -> None:
+        """Send an attempt, unless it has to wait for a comparison of contracts, a free slot or a stream of its own."""
+        target = attempt.target
+        try:
+            method = self._method(session, target, attempt.body)
+        except Incompatible as refusal:
+            attempt.fail(refusal.with_traceback(None))
+            return
+        if method is not None and session.can_send(attempt.body):
+            kind, body = _with_metadata(target, attempt.body)
+            if body is attempt.body or session.can_send(body):
+                session.send_call(attempt, kind, method.number, body, timeout)
+
+    async def _with_retries(self, attempt: Attempt[P], complete: Complete[P, T]) -> T:
+        """Complete the first attempt of a call, and further ones as far as the policy allows."""
+        try:
+            peer = attempt.peer
+            if peer is None:
+                attempt, peer = await self._restart(attempt)
+            try:
+                return await complete(attempt, peer)
+            except StatusError as error:
+                return await self._retry_after(error, self._request(attempt), peer, complete)
+        except RpcNetError:
+            self._failures += 1
+            raise
+
+    async def _restart(self, attempt: Attempt[P]) -> tuple[Attempt[P], P]:
+        """Wait for a peer because an attempt has none, and start it again there."""
+        target, body = attempt.target, attempt.body
+        if attempt.deadline <= trio.current_time():
+            await trio.lowlevel.checkpoint()  # if the caller itself is cancelled, the cancellation is raised here
+            raise DeadlineExceeded(f"the deadline passed before {target.full_name} was called", never_ran=True)
+        if self._endpoint.is_closed:
+            raise Unavailable("the node or client has stopped; use it inside its block", never_ran=True)
+        peer = self._select(target, body) or await self._wait_for_peer(target, body)
+        return self.start_attempt(target, body, attempt.deadline, peer=peer), peer
+
+    async def _send_late(self, attempt: Attempt[P], peer: P, send: Callable[[Target], Awaitable[T]]) -> T:
+        """Send an attempt that had to wait, and notify its watchers. If that fails, the attempt ends."""
+        target, on_end = attempt.target, None
+        self.cold += self._endpoint.session(peer.address, peer.name) is None
+        try:
+            if target.on_attempt is not None:
+                target, on_end = target.on_attempt(target, peer)
+            outcome = await send(target)
+        except BaseException as error:
+            attempt.end(status_of(error, attempt.deadline))
+            if on_end is not None:
+                on_end(error.answer if isinstance(error, Incompatible) else error)
+            raise
+        if target.shape is _UNARY:  # a streaming call stays active until it is closed
+            attempt.end(None)
+        if on_end is not None:
+            on_end(None)
+        return outcome
+
     # --- unary calls
 
     def unary(self, target: Target) -> Callable[..., Coroutine[Any, Any, object]]:
         """Return a function that calls a unary method, given the target and the arguments."""
         return self.call
 
+    def has_layers(self, target: Target) -> bool:
+        """Return whether a call is more than :meth:`start_attempt` and :meth:`finish`: middleware, hedging, streams."""
+        return bool(self.middleware) or target.shape is not _UNARY or self.unary(target) != self.call
+
     async def call(self, target: Target, /, *args: object, **kwargs: object) -> object:
         """Call a unary method. A checkpoint."""
         try:
-            body = target.codec.encode_arguments(args, kwargs, False)  # noqa: FBT003 - may_block; this is faster
+            body = target.codec.encode_arguments(args, kwargs, may_block=False)
         except Bulky:
             body = await encode_in_thread(target.codec.encode_arguments, args, kwargs)
-        sent = self.send_now(target, body)
-        if not isinstance(sent, Waiter):
-            return await sent
-        try:
-            result = await sent.wait()
-        except BaseException as error:
-            retry = self.end_failed(target, sent, error)
-            if retry is None:
-                raise
-            return await retry
-        self._end(sent.peer, None)
-        if len(result) > BULKY_BYTES:
-            return await decoded(target.codec.decode_result, result)
-        return target.codec.decode_result(result)
+        return await self.finish(self.start_attempt(target, body, self.deadline()))
 
     async def call_encoded(self, target: Target, body: bytes) -> object:
         """Call a unary method whose arguments are already encoded. A checkpoint."""
-        deadline = self.deadline()
-        return await self._call_soon(target, await self._admit(target, body, deadline), body, deadline)
+        return await self.finish(self.start_attempt(target, body, self.deadline()))
 
-    def send_now(self, target: Target, body: bytes) -> Waiter | Coroutine[Any, Any, object]:
-        """Send a unary call without waiting for anything; if that is impossible, return a coroutine that makes it."""
-        waiter = Waiter()
-        waiter.task, deadline = task_and_deadline(self.thread)
-        served = served_call.get()
-        if served is not None and served.deadline < deadline:
-            deadline = served.deadline
-        timeout = 0 if deadline == _NEVER else time_left(deadline)
-        if timeout < 0:
-            return self._raise_deadline_passed(target)
-        self._calls += 1
-        if not self._budget.is_full:
-            self._budget.deposit()
-        route = self._routes.get(target)
-        if (
-            route is not None
-            and (session := self._sessions.get(route.key)) is not None
-            and session.methods is route.methods
-            and session.is_open
-            and not session.is_draining
-            and self._latest_workers() is self._workers
-        ):
-            peer, number = route.peer, route.number
-        else:
-            chosen = self._select(target, body)
-            found = None if chosen is None else self._find_method(target, chosen, body)
-            if chosen is None or found is None:
-                return self._call_soon(target, chosen, body, deadline)
-            peer, (session, number) = chosen, found
-        if not session.takes(body):
-            return self._call_soon(target, peer, body, deadline)
-        waiter.session, waiter.peer, waiter.request, waiter.deadline = session, peer, body, deadline
-        self._begin(peer)
-        try:
-            session.send_call(waiter, CALL, number, body, timeout)
-        except RpcNetError as error:
-            retry = self.end_failed(target, waiter, error)
-            if retry is None:
-                raise
-            return retry
-        return waiter
+    async def finish(self, attempt: Attempt[P]) -> object:
+        """Continue a unary call from its first attempt, in whatever state, and return the decoded result.
 
-    def _find_method(self, target: Target, peer: P, body: bytes) -> tuple[ClientSession, int] | None:
-        """Return the session and the number of a method; None if a call cannot be sent at once."""
-        session = self._endpoint.session(peer.address, peer.name)
-        if session is None:
-            return None
-        method = session.methods.get(target.name)
-        if method is None or method.schema != target.plain_schema:
-            method = self._method_to_send(session, target, body)
-            return None if method is None else (session, method.number)
-        route = self._routes.get(target)
-        if route is not None and route.peer is peer:
-            route.methods, route.number = session.methods, method.number
-        return session, method.number
+        Cancelling cancels the attempt. Its ``on_end`` is no longer called.
+        """
+        result = await self._with_retries(attempt, self._result_of)
+        decode = attempt.target.codec.decode_result
+        return await decode_in_thread(decode, result) if is_bulky(result) else decode(result)
 
-    async def _call_soon(self, target: Target, peer: P | None, body: bytes, deadline: float) -> object:
-        """Make a call that has to wait for something before it can be sent."""
-        if peer is None:
-            peer = await self._wait_for_first_peer(target, body)
-        try:
-            result = await self._attempt(target, peer, body, deadline)
-        except StatusError as error:
-            return await self.retry(target, peer, error, body, deadline)
-        except RpcNetError:
-            self._failures += 1
-            raise
-        return await decoded(target.codec.decode_result, result)
+    def _result_of(self, attempt: Attempt[P], peer: P) -> Awaitable[bytes]:
+        """Wait for the encoded result of one attempt, after sending it if that has not happened yet."""
+        if attempt.is_in_flight or attempt.count_end is None:
+            return attempt.wait()
+        return self._send_late(attempt, peer, partial(self._connect_and_call, peer, attempt.body, attempt.deadline))
 
-    def end_failed(self, target: Target, sent: Waiter, error: BaseException) -> Coroutine[Any, Any, object] | None:
-        """Count the end of an attempt that failed; return a coroutine that retries the call, or None to raise."""
-        self._end(sent.peer, status_of(error, sent.deadline))
-        if isinstance(error, StatusError):
-            return self.retry(target, sent.peer, error, sent.request, sent.deadline)
-        sent.send_cancel()
-        self._failures += isinstance(error, RpcNetError)
-        return None
-
-    async def retry(self, target: Target, peer: P, error: StatusError, body: bytes, deadline: float) -> object:
-        """Retry a unary call after its first attempt has failed, as far as the policy allows. A checkpoint."""
-        request = self._request(target, body, deadline)
-        result = await self._repeat(request, peer, error, lambda peer: self._attempt(target, peer, body, deadline))
-        return await decoded(target.codec.decode_result, result)
-
-    async def _attempt(self, target: Target, peer: P, body: bytes, deadline: float) -> bytes:
-        self._begin(peer)
-        failed = None
-        try:
-            return await self._with_watchers(self._connect_and_call, target, peer, body, deadline)
-        except BaseException as error:
-            failed = status_of(error, deadline)
-            raise
-        finally:
-            self._end(peer, failed)
-            del failed
-
-    async def _with_watchers(
-        self,
-        attempt: Callable[[Target, P, bytes, float], Awaitable[T]],
-        target: Target,
-        peer: P,
-        body: bytes,
-        deadline: float,
-    ) -> T:
-        """Make an attempt, and notify those that watch the attempts of this call."""
-        if target.on_attempt is None:
-            return await attempt(target, peer, body, deadline)
-        target, on_end = target.on_attempt(target, peer)
-        ended_with: BaseException | None = None
-        try:
-            return await attempt(target, peer, body, deadline)
-        except BaseException as error:
-            ended_with = error.answer if isinstance(error, Incompatible) else error
-            raise
-        finally:
-            on_end(ended_with)
-            del ended_with
-
-    async def _connect_and_call(self, target: Target, peer: P, body: bytes, deadline: float) -> bytes:
-        """Call when something must be done or awaited before the call can be sent."""
-        self._cold += self._endpoint.session(peer.address, peer.name) is None
+    async def _connect_and_call(self, peer: P, body: bytes, deadline: float, target: Target) -> bytes:
+        await self._wait_for_connection(target, is_early=bool(target.idempotent))
         if target.idempotent:
             session = await self._endpoint.connect(peer.address, peer.name, is_early=True)
             is_early = session.is_early
@@ -293,72 +288,6 @@ class Caller(ABC, Generic[P]):
         frame = await self._frame(session, target, body, deadline)
         return await session.call(*frame, even_draining=target.is_builtin)
 
-    # --- unary calls without a task of their own
-
-    def choose(self, target: Target, body: bytes) -> P | None:
-        """Count a new call and return its peer; None if there is currently none, in which case use :meth:`call`."""
-        peer = self._select(target, body)
-        if peer is not None:
-            self._calls += 1
-            if not self._budget.is_full:
-                self._budget.deposit()
-        return peer
-
-    async def call_on(self, target: Target, peer: P, body: bytes, deadline: float) -> object:
-        """Make a unary call whose first attempt is on the peer from :meth:`choose`. A checkpoint."""
-        if deadline <= trio.current_time():
-            await self._raise_deadline_passed(target)
-        return await self._call_soon(target, peer, body, deadline)
-
-    def begin(
-        self,
-        target: Target,
-        peer: P,
-        body: bytes,
-        deadline: float,
-        on_end: Callable[[PendingCall], None],
-        *,
-        about: object,
-    ) -> PendingCall | None:
-        """Start the first attempt of a unary call without a task if it can be sent immediately; otherwise return None.
-
-        In that case, use :meth:`call_on`. The callback must lead to :meth:`finish` and, if the call has failed, to
-        :meth:`retry`.
-
-        Args:
-            target: what to call.
-            peer: the peer from :meth:`choose`.
-            body: the encoded arguments.
-            deadline: the result of :meth:`deadline`.
-            on_end: called with the call when it has ended; see :class:`PendingCall`.
-            about: stored with the call, for ``on_end``.
-        """
-        timeout = 0 if deadline == _NEVER else time_left(deadline)
-        found = None if timeout < 0 else self._find_method(target, peer, body)
-        if found is None or not found[0].takes(body):
-            return None
-        session, number = found
-        self._begin(peer)
-        call = PendingCall(session, current_task(), peer, on_end, about)
-        try:  # noqa: SIM105 - this runs for every item of a scatter, and a context manager takes three calls
-            session.send_call(call, CALL, number, body, timeout)
-        except RpcNetError:
-            pass  # it has already been reported
-        return call
-
-    def finish(self, call: PendingCall) -> None:
-        """Count the end of an attempt that :meth:`begin` started."""
-        if call.error is None:
-            self._end(call.peer, None)
-            return
-        self._failures += not isinstance(call.error, StatusError)  # the others are retried
-        self._end(call.peer, status_of(call.error))
-
-    def give_up(self, call: PendingCall, deadline: float) -> None:
-        """Cancel a call that :meth:`begin` started with that deadline, and count its end."""
-        call.give_up()
-        self._end(cast("P", call.peer), status_of(None, deadline))
-
     # --- streaming calls
 
     async def open(self, target: Target, body: bytes) -> OpenCall[P]:
@@ -366,30 +295,16 @@ class Caller(ABC, Generic[P]):
 
         The attempt counts as active until :meth:`close` is called.
         """
-        deadline = self.deadline()
-        peer = await self._admit(target, body, deadline)
-        try:
-            return await self._with_watchers(self._try_to_open, target, peer, body, deadline)
-        except StatusError as error:
-            request = self._request(target, body, deadline)
-            return await self._repeat(
-                request, peer, error, lambda peer: self._with_watchers(self._try_to_open, target, peer, body, deadline)
-            )
-        except RpcNetError:
-            self._failures += 1
-            raise
+        return await self._with_retries(self.start_attempt(target, body, self.deadline()), self._stream_of)
 
-    async def _try_to_open(self, target: Target, peer: P, body: bytes, deadline: float) -> OpenCall[P]:
-        self._begin(peer)
-        self._cold += self._endpoint.session(peer.address, peer.name) is None
-        try:
-            session = await self._endpoint.connect(peer.address, peer.name)
-            frame = await self._frame(session, target, body, deadline)
-            stream = await session.open_call(*frame, even_draining=target.is_builtin)
-            return OpenCall(peer, session, stream, target.shape.streams_requests, deadline)
-        except BaseException as error:
-            self._end(peer, status_of(error, deadline))
-            raise
+    def _stream_of(self, attempt: Attempt[P], peer: P) -> Awaitable[OpenCall[P]]:
+        return self._send_late(attempt, peer, partial(self._connect_and_open, attempt, peer))
+
+    async def _connect_and_open(self, attempt: Attempt[P], peer: P, target: Target) -> OpenCall[P]:
+        await self._wait_for_connection(target, is_early=False)
+        session = await self._endpoint.connect(peer.address, peer.name)
+        frame = await self._frame(session, target, attempt.body, attempt.deadline)
+        return OpenCall(attempt, peer, session, await session.open_call(*frame, even_draining=target.is_builtin))
 
     def close(self, call: OpenCall[P], *, done: bool) -> None:
         """Release a streaming call; if it has not ended, it is cancelled on the server."""
@@ -397,7 +312,7 @@ class Caller(ABC, Generic[P]):
         status = None if done else status_of(call.stream.error, call.left_at)
         call.session.close_call(call.stream)
         self._failures += not done
-        self._end(call.peer, status)
+        call.attempt.end(status)
 
     async def send_all(self, target: Target, /, *args: object, **kwargs: object) -> object:
         """Call a method that takes a stream of requests and returns one result."""
@@ -448,32 +363,9 @@ class Caller(ABC, Generic[P]):
         Raises:
             RuntimeError: the caller is in another thread, or in asyncio.
         """
-        _, deadline = task_and_deadline(self.thread)
-        served = served_call.get()
+        check_run(self.thread)
+        deadline, served = trio.current_effective_deadline(), served_call.get()
         return deadline if served is None else min(deadline, served.deadline)
-
-    async def _admit(self, target: Target, body: bytes, deadline: float) -> P:
-        """Count a new call, as ``call`` does, and return the peer; a checkpoint only if none is available yet."""
-        if deadline <= trio.current_time():
-            await self._raise_deadline_passed(target)
-        self._calls += 1
-        self._budget.deposit()
-        peer = self._select(target, body)
-        return await self._wait_for_first_peer(target, body) if peer is None else peer
-
-    async def _raise_deadline_passed(self, target: Target) -> NoReturn:
-        await trio.lowlevel.checkpoint()  # if the caller itself is cancelled, the cancellation is raised here
-        self._failures += 1
-        raise DeadlineExceeded(f"the deadline passed before {target.full_name} was called", never_ran=True)
-
-    async def _wait_for_first_peer(self, target: Target, body: bytes) -> P:
-        try:
-            if self._endpoint.is_closed:
-                raise Unavailable("the node or client has stopped; use it inside its block", never_ran=True)
-            return await self._wait_for_peer(target, body)
-        except RpcNetError:
-            self._failures += 1
-            raise
 
     async def _peer_for_retry(self, target: Target, body: bytes) -> P | None:
         """Wait for a peer on which to retry a call, if the caller waits for workers; None if none appears."""
@@ -488,19 +380,15 @@ class Caller(ABC, Generic[P]):
         Raises:
             Incompatible: the server does not accept this call.
         """
+        method = session.methods.get(target.name)
+        if method is not None and method.schema == target.schema != "":
+            return method
         method = method_entry(session, target)
         if target.idempotent is None:
             self._idempotent[target.name] = method.idempotent
-        if method.schema != target.schema and target.schema and not is_compatible(session, target, method, body):
+        if target.schema and not is_compatible(session, target, method, body):
             return None
         return method
-
-    def _method_to_send(self, session: ClientSession, target: Target, body: bytes) -> MethodEntry | None:
-        """Return the server's description of a method; None if a call cannot be sent at once."""
-        try:
-            return self._method(session, target, body) if target.is_plain else None
-        except Incompatible:
-            return None
 
     async def _frame(
         self, session: ClientSession, target: Target, body: bytes, deadline: float
@@ -511,23 +399,14 @@ class Caller(ABC, Generic[P]):
             method = method_entry(session, target)
             await compare_contracts(session, target, method, timeout_to_wire(deadline - trio.current_time()))
             is_compatible(session, target, method, body)
-        kind = FrameKind.CALL
-        if target.metadata:
-            kind, body = FrameKind.CALL_WITH_METADATA, join_metadata(target.metadata, body)
+        kind, body = _with_metadata(target, body)
         return kind, method.number, body, timeout_to_wire(deadline - trio.current_time())
 
-    def _request(self, target: Target, body: bytes, deadline: float) -> Request:
-        return Request(target, body, deadline, RetryState(self._retry, self._budget, target.wait_for_worker))
+    def _request(self, attempt: Attempt[P]) -> Request:
+        state = RetryState(self._retry, self._budget, attempt.target.wait_for_worker)
+        return Request(attempt.target, attempt.body, attempt.deadline, state)
 
-    async def _repeat(self, request: Request, peer: P, error: StatusError, attempt: Attempt[P, T]) -> T:
-        """Retry a call after a failed attempt, and count the call as failed if that does not help."""
-        try:
-            return await self._try_others(request, peer, error, attempt)
-        except RpcNetError:
-            self._failures += 1
-            raise
-
-    async def _try_others(self, request: Request, peer: P, error: StatusError, attempt: Attempt[P, T]) -> T:
+    async def _retry_after(self, error: StatusError, request: Request, peer: P, complete: Complete[P, T]) -> T:
         """Retry after a failed attempt, as far as the policy allows, or raise its error."""
         target, failed = request.target, None
         while True:
@@ -544,7 +423,7 @@ class Caller(ABC, Generic[P]):
                 raise request.failed.add_note_to(self.explain(*(failed or (error, peer)), target)) from None
             peer = chosen
             try:
-                return await attempt(peer)
+                return await complete(self.start_attempt(target, request.body, request.deadline, peer=peer), peer)
             except StatusError as next_error:
                 error = next_error
 
@@ -611,3 +490,8 @@ class Caller(ABC, Generic[P]):
         """Return the name of a peer: the expected one, the one that it proved, or its address."""
         session = None if peer.name else self._endpoint.session(peer.address, peer.name)
         return peer.name or (session.peer_name if session is not None else None) or peer.address
+
+
+def _with_metadata(target: Target, body: bytes) -> tuple[FrameKind, bytes]:
+    """Return the kind and the body of the frame that carries these arguments."""
+    return (FrameKind.CALL_WITH_METADATA, join_metadata(target.metadata, body)) if target.metadata else (_CALL, body)

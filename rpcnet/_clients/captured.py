@@ -95,7 +95,7 @@ class ArgumentCopies:
             unchanged = partial(_if_unchanged, remote, (args, kwargs), _checksum(body))
             return CapturedCall(partial(call_with, remote.call, unchanged))
         self._size += len(body)
-        if remote.is_plain:
+        if not remote.has_layers:
             return CapturedCall(partial(remote.caller.call_encoded, remote.target, detached(body)), len(body))
         return CapturedCall(partial(call_with, remote.call, snapshot(remote, args, kwargs)), len(body))
 

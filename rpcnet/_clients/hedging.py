@@ -16,9 +16,9 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from random import Random
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar
 
 import attrs
 import trio
@@ -27,13 +27,13 @@ from rpcnet._core.balancing.hedging import HedgePolicy, Hedging
 from rpcnet._core.balancing.resilience import RetryPolicy, may_retry
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.codec_threads import decoded, encoded
-from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.middleware import Middleware
 from rpcnet.errors import RpcNetError, StatusError
 
+from .attempt import Attempt
 from .caller import Caller
-from .targets import Peer, Request, Target, status_of
+from .targets import Peer, Request, Target
 
 P = TypeVar("P", bound=Peer)
 
@@ -85,7 +85,7 @@ class HedgingCaller(Caller[P]):
         self._hedging = None if hedge is None else Hedging(hedge)
 
     @property
-    def _hedges(self) -> tuple[int, int]:
+    def hedges(self) -> tuple[int, int]:
         """How many hedges were sent, and how many of them returned the result."""
         return (0, 0) if self._hedging is None else (self._hedging.hedges, self._hedging.wins)
 
@@ -107,45 +107,34 @@ class HedgingCaller(Caller[P]):
             hedging.answered(target.name, trio.current_time() - begun)
             return answer
         body = await encoded(target.codec.encode_arguments, args, kwargs)
-        deadline, ended = self.deadline(), trio.Event()
-        peer = await self._admit(target, body, deadline)
-        call = self.begin(target, peer, body, deadline, lambda _: ended.set(), about=ended)
-        if call is not None:
+        first = self.start_attempt(target, body, self.deadline())
+        try:
+            result = await self._hedged_result(hedging, first, begun, delay)
+        except RpcNetError:
+            self._failures += 1
+            raise
+        return await decoded(target.codec.decode_result, result)
+
+    async def _hedged_result(self, hedging: Hedging, first: Attempt[P], begun: float, delay: float) -> bytes:
+        """Return the result of the first attempt if it comes within the delay, and otherwise that of a race."""
+        peer = first.peer
+        if peer is None:
+            first, peer = await self._restart(first)
+        if first.is_in_flight:
+            ended = trio.Event()
+            first.on_end = lambda _: ended.set()
             try:
                 with trio.move_on_after(delay):
                     await ended.wait()
             except BaseException:
-                self._leave(call, deadline)
+                first.cancel()
                 raise
-            if ended.is_set() and call.error is None:
-                self._leave(call, deadline)
-                hedging.answered(target.name, trio.current_time() - begun)
-                return await decoded(target.codec.decode_result, call.body)
-        race = _Race(self._request(target, body, deadline), peer, delay, begun)
-        try:
-            return await decoded(target.codec.decode_result, await self._run(hedging, race, call))
-        except RpcNetError:
-            self._failures += 1
-            raise
+        if first.result is None:
+            return await self._run(hedging, _Race(self._request(first), peer, delay, begun), first)
+        hedging.answered(first.target.name, trio.current_time() - begun)
+        return first.result
 
-    def _leave(self, call: PendingCall, deadline: float) -> None:
-        """Count the end of the first attempt, and cancel it if it is still running."""
-        if call.about.is_set():
-            self._end(cast("P", call.peer), None if call.error is None else status_of(call.error))
-        else:
-            self.give_up(call, deadline)
-
-    async def _wait_on(self, call: PendingCall, deadline: float) -> bytes:
-        """Wait for a slow first attempt, which may already have failed."""
-        try:
-            await call.about.wait()
-        finally:
-            self._leave(call, deadline)
-        if call.error is not None:
-            raise call.error
-        return call.body
-
-    async def _run(self, hedging: Hedging, race: _Race[P], call: PendingCall | None) -> bytes:
+    async def _run(self, hedging: Hedging, race: _Race[P], first: Attempt[P]) -> bytes:
         """Run the race, in which the first attempt may already be in flight, and return the result."""
         target, state = race.request.target, race.request.state
         state.avoid(race.first.id)
@@ -153,7 +142,7 @@ class HedgingCaller(Caller[P]):
             with race.scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._hedge, hedging, race, nursery)
-                    await self._take_part(race, race.first, call)
+                    await self._take_part(race, first, race.first)
         except BaseExceptionGroup:  # the caller was cancelled, and all attempts with it
             await trio.lowlevel.checkpoint_if_cancelled()
             raise
@@ -182,20 +171,16 @@ class HedgingCaller(Caller[P]):
                 return
             state.avoid(peer.id)
             race.running += 1
-            nursery.start_soon(self._take_part, race, peer)
+            attempt = self.start_attempt(request.target, request.body, request.deadline, peer=peer)
+            nursery.start_soon(self._take_part, race, attempt, peer)
 
-    async def _take_part(self, race: _Race[P], peer: P, call: PendingCall | None = None) -> None:
-        """Make one attempt, or wait for a running one; retry if it fails, and report the outcome to the race."""
-        request = race.request
-
-        def attempt(peer: P) -> Awaitable[bytes]:
-            return self._attempt(request.target, peer, request.body, request.deadline)
-
+    async def _take_part(self, race: _Race[P], attempt: Attempt[P], peer: P) -> None:
+        """Wait for one attempt, retry if it fails, and report the outcome to the race."""
         try:
             try:
-                result = await (attempt(peer) if call is None else self._wait_on(call, request.deadline))
+                result = await self._result_of(attempt, peer)
             except StatusError as error:
-                result = await self._try_others(request, peer, error, attempt)
+                result = await self._retry_after(error, race.request, peer, self._result_of)
         except RpcNetError as error:
             race.running -= 1
             is_answer = isinstance(error, StatusError) and not error.never_ran and not may_retry(error, idempotent=True)

@@ -2,8 +2,8 @@
 
 The rules of this file:
 
-* There is no other peer, so a patient caller waits for the connection to come back, and for a draining server to be
-  replaced. The connection logic does this, not the retries: a call that has waited in vain is not retried.
+* There is no other peer, so calls can wait for the connection to come back, and for a draining server to be replaced.
+  The connection logic does this, not the retries: a call whose wait has timed out is not retried.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rpcnet._util.middleware import Middleware
 from rpcnet.errors import StatusError
 
 from .caller import Caller
-from .targets import OpenCall, Route, Target
+from .targets import Target
 
 
 @attrs.frozen
@@ -67,17 +67,8 @@ class OnePeerCaller(Caller[OnePeer]):
         self.active: int = 0
         """Attempts in flight."""
 
-    @property
-    def counts(self) -> tuple[int, int, int]:
-        """The numbers of calls, of retries, and of failed calls."""
-        return self._calls, self._retries, self._failures
-
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> OnePeer | None:
-        if state is not None:
-            return None if self._key in self._endpoint.redialling.unreachable else self._peer
-        if target not in self._routes:
-            self._routes[target] = Route(self._peer)
-        return self._peer
+        return None if state is not None and self._key in self._endpoint.redialling.unreachable else self._peer
 
     async def _wait_for_peer(self, target: Target, body: bytes) -> OnePeer:
         return self._peer
@@ -87,14 +78,6 @@ class OnePeerCaller(Caller[OnePeer]):
 
     def _end(self, peer: OnePeer, error: StatusError | None) -> None:
         self.active -= 1
-
-    async def _connect_and_call(self, target: Target, peer: OnePeer, body: bytes, deadline: float) -> bytes:
-        await self._wait_for_connection(target, is_early=bool(target.idempotent))
-        return await super()._connect_and_call(target, peer, body, deadline)
-
-    async def _try_to_open(self, target: Target, peer: OnePeer, body: bytes, deadline: float) -> OpenCall[OnePeer]:
-        await self._wait_for_connection(target, is_early=False)
-        return await super()._try_to_open(target, peer, body, deadline)
 
     async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:
         """Wait for a usable connection; built-in services may also use that of a draining server."""

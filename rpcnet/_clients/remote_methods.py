@@ -10,7 +10,6 @@ The rules of this file:
 
 from __future__ import annotations
 
-import functools
 import types
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
@@ -81,9 +80,9 @@ class RemoteMethod:
         return self.target.full_name
 
     @property
-    def is_plain(self) -> bool:
-        """Whether a call only needs ``caller.call``, without middleware or hedging."""
-        return isinstance(self.call, functools.partial) and self.call.func.__code__ is self.caller.call.__code__
+    def has_layers(self) -> bool:
+        """Whether a call needs :attr:`call`, because of middleware, hedging or streams."""
+        return self.caller.has_layers(self.target)
 
     def narrowed(self, where: Selector) -> RemoteMethod:
         """Return the method restricted to nodes that match another selector as well.

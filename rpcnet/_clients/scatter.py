@@ -31,22 +31,22 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import Context, copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Literal, TypeVar, cast, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 import attrs
 import trio
 from trio.lowlevel import ParkingLot
 
-from rpcnet._core.bulky import BULKY_BYTES, Bulky
-from rpcnet._net.rpc.codec_threads import decoded, encode_in_thread
-from rpcnet._net.rpc.pending_call import PendingCall
+from rpcnet._core.bulky import Bulky, is_bulky
+from rpcnet._net.rpc.codec_threads import encode_in_thread
 from rpcnet._net.rpc.stream_values import BATCH, each_of, iterating
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
 from rpcnet._util.blocks import AsyncOnlyStream
 from rpcnet._util.threads import check_run, has_real_threads
-from rpcnet.errors import RpcNetError, StatusError
+from rpcnet.errors import RpcNetError
 from rpcnet.selectors import Selector
 
+from .attempt import Attempt
 from .captured import Arguments, call_with, detached, snapshot
 from .nursery import check_concurrency
 from .remote_methods import RemoteMethod, remote_method
@@ -117,13 +117,12 @@ class ManyCalls:
         self._n_taken = 0
         self._is_over = False
         self._error: Exception | None = None
-        self._pending: dict[PendingCall, None] = {}
+        self._pending: dict[Attempt[Any], Slot] = {}
         self._readable, self._room = ParkingLot(), ParkingLot()
         self._awaits_room = False
         self._nursery: trio.Nursery | None = None
         self._context: Context | None = None
-        self._deadline = 0.0
-        self._is_plain = remote.is_plain
+        self._has_layers = remote.has_layers
         self._items_may_change = True
 
     # --- for the reader
@@ -173,7 +172,7 @@ class ManyCalls:
             items: a list with the iterable, which is removed from it. If the application does not keep a plain
                 generator, it is therefore closed where it has run.
         """
-        self._context, self._deadline = copy_context(), self._caller.deadline()
+        self._context = copy_context()
         try:
             async with trio.open_nursery() as self._nursery:
                 try:
@@ -183,8 +182,8 @@ class ManyCalls:
                 except Exception as error:  # noqa: BLE001 - the reader gets it
                     self._fail(error)
                 finally:
-                    for call in self._pending:
-                        self._caller.give_up(call, self._deadline)
+                    for attempt in self._pending:
+                        attempt.cancel()
                     self._pending.clear()
         finally:
             self._end()
@@ -219,7 +218,7 @@ class ManyCalls:
         """Return the slot of an item, with what its call needs; raise ``Bulky`` if that needs a thread."""
         slot = Slot(item)
         try:
-            if self._is_plain:
+            if not self._has_layers:
                 body = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block)
                 slot.request = detached(body) if self._items_may_change else body
             elif self._items_may_change:
@@ -250,7 +249,7 @@ class ManyCalls:
                     await trio.lowlevel.checkpoint()
                 while self._n_taken >= self._concurrency:
                     await self._wait_for_room()
-                left, self._deadline = BATCH, self._caller.deadline()
+                left = BATCH
 
     async def _wait_for_room(self) -> None:
         """Wait until a result has been read, or all calls have ended."""
@@ -262,30 +261,27 @@ class ManyCalls:
         self._room.unpark_all()
 
     def _begin(self, slot: Slot) -> None:
-        caller, target = self._caller, self._target
         if slot.error is not None:
             self._end_with_error(slot, slot.error)
-            return
-        peer = caller.choose(target, slot.request) if self._is_plain else None
-        if peer is None:
-            self._start(self._call, slot, self._whole_call(slot))
-            return
-        call = caller.begin(target, peer, slot.request, self._deadline, self._on_end, about=slot)
-        if call is None:  # on the same peer, because choosing again would return another one
-            target = attrs.evolve(target, on_attempt=slot.watch)
-            self._start(self._call, slot, partial(caller.call_on, target, peer, slot.request, self._deadline))
-        elif call.error is None:
-            self._pending[call] = None
+        elif self._has_layers:
+            self._start(self._call, slot, self._call_through_layers(slot))
+        else:
+            attempt = self._caller.start_attempt(self._target, slot.request, self._caller.deadline(), self._on_end)
+            if attempt.is_in_flight:
+                self._pending[attempt] = slot
+            else:
+                self._continue_in_task(slot, attempt)
 
-    def _whole_call(self, slot: Slot) -> Callable[[], Awaitable[object]]:
-        """Return a function that makes the call of an item from the beginning, as a stub does."""
-        target = attrs.evolve(self._target, on_attempt=slot.watch)
-        if self._is_plain:
-            return partial(self._caller.call_encoded, target, slot.request)
-        call = caller_of(self._caller, target, self.remote.config)
+    def _call_through_layers(self, slot: Slot) -> Callable[[], Awaitable[object]]:
+        """Return a function that makes the call of an item as a stub does."""
+        call = caller_of(self._caller, attrs.evolve(self._target, on_attempt=slot.watch), self.remote.config)
         if slot.arguments is None:
             return partial(call, *self._args, slot.item, **self._kwargs)
         return partial(call_with, call, slot.arguments)
+
+    def _continue_in_task(self, slot: Slot, attempt: Attempt[Any]) -> None:
+        attempt.target = attrs.evolve(self._target, on_attempt=slot.watch)
+        self._start(self._call, slot, partial(self._caller.finish, attempt))
 
     async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
         try:
@@ -293,31 +289,18 @@ class ManyCalls:
         except Exception as error:  # noqa: BLE001 - the reader gets it
             self._end_with_error(slot, error)
 
-    def _on_end(self, call: PendingCall) -> None:
-        """Handle the end of a call. This runs where the packet is read, so it must not raise."""
-        slot: Slot = call.about
-        self._pending.pop(call, None)
-        self._caller.finish(call)
-        if call.error is None and len(call.body) > BULKY_BYTES:
-            slot.peer = call.peer
-            self._start(self._call, slot, partial(decoded, self._codec.decode_result, call.body))
-        elif call.error is None:
-            slot.answer, slot.peer = call.body, call.peer
-            self._finish(slot, None)
-        elif not isinstance(call.error, StatusError):
-            self._end_with_error(slot, call.error)
+    def _on_end(self, attempt: Attempt[Any]) -> None:
+        """Handle the end of an attempt. This runs where the packet is read, so it must not raise."""
+        slot = self._pending.pop(attempt)
+        if attempt.result is not None:
+            slot.peer = attempt.peer
+        if attempt.result is None or is_bulky(attempt.result):
+            self._continue_in_task(slot, attempt)
         else:
-            self._start(self._retry, slot, call)
+            slot.answer = attempt.result
+            self._finish(slot, None)
         if self._awaits_room and not self._pending:
             self._wake_task()
-
-    async def _retry(self, slot: Slot, call: PendingCall) -> None:
-        caller, target = self._caller, attrs.evolve(self._target, on_attempt=slot.watch)
-        try:
-            error = cast("StatusError", call.error)
-            self._finish(slot, await caller.retry(target, call.peer, error, slot.request, caller.deadline()))
-        except Exception as problem:  # noqa: BLE001 - the reader gets it
-            self._end_with_error(slot, problem)
 
     def _start(self, function: Any, *args: Any) -> None:
         """Start a task in the context of the calling task, wherever this is called from."""

@@ -29,9 +29,10 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import StatusError
 from rpcnet.service import Shape, definition_of
 
+from .attempt import OpenCall
 from .caller import Caller
 from .middleware import stream_with_middleware, with_middleware
-from .targets import OpenCall, Target
+from .targets import Target
 
 T = TypeVar("T")
 

@@ -1,9 +1,9 @@
-"""What a call consists of: its target, the data and outcomes of its attempts, and a stream that a server accepted."""
+"""What a call consists of: its target, and the data and outcomes of its attempts."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from collections.abc import Callable
+from typing import Protocol, TypeAlias
 
 import attrs
 import trio
@@ -13,8 +13,6 @@ from rpcnet._core.calls.framing import timeout_to_wire
 from rpcnet._core.contracts.compatibility import Contracted
 from rpcnet._core.contracts.contracts import Contract
 from rpcnet._core.contracts.values import MethodCodec
-from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet.errors import CallCancelled, DeadlineExceeded, RpcNetError, StatusError, Unavailable
 from rpcnet.selectors import Selector
 from rpcnet.service import BUILTIN_PREFIX, Shape
@@ -66,29 +64,17 @@ class Target:
     """The contract of the caller; None if it has none."""
     on_attempt: OnAttempt | None = None
     """Called before each attempt, if middleware watches them."""
-    is_plain: bool = attrs.field(init=False)
-    """Whether there is no metadata and nothing watches the attempts, so that a call can be sent immediately."""
     schema: str = attrs.field(init=False)
     """The hash of the method in the contract."""
-    plain_schema: str | None = attrs.field(init=False)
-    """The same hash, if calls can be sent immediately; otherwise None, which matches no server."""
     contracted: Contracted = attrs.field(init=False)
     """Identifies its contract: by the hash or, for calls by name, by the number of arguments."""
-
-    @is_plain.default
-    def _see_whether_it_is_plain(self) -> bool:
-        return not self.metadata and self.on_attempt is None
 
     @schema.default
     def _hash_schema(self) -> str:
         return "" if self.contract is None else self.contract.hashes[self.name[1]]
 
-    @plain_schema.default
-    def _hash_plain_schema(self) -> str | None:
-        return self.schema or None if self.is_plain else None
-
     @contracted.default
-    def _tell_contract(self) -> Contracted:
+    def _identify_contract(self) -> Contracted:
         return self.name, self.schema or str(len(self.codec.definition.parameters))
 
     @property
@@ -102,35 +88,8 @@ class Target:
         return ".".join(self.name)
 
 
-T = TypeVar("T")
 _NEVER = float("inf")
 _MAX_NAMED_ATTEMPTS = 20
-
-
-P = TypeVar("P", bound=Peer)
-
-
-class Route(Generic[P]):
-    """The only suitable peer of a target, and how calls reach it, so that most calls need not look for it.
-
-    Args:
-        peer: the peer.
-    """
-
-    __slots__ = ("key", "methods", "number", "peer")
-
-    def __init__(self, peer: P) -> None:
-        self.peer: P = peer
-        self.key: tuple[str, str | None] = (peer.address, peer.name)
-        """Identifies the connection."""
-        self.methods: object = None
-        """The method table of the last call's connection. The connection itself would stay in memory after its end."""
-        self.number: int = 0
-        """The number of the method in that table."""
-
-
-Attempt: TypeAlias = Callable[[P], Awaitable[T]]
-"""Makes an attempt on a peer."""
 
 
 class FailedAttempts:
@@ -171,27 +130,6 @@ class Request:
     """The previous attempts."""
     failed: FailedAttempts = attrs.field(factory=FailedAttempts)
     """How they have ended."""
-
-
-@attrs.frozen(eq=False)
-class OpenCall(Generic[P]):
-    """A streaming call that a server has accepted."""
-
-    peer: P
-    """The peer that serves it."""
-    session: ClientSession
-    """The connection."""
-    stream: CallStream
-    """The values."""
-    sends: bool
-    """Whether the caller sends values too."""
-    deadline: float
-    """The caller's deadline."""
-
-    @property
-    def left_at(self) -> float:
-        """The deadline, if the server has not answered at all, so that reaching it says something about the node."""
-        return self.deadline if self.stream.is_unanswered(sends=self.sends) else _NEVER
 
 
 def time_left(deadline: float) -> int:

@@ -14,7 +14,7 @@ from _workshop import WIRE, Diary, Shop, Workshop
 from _workshop import simulate as simulate_cold
 
 import rpcnet
-from rpcnet._net.rpc.pending_call import PendingCall
+from rpcnet._clients.remote_methods import remote_method
 
 pytestmark = pytest.mark.traced
 
@@ -330,20 +330,16 @@ def test_a_non_idempotent_call_fails_with_its_node() -> None:
 
 def test_a_call_started_while_its_connection_closes_ends_once_and_is_retried() -> None:
     async def scenario(shop: Shop) -> None:
-        client, ended = shop.node.client, list[PendingCall]()
-        target = workshop(shop).double.args[0]  # type: ignore[attr-defined]
+        client, ended = shop.node.client, list[object]()
+        remote = remote_method(workshop(shop).double)
         for node in client.registry.nodes():
             session = shop.node._running.endpoint.session(node.address, node.name)
             if session is not None:
                 session.close(0x100, "closed by the test")
-        body = target.codec.encode_arguments((3,), {})
-        peer = client.choose(target, body)
-        assert peer is not None
-        call = client.begin(target, peer, body, LATER, ended.append, about="it")
-        assert call is not None
-        assert ended == [call]
-        assert (call.about, type(call.error)) == ("it", rpcnet.Unavailable)
-        client.finish(call)
+        body = remote.target.codec.encode_arguments((3,), {})
+        attempt = remote.caller.start_attempt(remote.target, body, LATER, ended.append)
+        assert (attempt.is_in_flight, type(attempt.error), ended) == (False, rpcnet.Unavailable, [])
+        assert sum(calls.failed for calls in client.statistics().per_node.values()) == 1
         for node in client.registry.nodes():
             shop.node._running.endpoint.cut(node.name, 1 << 63, "cut by the test")
         async with rpcnet.scatter(workshop(shop).double, range(5)) as results:

@@ -119,7 +119,7 @@ def test_phi_grows_while_a_node_is_silent() -> None:
 
 
 def test_the_statistics_of_a_client_stay_limited_while_nodes_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rpcnet.client._MAX_COUNTED_NODES", 2)
+    monkeypatch.setattr("rpcnet._clients.cluster_caller._MAX_COUNTED_NODES", 2)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -18,7 +18,6 @@ import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
 import rpcnet
-from rpcnet._clients import caller
 from rpcnet.testing import SimulatedCluster, run
 
 CALLS = 200
@@ -85,9 +84,7 @@ DESCRIPTIONS = ("Hello", "MethodEntry", "NodeIdentity", "ServiceEntry")
 
 
 @pytest.mark.slow
-def test_calls_leave_nothing_behind_on_either_side(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller, "_MAX_ROUTES", 4)  # the ways of the latest methods are kept
-
+def test_calls_leave_nothing_behind_on_either_side() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with (
             rpcnet.Server([Mirror()], security=cluster.security) as server,

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * A small call is one frame on a lane; the lanes take turns. A large call has its own stream.
-* A waiting caller is woken directly, by rescheduling its task, without an event or a channel per call.
+* An answer goes directly to its :class:`PendingCall`, without an event or a channel per call.
 * A caller that stops waiting tells the server, with CANCEL on a lane or a reset of the call's own stream.
 * When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent.
 
@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import cycle
 
 import trio
-from trio.lowlevel import reschedule
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
 from rpcnet._core.calls.bodies import Hello, MethodEntry, check_request, methods_of
@@ -63,7 +62,7 @@ from .byte_semaphore import ByteSemaphore
 from .call_stream import CallStream
 from .cancelled_calls import CancelledCalls
 from .long_bodies import IncompleteAnswers
-from .pending_call import Waiter
+from .pending_call import PendingCall
 from .session import (
     CLOSE_NORMAL,
     CLOSE_PROTOCOL_ERROR,
@@ -91,7 +90,7 @@ class ClientSession(Session):
         super().__init__(pump, config, hello)
         self._on_end = on_end
         self._opened = trio.Event()
-        self._calls: OutgoingCalls[Waiter | CallStream] = OutgoingCalls()
+        self._calls: OutgoingCalls[PendingCall | CallStream] = OutgoingCalls()
         self._cancelled, self._cancelled_streams = CancelledCalls(), CancelledCalls()
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
         """The server's description of each method, by the names of its service and of itself."""
@@ -116,7 +115,7 @@ class ClientSession(Session):
         """Whether the server has said that it accepts no new calls."""
         self.board: LoadEstimator | None = None
         """Records how busy and how fast the server is."""
-        self._measured: Waiter | None = None
+        self._measured: PendingCall | None = None
         self._measured_since, self._said_load = 0.0, 0
         self._in_a_row = self._left_out = self._half = 0
 
@@ -177,25 +176,17 @@ class ClientSession(Session):
         if len(body) > self._lane_limit:
             return await self._call_on_stream(kind, number, body, timeout_ms)
         self._check_open(even_draining=even_draining)
-        waiter = Waiter.of_this_task(self)
+        waiter = PendingCall()
         self.send_call(waiter, kind, number, body, timeout_ms)
-        try:
-            result = await waiter.wait()
-        except BaseException:
-            waiter.send_cancel()
-            raise
-        return result
+        return await waiter.wait()
 
-    def takes(self, body: bytes) -> bool:
+    def can_send(self, body: bytes) -> bool:
         """Return whether a call with these arguments can be sent immediately, if the server accepts calls at all."""
         return len(body) <= self._lane_limit and len(self._calls) < self._max_calls
 
-    def send_call(self, waiter: Waiter, kind: int, number: int, body: bytes, timeout_ms: int) -> None:
-        """Send a call that :meth:`takes` allows, and register its waiter.
-
-        Raises:
-            Unavailable: the connection ended meanwhile; the waiter has this error already.
-        """
+    def send_call(self, waiter: PendingCall, kind: int, number: int, body: bytes, timeout_ms: int) -> None:
+        """Send a call that :meth:`can_send` allows. If the connection was about to close, the call fails at once."""
+        waiter.session, waiter.is_in_flight = self, True
         waiter.call_id = call_id = self._calls.begin(waiter)
         frame = pack_head(len(body), kind, call_id, number, timeout_ms) + body
         if self._measured is None:
@@ -206,7 +197,8 @@ class ClientSession(Session):
             if parts is not None:
                 parts.append(frame)
                 if len(parts) == self._half and not self._pump.busy:
-                    self._send_half(waiter)
+                    self._half = 0  # send the first of many calls, so that the server begins while the others are made
+                    self._pump.flush()
                 return
         waiter.lane = lane = self._lane = next(self._turns)
         if lane not in self._streams:
@@ -219,17 +211,8 @@ class ClientSession(Session):
             pump.busy = True  # no need to wake the flusher: this method flushes
             self.write(lane, frame)
             pump.finish()
-            if waiter.error is not None:  # the connection was about to close, and flushing closed it
-                raise waiter.error
 
-    def _send_half(self, waiter: Waiter) -> None:
-        """Send the first ``_half`` of many calls, so that the server begins while the others are made."""
-        self._half = 0
-        self._pump.flush()
-        if waiter.error is not None:  # as above
-            raise waiter.error
-
-    def _measure(self, waiter: Waiter) -> None:
+    def _measure(self, waiter: PendingCall) -> None:
         """Measure the duration of a call, one at a time; of many calls in a short time, only a few."""
         if self._left_out:
             self._left_out -= 1
@@ -348,12 +331,13 @@ class ClientSession(Session):
         self, stream_kind: StreamKind, kind: FrameKind, number: int, timeout_ms: int, body: bytes
     ) -> bytes:
         self._check_open()
-        waiter = Waiter.of_this_task(self)
+        waiter = PendingCall()
+        waiter.session, waiter.is_in_flight = self, True
         waiter.call_id = self._calls.begin(waiter)
         head = bytes([stream_kind]) + encode_head(kind, waiter.call_id, number, timeout_ms, len(body))
 
         def send(stream_id: int) -> None:
-            if waiter.is_waiting:
+            if waiter.is_in_flight:
                 waiter.stream_id = stream_id
                 self.expect(stream_id, stream_kind).call_id = waiter.call_id
                 self.write_last(stream_id, head, body)
@@ -361,16 +345,10 @@ class ClientSession(Session):
                 self._cancel_stream(stream_id)
 
         self.with_stream(send)
-        try:
-            result = await waiter.wait()
-        except BaseException:
-            waiter.send_cancel()
-            raise
-        return result
+        return await waiter.wait()
 
-    def give_up(self, waiter: Waiter) -> None:
+    def stop_waiting(self, waiter: PendingCall) -> None:
         """Stop waiting for the answer to a call."""
-        waiter.is_waiting = False
         if waiter is self._measured:
             self._end_measuring(has_result=False)
         if waiter.lane >= 0:
@@ -378,9 +356,9 @@ class ClientSession(Session):
         elif self._calls.end(waiter.call_id) is not None:
             self._free_slot()
 
-    def send_cancel(self, waiter: Waiter) -> None:
-        """Tell the server if the caller has stopped waiting."""
-        if waiter.is_waiting or self._closed is not None:
+    def send_cancel(self, waiter: PendingCall) -> None:
+        """Tell the server that the caller has stopped waiting."""
+        if self._closed is not None:
             return
         if waiter.lane >= 0:
             self.write(waiter.lane, encode_frame(FrameKind.CANCEL, waiter.call_id))
@@ -500,11 +478,7 @@ class ClientSession(Session):
                 self._end_measuring(has_result=True)
             del calls[call_id]
             self._said_load = load
-            if type(waiter) is Waiter:
-                waiter.body = data[start:end]
-                reschedule(waiter.task, waiter)  # type: ignore[arg-type]  # as in ``Waiter.succeed``
-            else:
-                waiter.succeed(data[start:end])
+            waiter.succeed(data[start:end])
             offset = end
         woken = before - len(calls)
         self._half = woken // 2 if woken >= _MANY and woken > 2 * len(calls) else 0
@@ -531,7 +505,7 @@ class ClientSession(Session):
         if waiter is None:
             self._cancelled.has_ended(frame.call_id)
             return
-        if not isinstance(waiter, Waiter) or waiter.lane < 0:
+        if not isinstance(waiter, PendingCall) or waiter.lane < 0:
             waiter.fail(Unavailable("the server broke the protocol"))
             raise ProtocolError(f"{FrameKind(kind).name} frame on a {stream.kind.name} stream for a call on another")
         if waiter is self._measured:

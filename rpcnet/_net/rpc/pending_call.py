@@ -1,140 +1,98 @@
-"""Calls that wait for their answer: with a waiting task, or without one.
+"""A unary call that waits for its answer, which resumes a task or goes to a callback.
 
-Without one, a single task can make many calls, and is woken once for all answers of a packet.
+Callbacks let one task make many calls, and let asyncio and other threads make calls without a Trio task.
 """
 
 from __future__ import annotations
 
-import types
-from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from collections.abc import Callable
+from typing import Any, Protocol
 
-import trio
-from trio.lowlevel import Abort, RaiseCancelT, current_task, reschedule, wait_task_rescheduled
+from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, wait_task_rescheduled
 
 from rpcnet.errors import RpcNetError
-
-if TYPE_CHECKING:
-    from outcome import Outcome
-
-
-def _find_request() -> Callable[[Callable[[RaiseCancelT], Abort]], object]:
-    """Return the class of what ``wait_task_rescheduled`` yields to Trio to suspend the current task."""
-    waiting = wait_task_rescheduled(lambda _: Abort.SUCCEEDED)  # noqa: ASYNC105 - it is not meant to wait
-    try:
-        return type(waiting.send(None))
-    finally:
-        waiting.close()
-
-
-_Suspend = _find_request()
 
 
 class CallSender(Protocol):
     """The session of a call."""
 
-    def give_up(self, waiter: Waiter) -> None: ...
-    def send_cancel(self, waiter: Waiter) -> None: ...
+    def stop_waiting(self, waiter: PendingCall) -> None: ...
+    def send_cancel(self, waiter: PendingCall) -> None: ...
 
 
-class Waiter:
-    """One waiting caller: its task, the location of its call, and finally the outcome.
+class PendingCall:
+    """A call from the moment it is sent until it ends: with a result, with an error, or by :meth:`cancel`.
 
-    The caller sets ``session`` and ``task``. There is no ``__init__``, because it would take longer than the rest.
+    Only :meth:`wait` needs a Trio task. Everything else works anywhere in the thread of the Trio run.
     """
 
-    session: CallSender
-    """The connection."""
-    task: trio.lowlevel.Task
-    """The task that waits."""
-    peer: Any = None
-    """The server, as the caller knows it."""
-    request: bytes = b""
-    """The encoded arguments, for a retry."""
-    deadline: float = float("inf")
-    call_id: int = 0
-    lane: int = -1
-    is_waiting: bool = True
-    stream_id: int | None = None
-    error: Exception | None = None
-    body: bytes = b""
-
-    @classmethod
-    def of_this_task(cls, session: CallSender) -> Waiter:
-        waiter = cls()
-        waiter.session, waiter.task = session, current_task()
-        return waiter
-
-    @types.coroutine
-    def wait(self) -> Generator[Any, Any, bytes]:
-        """Wait for the answer, and return the result or raise the error. A checkpoint.
-
-        This is what ``wait_task_rescheduled(self.abort)`` does, in a third of the time.
-        """
-        outcome = yield _Suspend(self.abort)
-        if outcome is not self:
-            outcome.unwrap()  # the caller was cancelled
-        if self.error is not None:
-            raise self.error
-        return self.body
+    def __init__(self) -> None:
+        self.session: CallSender | None = None
+        """The connection, once the call has been sent."""
+        self.call_id: int = 0
+        self.lane: int = -1
+        """The lane that carries the call; negative if it has a stream of its own."""
+        self.stream_id: int | None = None
+        """That stream, once the peer has allowed it."""
+        self.is_in_flight: bool = False
+        """Whether the call was sent, and the session will deliver its outcome."""
+        self.result: bytes | None = None
+        """The encoded result."""
+        self.error: RpcNetError | None = None
+        self.on_end: Callable[[Any], object] | None = None
+        """Called with this object when the result or the error arrives; must not raise."""
+        self._task: Task | None = None
 
     def succeed(self, result: bytes) -> None:
-        """Resume the caller with the result."""
-        self.body = result
-        reschedule(self.task, self)  # type: ignore[arg-type]  # Trio only passes it on to :meth:`wait`
+        """Deliver the result."""
+        self.result = result
+        self._deliver()
 
     def fail(self, error: RpcNetError) -> None:
-        """Resume the caller with an error."""
+        """Deliver an error."""
         self.error = error
-        if self.task is not current_task():  # the task that flushes is not waiting yet; it checks ``error`` itself
-            reschedule(self.task, cast("Outcome[bytes]", self))
+        self._deliver()
 
-    def send_cancel(self) -> None:
-        """Tell the server if the caller has stopped waiting."""
-        self.session.send_cancel(self)
+    def _deliver(self) -> None:
+        self.is_in_flight = False
+        if self._task is not None:
+            reschedule(self._task)
+        elif self.on_end is not None:
+            on_end, self.on_end = self.on_end, None  # it usually refers to whatever holds this object
+            on_end(self)
 
-    def abort(self, _: RaiseCancelT) -> Abort:
-        """Abandon the call; Trio calls this when the caller is cancelled.
+    async def wait(self) -> bytes:
+        """Return the result or raise the error, instead of calling ``on_end``.
 
-        Trio cancels the tasks of a scope in no reproducible order. So the server is told only when the task runs.
+        A checkpoint if the call is in flight; cancelling cancels the call.
         """
-        self.session.give_up(self)
+        if self.is_in_flight:
+            self._task = current_task()
+            try:
+                await wait_task_rescheduled(self._abort)
+            except BaseException:
+                self.cancel()
+                raise
+        if self.result is not None:
+            return self.result
+        try:
+            raise self.error or RuntimeError("the call was cancelled, or never sent")
+        finally:
+            self.error = None  # its traceback refers to this object, and the cycle would wait for garbage collection
+
+    def _abort(self, _: RaiseCancelT) -> Abort:
+        # Trio cancels the tasks of a scope in no reproducible order. So the server is told only when the task runs.
+        self._stop_waiting()
         return Abort.SUCCEEDED
 
+    def _stop_waiting(self) -> None:
+        if self.is_in_flight and self.session is not None:
+            self.is_in_flight = False
+            self.session.stop_waiting(self)
 
-class PendingCall(Waiter):
-    """A call that reports its end to a function.
-
-    Args:
-        session: the connection.
-        task: the task that starts the call.
-        peer: the server.
-        on_end: takes the call, with ``body`` or ``error``; must not raise. May be called while the call is being
-            started.
-        about: data for ``on_end``.
-    """
-
-    def __init__(
-        self,
-        session: CallSender,
-        task: trio.lowlevel.Task,
-        peer: object,
-        on_end: Callable[[PendingCall], None],
-        about: Any,
-    ) -> None:
-        self.session, self.task, self.peer = session, task, peer
-        self.about: Any = about
-        self._on_end = on_end
-
-    def succeed(self, result: bytes) -> None:
-        self.body = result
-        self._on_end(self)
-
-    def fail(self, error: RpcNetError) -> None:
-        self.error = error
-        self._on_end(self)
-
-    def give_up(self) -> None:
-        """Cancel the call, and tell the server."""
-        self.session.give_up(self)
-        self.send_cancel()
+    def cancel(self) -> None:
+        """Cancel the call on the server, unless it has ended; ``on_end`` is not called."""
+        self._stop_waiting()
+        session, self.session, self.on_end = self.session, None, None
+        if session is not None and self.result is None and self.error is None:
+            session.send_cancel(self)

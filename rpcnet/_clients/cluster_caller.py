@@ -1,0 +1,311 @@
+"""Chooses the worker for each call in a cluster, and counts the calls on each worker.
+
+The rules of this file:
+
+* The balancing strategy chooses among the nodes that advertise the service and match the selector.
+* ``caller.py`` makes the calls and decides when to retry.
+* A node that was unreachable a moment ago is called only if there is no other. So is one that is not ready.
+* A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
+  ``_core/contracts/compatibility.py``.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextlib import suppress
+from random import Random
+from typing import TYPE_CHECKING
+
+import attrs
+import trio
+
+from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
+from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, verdict_on
+from rpcnet._core.balancing.hedging import HedgePolicy
+from rpcnet._core.balancing.in_flight_limiter import InFlightLimiter, LoadLimit, WaitingCall
+from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
+from rpcnet._core.contracts.compatibility import Compatibility, count_arguments, explain
+from rpcnet._core.registry.readiness import ready_first
+from rpcnet._core.registry.snapshots import best_of
+from rpcnet._net.endpoint import Endpoint
+from rpcnet._tasks.channels.subscriptions import Listeners
+from rpcnet._util.checks import policy_or_none
+from rpcnet._util.middleware import Middleware
+from rpcnet.config import RpcConfig
+from rpcnet.errors import NoWorkers, ResourceExhausted, StatusError
+from rpcnet.events import NodeInfo
+
+from .contracts import Incompatible, no_compatible_workers
+from .hedging import HedgingCaller
+from .middleware import ClientCall
+from .targets import Request, Target
+
+if TYPE_CHECKING:
+    from rpcnet.views import NodeRegistry
+
+_MAX_COUNTED_NODES = 4096
+
+
+@attrs.define(eq=False)
+class _Counts:
+    done: int = 0
+    failed: int = 0
+
+
+@attrs.frozen(eq=False)
+class ClientHost:
+    """What a client needs from its node."""
+
+    registry: NodeRegistry
+    """Where workers are looked up."""
+    listeners: Listeners
+    """Notified when a node changes."""
+    endpoint: Endpoint
+    """Owns the connections."""
+    config: RpcConfig
+    """Limits."""
+    rng: Random
+    """The client's own random generator."""
+    rtt: Callable[[str], float | None] = attrs.field(default=lambda _node_id: None)
+    """Estimates the round-trip time to a node."""
+    own_tags: Callable[[], Mapping[str, str]] = dict
+    """Returns the tags of the node; empty if there is no node."""
+
+
+class ClusterCaller(HedgingCaller[NodeInfo]):
+    """Makes the calls of a :class:`ClusterClient`, which describes the arguments."""
+
+    def __init__(
+        self,
+        host: ClientHost,
+        *,
+        balancing: LoadBalancingStrategy | None,
+        retry: RetryPolicy | None,
+        hedge: HedgePolicy | None,
+        breaker: CircuitBreaker | None,
+        limit: LoadLimit | None,
+        middleware: Iterable[Middleware[ClientCall]],
+    ) -> None:
+        super().__init__(host.endpoint, retry or RetryPolicy(), host.rng, middleware, hedge=hedge)
+        self._host = host
+        self._balancing = balancing or LeastConnections()
+        breaker = policy_or_none("breaker", breaker, CircuitBreaker)
+        self.breakers = None if breaker is None else Breakers(breaker)
+        limit = policy_or_none("limit", limit, LoadLimit)
+        self.limiter = None if limit is None else InFlightLimiter(limit)
+        self._registry = host.registry
+        self._compatibility = Compatibility()
+        self._has_policies = breaker is not None or limit is not None
+        self._active: dict[str, int] = {}
+        self._counts: dict[str, _Counts] = {}
+
+    def counts_by_node(self) -> dict[str, tuple[int, int, int]]:
+        """Return the numbers of active, successful and failed attempts, by node id."""
+        active = self._active
+        return {node_id: (active.get(node_id, 0), ended.done, ended.failed) for node_id, ended in self._counts.items()}
+
+    # --- counting
+
+    def _begin(self, peer: NodeInfo) -> None:
+        if self._has_policies:
+            if self.breakers is not None:
+                self.breakers.begin(peer, trio.current_time())
+            if self.limiter is not None:
+                self.limiter.take(peer)
+        active, node_id = self._active, peer.id
+        active[node_id] = active.get(node_id, 0) + 1
+
+    def _end(self, peer: NodeInfo, error: StatusError | None) -> None:
+        active, node_id = self._active, peer.id
+        counts = self._counts.get(node_id) or self._count_for(node_id)
+        if error is None:
+            counts.done += 1
+        elif not isinstance(error, Incompatible):
+            counts.failed += 1
+        left = active[node_id] - 1
+        if left:
+            active[node_id] = left
+        else:
+            del active[node_id]
+        if self._has_policies:
+            if self.breakers is not None:
+                self.breakers.end(peer, verdict_on(error), trio.current_time())
+            if self.limiter is not None:
+                self.limiter.give_back(peer)
+
+    def _count_for(self, node_id: str) -> _Counts:
+        """Start counting for a node; at the limit, drop the oldest entry that has no active call."""
+        if len(self._counts) >= _MAX_COUNTED_NODES:
+            idle = next((counted for counted in self._counts if counted not in self._active), None)
+            if idle is not None:
+                del self._counts[idle]
+        counts = self._counts[node_id] = _Counts()
+        return counts
+
+    # --- choosing
+
+    def choose_among(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> NodeInfo:
+        """Return the node that the balancing strategy prefers."""
+        return nodes[0] if len(nodes) == 1 else self._balancing.select(self.view_of(nodes, key))
+
+    def view_of(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> WorkerView:
+        """Return what a balancing strategy may know about these nodes."""
+        host = self._host
+        loads = host.endpoint.board.loads(self._registry.crowded, trio.current_time())
+        return WorkerView(nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads)
+
+    def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
+        if target.node is not None or self._compatibility.known:
+            nodes = self._matching(target, body)
+        else:
+            nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
+        if target.node is not None:
+            return next(iter(self._with_capacity(nodes)), None)
+        if self.breakers is not None:
+            nodes = self.breakers.candidates(nodes, trio.current_time())
+        if self.limiter is not None:
+            nodes = self.limiter.free(nodes)
+        if state is not None:
+            nodes = state.candidates(nodes)
+        if self._endpoint.redialling.unreachable:
+            avoids = self._endpoint.avoids
+            nodes = tuple([node for node in nodes if not avoids(node.address, node.name)]) or nodes
+        return self.choose_among(nodes, target.key) if nodes else None
+
+    def _with_capacity(self, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
+        return nodes if self.limiter is None else self.limiter.free(nodes)
+
+    def compatible(self, target: Target, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
+        """Return those of the nodes whose version is compatible, as far as is known."""
+        return self._compatibility.fitting(target.contracted, n_arguments, nodes)
+
+    def usable(self, target: Target, n_arguments: int) -> tuple[NodeInfo, ...]:
+        """Return the matching workers whose version is compatible, as far as is known."""
+        snapshot, (service, _) = self._registry.snapshot(), target.name
+        nodes = self._compatibility.fitting(target.contracted, n_arguments, snapshot.workers(service, target.where))
+        if nodes or target.contracted not in self._compatibility.known:
+            return nodes
+        # The other workers are alive, but this call can only go to one that is slow or suspected.
+        return best_of(
+            self._compatibility.fitting(target.contracted, n_arguments, snapshot.all_workers(service, target.where))
+        )
+
+    def _matching(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+        """Return the nodes that may receive a call, whatever their load."""
+        if target.node is None:
+            service, count = target.name[0], count_arguments(body)
+            ready = self._registry.snapshot().ready_workers(service, target.where)
+            compatible = self._compatibility.fitting(target.contracted, count, ready)
+            return compatible or ready_first(self.usable(target, count), service)
+        pinned = self._registry.snapshot().get(target.node)
+        return (pinned,) if pinned is not None and pinned.is_usable else ()
+
+    def _candidates(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+        """Return the matching nodes that currently accept calls."""
+        nodes = self._matching(target, body)
+        if self.breakers is None or target.node is not None:
+            return nodes
+        return self.breakers.candidates(nodes, trio.current_time())
+
+    async def _wait_for_peer(self, target: Target, body: bytes) -> NodeInfo:
+        until = trio.current_time() + target.wait_for_worker
+        node = None
+        while node is None:
+            if self.limiter is not None and self._matching(target, body):  # they are at their limit
+                workers = functools.partial(self._candidates, target, body)
+                group = (target.contracted, count_arguments(body), target.where, target.node)
+                node = await _wait_for_slot(self.limiter, target.full_name, group, workers, self._host.listeners)
+            else:
+                await self._wait_for_workers(target, body, until)
+            node = node or self._select(target, body)
+        return node
+
+    async def _wait_for_workers(self, target: Target, body: bytes, until: float) -> None:
+        """Wait until a worker serves the method, however busy it is. A checkpoint.
+
+        Raises:
+            NoWorkers: there is none at the deadline.
+        """
+        with trio.move_on_at(until):
+            async with self._host.registry.subscribe() as events:
+                while not self._matching(target, body):
+                    if await anext(events, None) is None:
+                        break  # the node has stopped
+                else:
+                    return
+        raise self._no_workers(target, count_arguments(body))
+
+    async def _peer_for_retry(self, target: Target, body: bytes) -> NodeInfo | None:
+        if self.limiter is None or not self._matching(target, body):
+            return await super()._peer_for_retry(target, body)
+        with suppress(NoWorkers, ResourceExhausted):  # the error of the previous attempt says more
+            return await self._wait_for_peer(target, body)
+        return None
+
+    async def _compatible_peer(self, request: Request, peer: NodeInfo, refusal: Incompatible) -> NodeInfo | None:
+        target, body = request.target, request.body
+        here = [node.id for node in self._registry.snapshot().nodes]
+        self._compatibility.learn(target.contracted, peer, refusal.boot_id, refusal.limit, here=here)
+        if target.node is not None:
+            return None
+        return self._select(target, body, request.state) or await self._wait_for_peer(target, body)
+
+    def _no_workers(self, target: Target, n_arguments: int) -> NoWorkers:
+        """Return why a call has no worker: none matches, or none has a compatible version."""
+        if target.node is not None:
+            known = self._host.registry.get(target.node)
+            why = "it is unknown" if known is None else f"its state is {known.state.value}"
+            return NoWorkers(f"cannot call {target.full_name} on node {target.node!r}: {why}")
+        where = f" where {str(target.where)!r}" if str(target.where) else ""
+        nodes = self._registry.snapshot().all_workers(target.name[0], target.where)
+        limits = self._compatibility.limits(target.contracted, n_arguments, nodes)
+        if not limits:
+            return NoWorkers(f"no live node serves {target.name[0]}{where}")
+        message = f"no live node serves a version of {target.full_name}{where} that is compatible with this call"
+        return no_compatible_workers(f"{message}: {explain(limits)}", limits)
+
+
+async def _wait_for_slot(
+    limiter: InFlightLimiter,
+    name: str,
+    group: Hashable,
+    workers: Callable[[], tuple[NodeInfo, ...]],
+    listeners: Listeners,
+) -> NodeInfo | None:
+    """Wait until a worker has a free slot for a call, which must start before its task sleeps again. A checkpoint.
+
+    Args:
+        limiter: the client's limiter.
+        name: the name of the method, for messages.
+        group: identical for all calls that can use the same workers.
+        workers: returns the workers that this call can use.
+        listeners: called when workers join, leave or change.
+
+    Returns:
+        The worker; None if there is no suitable one any more.
+
+    Raises:
+        ResourceExhausted: too many calls are waiting, or this one has waited too long; nothing was sent.
+    """
+    limit, event = limiter.limit, trio.Event()
+    call = WaitingCall(group, workers, event.set)
+    why = f"every worker for {name} has {limit.max_in_flight} calls of this client in flight"
+    if not limiter.wait(call):
+        await trio.lowlevel.checkpoint()
+        raise ResourceExhausted(f"{why}, and {limit.max_waiting} wait already; see LoadLimit", never_ran=True)
+    listeners[limiter.pass_on] = None
+    try:
+        with trio.move_on_after(limit.max_wait):
+            await event.wait()
+    except BaseException:
+        limiter.leave(call)
+        raise
+    else:
+        node = limiter.claim(call)
+    finally:
+        if not limiter.waiting:
+            listeners.pop(limiter.pass_on, None)
+    if node is None and not event.is_set():
+        raise ResourceExhausted(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit", never_ran=True)
+    return node

@@ -1,0 +1,86 @@
+"""The attributes that :class:`ClusterClient` used to inherit from its caller; they still work, with a warning."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import attrs
+
+from rpcnet.errors import StatusError
+
+from .attempt import Attempt
+from .caller import Caller
+from .targets import Peer, Target
+
+# ruff: noqa: SLF001 - these were methods of the caller
+
+_OF_THE_CALLER = frozenset(
+    {"call", "close", "deadline", "explain", "middleware", "open", "send_all", "send_requests", "thread", "unary"}
+)
+
+
+def former_attribute(client: Any, name: str) -> object:
+    """Return a former attribute of a client, and warn.
+
+    Raises:
+        AttributeError: clients never had it.
+    """
+    if name not in _OF_THE_CALLER and (name.startswith("_") or name not in vars(_FormerMethods)):
+        raise AttributeError(f"{type(client).__name__!r} object has no attribute {name!r}", name=name, obj=client)
+    advice = (
+        "a client ends with the block that opened it" if name == "close" else "call the methods of client.stub(...)"
+    )
+    warnings.warn(f"ClusterClient.{name} is internal and will be removed: {advice}", DeprecationWarning, stacklevel=3)
+    return getattr(client._caller if name in _OF_THE_CALLER else _FormerMethods(client._caller), name)
+
+
+@attrs.frozen
+class _FormerMethods:
+    """The steps of a unary call as they were before ``start_attempt`` and ``finish`` replaced them."""
+
+    _caller: Caller[Any]
+
+    def send_now(self, target: Target, body: bytes) -> Coroutine[Any, Any, object]:
+        return self._caller.call_encoded(target, body)
+
+    def choose(self, target: Target, body: bytes) -> Peer | None:
+        peer: Peer | None = self._caller._select(target, body)
+        self._caller._calls += peer is not None
+        return peer
+
+    async def call_on(self, target: Target, peer: Peer, body: bytes, deadline: float) -> object:
+        return await self._caller.finish(self._caller.start_attempt(target, body, deadline, peer=peer))
+
+    def begin(
+        self, target: Target, peer: Peer, body: bytes, deadline: float, on_end: Callable[[Any], None], *, about: object
+    ) -> Attempt[Any] | None:
+        attempt = self._caller.start_attempt(target, body, deadline, on_end, peer=peer)
+        if not attempt.is_in_flight:
+            attempt.cancel()
+            return None
+        vars(attempt)["about"] = about
+        return attempt
+
+    def finish(self, call: Attempt[Any]) -> None:
+        """Do nothing, because an attempt counts its own end."""
+
+    def give_up(self, call: Attempt[Any], deadline: float) -> None:
+        call.cancel()
+
+    def end_failed(
+        self, target: Target, sent: Attempt[Any], error: BaseException
+    ) -> Coroutine[Any, Any, object] | None:
+        sent.cancel()
+        return (
+            self.retry(target, sent.peer, error, sent.body, sent.deadline) if isinstance(error, StatusError) else None
+        )
+
+    async def retry(
+        self, target: Target, peer: Peer | None, error: StatusError, body: bytes, deadline: float
+    ) -> object:
+        failed: Attempt[Any] = Attempt(target, body, deadline)
+        failed.peer = peer
+        failed.fail(error)
+        return await self._caller.finish(failed)
