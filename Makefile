@@ -38,7 +38,7 @@ test: prepare ## Run all tests except the slow ones
 # Without the native engine, the file that uses it does not count.
 NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
-test-all: prepare ## Run all tests; with COVERAGE=1, also check the coverage
+test-all: prepare $(VENV)/.installed-interop ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase
 	$(BIN)/python -m coverage run -m pytest -n 2 --dist worksteal tests/core $(ARGS)
@@ -179,6 +179,10 @@ $(VENV)/.installed: pyproject.toml $(CONSTRAINTS) | $(BIN)/pip
 
 $(VENV)/.installed-bench: $(VENV)/.installed
 	$(INSTALL) '.[dev,bench]'
+	@touch $@
+
+$(VENV)/.installed-interop: $(VENV)/.installed
+	$(INSTALL) '.[dev,interop]'
 	@touch $@
 
 $(VENV)/.installed-docs: $(VENV)/.installed

@@ -27,6 +27,7 @@ nav:
       - resilience.md
       - without-a-cluster.md
       - asyncio.md
+      - gateway.md
       - testing.md
   - Clusters:
       - membership.md

@@ -35,7 +35,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rpcnet._core.contracts.durations import duration_text, read_duration
-from rpcnet._core.contracts.schema import MethodDescription, TypeDescription, every_type
+from rpcnet._core.contracts.schema import ABSENT, MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side
 from rpcnet._services.arrays import ELEMENTS, is_array
 from rpcnet._services.fields import UNSET_KEY
@@ -121,8 +121,9 @@ class Values:
 
     Args:
         method: the node's description of the method.
-        for_programs: whether programs write and read the JSON. The elements of float arrays are then rounded, because
-            most languages only have 64-bit floats, and fields that the description lacks are left out of results.
+        for_programs: whether programs write and read the JSON. Some languages only have 64-bit floats, so ``2.0`` is an
+            int then, and the elements of float arrays are rounded. Objects in results have exactly the described
+            fields.
     """
 
     def __init__(self, method: MethodDescription, *, for_programs: bool = False) -> None:
@@ -189,6 +190,8 @@ class Values:
                 }
             case "union":
                 return self._union_from_json(value, kind)
+            case "int" if self._for_programs and _is_whole(value):
+                return int(value)
             case "str" if kind.format == "array":
                 return _array(value, kind, rounds=self._for_programs)
             case "class":
@@ -302,16 +305,23 @@ class Values:
                     for key, item in value.items()
                 }
             case "class":
-                types = {field.name: field.type for field in self._side.named(kind).fields}
-                return {
-                    _key_text(plain(name)): self.to_json(item, types.get(name, _ANY))
-                    for name, item in value.items()
-                    if name in types or not (self._for_programs or name == UNSET_KEY)
-                }
+                return self._class_to_json(value, kind)
             case "union":
                 return self._union_to_json(value, kind)
             case _:
                 return plain(value)
+
+    def _class_to_json(self, value: dict[Any, Any], kind: TypeDescription) -> dict[str, Any]:
+        fields = self._side.named(kind).fields
+        if self._for_programs:  # a pydantic model omits the defaults of fields that were never set
+            present = ((field, value.get(field.name, field.default)) for field in fields)
+            return {field.name: self.to_json(item, field.type) for field, item in present if item is not ABSENT}
+        types = {field.name: field.type for field in fields}
+        return {
+            _key_text(plain(name)): self.to_json(item, types.get(name, _ANY))
+            for name, item in value.items()
+            if name != UNSET_KEY
+        }
 
     def _union_to_json(self, value: Any, kind: TypeDescription) -> Any:
         if kind.tags:
@@ -356,8 +366,9 @@ def _key_text(key: Any) -> str:
 
 
 def _got(value: Any) -> str:
-    word = {dict: "an object", list: "a list"}.get(type(value))
-    return word or (str(value) if isinstance(value, decimal.Decimal) else json.dumps(value, default=str))[:60]
+    if isinstance(value, (dict, list)):
+        return "an object" if isinstance(value, dict) else "a list"
+    return (str(value) if isinstance(value, decimal.Decimal) else json.dumps(value, default=str))[:60]
 
 
 def _misfit(value: Any, kind: TypeDescription) -> Misfit:
@@ -368,6 +379,11 @@ def _of_type(wanted: type, value: Any, kind: TypeDescription) -> Any:
     if type(value) is not wanted:
         raise _misfit(value, kind)
     return value
+
+
+def _is_whole(value: Any) -> bool:
+    """Return whether a number with a point or an exponent is an integer that a float holds exactly."""
+    return isinstance(value, decimal.Decimal) and -(1 << 53) <= value <= 1 << 53 and value == int(value)
 
 
 def _float(value: Any, kind: TypeDescription) -> float:

@@ -28,6 +28,7 @@ SUMMARIES = {
     "query": "Ask all nodes a question and print the answers.",
     "call": "Call a method of a service.",
     "schema": "Show services, methods and their types.",
+    "gateway": "Offer services over HTTP, with JSON and OpenAPI.",
     "ping": "Check whether a node is healthy.",
     "rtt": "Measure the round-trip time between two nodes.",
     "bench": "Measure how many calls a method answers per second.",

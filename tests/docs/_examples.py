@@ -19,7 +19,7 @@ The rules of this file, which is what an author of a document has to know:
 * Processes and shells run in a directory that the section has for itself, with a secret in ``RPCNET_SECRET``. The port
   7946 of loopback, or 7000 where a section uses that, stands for one that is free. The first node that does not say
   where it listens does so there, and is asked by commands that do not say whom; by ``call`` and ``schema`` also for
-  the others.
+  the others. The TCP port 8080 of loopback also stands for a free one, and ``rpcnet gateway`` goes on running too.
 * Other blocks are for reading only.
 """
 
@@ -51,10 +51,11 @@ _FENCE = re.compile(r"^```(\w*)$")
 _CELL_END = re.compile(r"(?<!\\)\|")
 _FILE = re.compile(r"# (\w+\.py)$")
 _PROGRAM = re.compile(r"\b(trio|asyncio)\.run\(")
-_SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard")
+_SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway")
 _OF_CLUSTERS = {"call", "schema"}
 """Commands that ask any node of a cluster."""
 _USUAL = "127.0.0.1:7946"
+_HTTP = "127.0.0.1:8080"
 _PORTS = (_USUAL, "127.0.0.1:7000")
 _PATIENCE = 300
 """Seconds after which a process has failed; nothing takes that long, not even on a machine that does much else."""
@@ -151,6 +152,7 @@ class Player:
         """What stands in ``RPCNET_SECRET``."""
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self._port = f"127.0.0.1:{_free_port()}"
+        self._http = f"127.0.0.1:{_free_port(socket.SOCK_STREAM)}"
         text = "".join(example.text + example.output for example in section.examples)
         self._shown = next((port for port in _PORTS if port in text), _USUAL)
         self._environment = {**os.environ, "PATH": path, "RPCNET_SECRET": self.secret}
@@ -205,7 +207,7 @@ class Player:
         return printed.getvalue()
 
     def _shell(self, text: str) -> str:
-        text = text.replace(self._shown, self._port)
+        text = text.replace(self._shown, self._port).replace(_HTTP, self._http)
         words = {line.split()[1] for line in text.splitlines() if line.startswith("rpcnet ")}
         self._whom = "RPCNET_SEEDS" if words and words <= _OF_CLUSTERS else "RPCNET_NODE"
         commands = plain_commands(text)
@@ -213,10 +215,11 @@ class Player:
             if commands:
                 return "".join(self._finish(self._fork(words)) for words in commands)
             return self._finish(self._start("bash", "-e", "-o", "pipefail", "-c", text))
-        process = self._fork(commands[0]) if commands else self._start("bash", "-c", f"exec {text}")
+        may_fork = commands and not text.startswith("rpcnet gateway")  # it needs asyncio without trio-asyncio
+        process = self._fork(commands[0]) if may_fork else self._start("bash", "-c", f"exec {text}")
         self._serving.append(process)
         assert process.stdout is not None
-        return process.stdout.readline().replace(self._port, self._shown)
+        return process.stdout.readline().replace(self._port, self._shown).replace(self._http, _HTTP)
 
     def _fork(self, words: list[str]) -> Forked:
         return Forked(words, self._directory, self._variables)
@@ -253,8 +256,8 @@ def _restore(loggers: dict[str, tuple[bool, list[logging.Handler]]]) -> None:
         logging.getLogger(name).propagate, logging.getLogger(name).handlers = loggers.get(name, (True, []))
 
 
-def _free_port() -> int:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as found:
+def _free_port(kind: int = socket.SOCK_DGRAM) -> int:
+    with socket.socket(socket.AF_INET, kind) as found:
         found.bind(("127.0.0.1", 0))
         port: int = found.getsockname()[1]
         return port

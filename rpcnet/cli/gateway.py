@@ -1,0 +1,137 @@
+"""``rpcnet gateway``: offer services of a cluster over HTTP."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Annotated
+
+import attrs
+import typer
+
+import rpcnet
+from rpcnet._core.addresses import check_setting, is_loopback, parse_address
+from rpcnet._net.variables import read_variable
+
+from ._options import (
+    LOCAL,
+    SEED_VARIABLES,
+    AuthorityOption,
+    CertificateOption,
+    KeyOption,
+    security_of,
+    sharing,
+    split_seeds,
+)
+from ._outcomes import report_error
+
+__all__ = ["gateway"]
+
+TOKEN_VARIABLE = "RPCNET_GATEWAY_TOKEN"  # noqa: S105 - the name of the variable
+
+
+def _repeatable(name: str, metavar: str, text: str) -> object:
+    return typer.Option(name, metavar=metavar, help=f"{text}; repeatable.", show_default=False)
+
+
+def _limit(name: str, metavar: str, text: str) -> object:
+    return typer.Option(name, metavar=metavar, help=text)
+
+
+@attrs.frozen(kw_only=True)
+class _Options:
+    bind: Annotated[
+        str, typer.Option("--bind", metavar="HOST:PORT", help="The address for HTTP; port 0 picks a free one.")
+    ] = "127.0.0.1:8080"
+    seeds: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A node; repeatable."
+        ),
+    ] = None
+    no_token: Annotated[
+        bool, typer.Option("--no-token", help="Serve other machines without a token, as behind a proxy.")
+    ] = False
+    origins: Annotated[list[str] | None, _repeatable("--allow-origin", "URL", "A web page that may call")] = None
+    hosts: Annotated[
+        list[str] | None, _repeatable("--allow-host", "NAME", "A host name of a gateway without a token")
+    ] = None
+    headers: Annotated[
+        list[str] | None, _repeatable("--forward-header", "NAME", "A header that handlers get as metadata")
+    ] = None
+    tls_cert: Annotated[Path | None, typer.Option(metavar="FILE", help="The certificate for HTTPS.")] = None
+    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Its private key.")] = None
+    max_body_bytes: Annotated[int, _limit("--max-body-bytes", "N", "The size of a JSON body.")] = 1 << 20
+    max_upload_bytes: Annotated[int, _limit("--max-upload-bytes", "N", "The size of a stream of requests.")] = 1 << 30
+    max_depth: Annotated[int, _limit("--max-depth", "N", "How deep JSON may nest.")] = 32
+    max_requests: Annotated[int, _limit("--max-requests", "N", "How many requests may be in progress.")] = 1024
+    timeout: Annotated[float, _limit("--timeout", "SECONDS", "The time for a call without streams.")] = 60.0
+    stream_timeout: Annotated[float, _limit("--stream-timeout", "SECONDS", "The time for one with streams.")] = 3600.0
+    drain_timeout: Annotated[
+        int, typer.Option(metavar="SECONDS", min=1, help="The time that running requests get after SIGTERM.")
+    ] = 10
+    ca: AuthorityOption = None
+    cert: CertificateOption = None
+    key: KeyOption = None
+
+
+@sharing(_Options)
+def gateway(
+    options: _Options,
+    *,
+    expose: Annotated[list[str], _repeatable("--expose", "SERVICE[.METHOD]", "What can be called")],
+) -> None:
+    """Offer services of a cluster over HTTP, until Ctrl-C.
+
+    Each method is POST /Service/method, with its arguments as a JSON object. GET /openapi.json describes them all. The
+    gateway needs no code of the services, and only offers what --expose lists.
+
+    If RPCNET_GATEWAY_TOKEN is set, every request needs the header 'Authorization: Bearer TOKEN'. An address that other
+    machines can reach requires that variable, or --no-token.
+
+    The secret is read from RPCNET_SECRET, or from the user's file.
+    """
+    try:
+        from rpcnet.ext.gateway import Gateway, GatewayLimits  # noqa: PLC0415 - an extra
+        from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
+    except ModuleNotFoundError as error:
+        raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette uvicorn") from None
+    application = Gateway(
+        expose,
+        token=_token(options),
+        no_token=options.no_token,
+        origins=options.origins or (),
+        hosts=options.hosts or (),
+        headers=options.headers or (),
+        limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
+    )
+    server = GatewayServer(application, options.bind, _tls(options), options.drain_timeout)
+    security = security_of(options.ca, options.cert, options.key)
+
+    def started(url: str) -> None:
+        logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+        typer.echo(f"{url} offers {', '.join(expose)}")
+
+    try:
+        code = server.run(split_seeds(options.seeds) or (LOCAL,), security, started)
+    except rpcnet.RpcNetError as error:
+        code = report_error(error, as_json=False)
+    raise typer.Exit(code)
+
+
+def _token(options: _Options) -> str | None:
+    check_setting("--bind", options.bind, is_dialled=False)
+    token = read_variable(TOKEN_VARIABLE)
+    if token is None and not options.no_token and not is_loopback(parse_address(options.bind)[0]):
+        raise rpcnet.ConfigError(
+            f"--bind {options.bind}: other machines can reach this address: set {TOKEN_VARIABLE}, or pass --no-token"
+        )
+    return token
+
+
+def _tls(options: _Options) -> tuple[Path, Path] | None:
+    if options.tls_cert is not None and options.tls_key is not None:
+        return options.tls_cert, options.tls_key
+    if (options.tls_cert, options.tls_key) != (None, None):
+        raise rpcnet.ConfigError("--tls-cert and --tls-key belong together: name both, or neither")
+    return None

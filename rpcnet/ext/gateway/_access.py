@@ -1,0 +1,136 @@
+"""Decides who may use a gateway, before a request is read.
+
+The rules of this file:
+
+* With a token, every request needs it, except the preflight of a browser. It is compared in constant time, and only
+  read from the ``Authorization`` header, which browsers never add by themselves.
+* Without a token, only this machine may connect, unless the gateway is explicitly open to everyone.
+* Without a token, the request must name an IP address, ``localhost`` or a listed host. Otherwise a web page could
+  reach the gateway through its own name, by pointing that name here (DNS rebinding).
+* A request from a web page of another origin is rejected unless that origin is listed. The content types are a second
+  defence: a form cannot send them, and a script needs a preflight for them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import ipaddress
+import re
+from collections.abc import Iterable, Sequence
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.middleware.cors import CORSMiddleware
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from rpcnet._core.addresses import is_literal
+from rpcnet.errors import ConfigError, Status
+
+from ._errors import HttpError
+
+_TOKEN = re.compile(r"[!-~]{16,}")
+_NAME = r"[a-z0-9_.-]+"
+_HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
+_ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{_HOST.pattern}")
+_PROTOCOL_HEADERS = ("authorization", "content-encoding", "connect-protocol-version", "connect-timeout-ms")
+_RESPONSE_HEADERS = {
+    "cache-control": "no-store",
+    "content-security-policy": "default-src 'none'; frame-ancestors 'none'; sandbox",
+    "x-content-type-options": "nosniff",
+}
+
+
+def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: str) -> tuple[str, ...]:
+    """Return the strings of a setting in lower case.
+
+    Raises:
+        ConfigError: one of them does not match the pattern.
+    """
+    if isinstance(values, str):
+        raise ConfigError(f"{setting} = {values!r}: must be a list of strings")
+    found = tuple(values)
+    for value in found:
+        if not (isinstance(value, str) and pattern.fullmatch(value.lower())):  # type: ignore[redundant-expr]
+            raise ConfigError(f"{setting} {value!r}: {rule}")
+    return tuple(value.lower() for value in found)
+
+
+class Guard:
+    """Passes the permitted requests on to an application. The arguments are those of ``Gateway``."""
+
+    def __init__(
+        self,
+        app: ASGIApp,
+        *,
+        token: str | None,
+        no_token: bool,
+        origins: Iterable[str],
+        hosts: Iterable[str],
+        headers: Sequence[str],
+    ) -> None:
+        if token is not None and not (isinstance(token, str) and _TOKEN.fullmatch(token)):  # type: ignore[redundant-expr]
+            raise ConfigError("the token must have at least 16 printable ASCII characters, and no spaces")
+        if token is not None and no_token:
+            raise ConfigError("the gateway has a token, but is also told to have none")
+        if token is not None and "authorization" in headers:
+            raise ConfigError("header 'authorization': it contains the gateway's token, which services must not get")
+        self._app = app
+        self._digest = None if token is None else _digest(token)
+        self._is_open = no_token
+        self._origins = listed("origin", origins, _ORIGIN, "write it as browsers do, such as https://app.example.com")
+        self._hosts = listed("host", hosts, re.compile(_NAME), "must be a name without a port, such as api.example.com")
+        self._next: ASGIApp = self._authenticate
+        if self._origins:
+            allowed = (*_PROTOCOL_HEADERS, *headers)
+            self._next = CORSMiddleware(self._next, self._origins, ("GET", "POST"), allowed)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer an HTTP request."""
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message).update(_RESPONSE_HEADERS)
+            await send(message)
+
+        error = self._check_source(scope)
+        await (self._next if error is None else error.response())(scope, receive, send_with_headers)
+
+    def _check_source(self, scope: Scope) -> HttpError | None:
+        headers = Headers(scope=scope)
+        host = ",".join(headers.getlist("host")).lower()
+        if self._digest is None:
+            if not self._is_open and not _is_local(scope.get("client")):
+                return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
+            if not self._is_own_name(host):
+                return HttpError(Status.PERMISSION_DENIED, "the Host header names a host that is not listed")
+        for origin in headers.getlist("origin"):
+            if origin not in self._origins and origin not in (f"http://{host}", f"https://{host}"):
+                return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
+        return None
+
+    def _is_own_name(self, host: str) -> bool:
+        found = _HOST.fullmatch(host)
+        name = "" if found is None else found[1] or found[2]
+        return name == "localhost" or name in self._hosts or is_literal(name)
+
+    async def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> None:
+        app = self._app
+        if self._digest is not None:
+            scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+            if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
+                challenge = {"www-authenticate": "Bearer"}
+                app = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge).response()
+        await app(scope, receive, send)
+
+
+def _digest(token: str) -> bytes:
+    """Hash a token, so that the time of a comparison does not reveal its length."""
+    return hashlib.sha256(token.encode()).digest()
+
+
+def _is_local(client: Sequence[str] | None) -> bool:
+    try:
+        address = ipaddress.ip_address(client[0] if client else "")
+    except ValueError:
+        return False
+    return (getattr(address, "ipv4_mapped", None) or address).is_loopback

@@ -1,0 +1,221 @@
+"""The exposed methods, as the workers of the cluster describe them.
+
+The rules of this file:
+
+* A name that is not exposed is never looked up, and only exposed methods get a stub.
+* Each worker process is asked once for each exposed service, in the background, after the first request that sees it.
+* During an upgrade a method has several versions. The highest version number comes first, then the latest to appear.
+* A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import attrs
+
+import rpcnet
+import rpcnet.ext.asyncio
+from rpcnet._core.contracts.contracts import described_service
+from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._json.descriptions import Unreadable, read_service
+from rpcnet._json.values import Values
+from rpcnet.service import BUILTIN_PREFIX, Shape
+
+from ._errors import declared_error, log
+
+_AT_ONCE = 16
+"""The number of workers to ask concurrently."""
+_DESCRIBE_TIMEOUT = 10.0
+_RETRY_INTERVAL = 2.0
+
+
+class Exposure:
+    """The services and methods that a gateway offers.
+
+    Raises:
+        ConfigError: there is no name, or one is malformed or belongs to a built-in service.
+    """
+
+    def __init__(self, names: Iterable[str]) -> None:
+        if isinstance(names, str):
+            raise rpcnet.ConfigError(f"expose = {names!r}: must be a list of names")
+        self._names = frozenset(map(_checked_name, names))
+        if not self._names:
+            raise rpcnet.ConfigError("expose: name at least one service or method")
+        self.services = frozenset(name.partition(".")[0] for name in self._names)
+
+    def includes(self, service: str, method: str) -> bool:
+        """Return whether a method is exposed."""
+        return service in self.services and (service in self._names or f"{service}.{method}" in self._names)
+
+
+def _checked_name(name: object) -> str:
+    if isinstance(name, str) and name.startswith(BUILTIN_PREFIX):
+        raise rpcnet.ConfigError(f"expose {name!r}: built-in services cannot be exposed")
+    if not isinstance(name, str) or not all(part.isidentifier() for part in name.split(".", 1)):
+        raise rpcnet.ConfigError(f"expose {name!r}: write 'Service' or 'Service.method'")
+    return name
+
+
+class Method:
+    """One version of an exposed method."""
+
+    def __init__(self, cluster: rpcnet.ClusterClient, description: MethodDescription, data: Mapping[str, Any]) -> None:
+        self.description = description
+        self.shape = Shape(description.shape)
+        self.values = Values(description, for_programs=True)
+        self._cluster = cluster
+        self._contract = described_service(data)
+        self._without_metadata = self._function({})
+
+    def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
+        """Return the method of a stub that sends this metadata."""
+        return self._function(metadata) if metadata else self._without_metadata
+
+    def _function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
+        stub: object = self._cluster.stub(self._contract, metadata=metadata)
+        function: Callable[..., Any] = getattr(stub, self.description.name)
+        return function
+
+    def explained(self, error: rpcnet.ApplicationError) -> Exception:
+        """Return a declared error for the client."""
+        declared = self.description.errors[type(error).__name__].fields
+        fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
+        return declared_error(error, self.description.service, fields)
+
+
+@attrs.frozen(eq=False)
+class _Version:
+    """One version of a service."""
+
+    description: Mapping[str, Any]
+    rank: tuple[int, int]
+    """Its version number, and the order of appearance."""
+    methods: Mapping[str, Method]
+    """The exposed methods."""
+
+
+class _Worker(NamedTuple):
+    service: str
+    node_id: str
+    boot_id: int
+
+
+class Catalog:
+    """Follows the descriptions of the exposed services."""
+
+    def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure) -> None:
+        self._cluster = cluster
+        self._registry = cluster.registry
+        self._exposure = exposure
+        self._nodes: tuple[rpcnet.NodeInfo, ...] = ()
+        self._described: dict[_Worker, _Version] = {}
+        self._asking: dict[_Worker, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._retry_at: dict[_Worker, float] = {}
+        self._versions: dict[str, list[_Version]] = {}
+        self._current: set[str] = set()
+        """The services whose versions are those of running workers."""
+        self._slots = asyncio.Semaphore(_AT_ONCE)
+        self._appearances = itertools.count()
+        self._is_closed = False
+
+    async def versions(self, service: str, method: str, *, complete: bool = False) -> list[Method]:
+        """Return the versions of a method, the newest first; none if it does not exist.
+
+        Args:
+            service: the name of an exposed service.
+            method: the name of the method.
+            complete: whether to wait for new workers even if some versions are known.
+
+        Raises:
+            NoWorkers: no worker has ever described the service.
+        """
+        self._refresh()
+        while (complete or service not in self._current) and (tasks := self._tasks_for(service)):
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if service not in self._versions:
+            raise rpcnet.NoWorkers(f"no worker has described {service}")
+        return [version.methods[method] for version in self._versions[service] if method in version.methods]
+
+    async def newest(self) -> list[MethodDescription]:
+        """Return the newest version of every exposed method, sorted by name."""
+        self._refresh()
+        if self._asking:
+            await asyncio.wait(self._asking.values())
+        found = {
+            method.description.full_name: method.description
+            for versions in self._versions.values()
+            for version in reversed(versions)
+            for method in version.methods.values()
+        }
+        return [found[name] for name in sorted(found)]
+
+    async def aclose(self) -> None:
+        """Stop asking workers."""
+        self._is_closed = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _tasks_for(self, service: str) -> list[asyncio.Task[None]]:
+        return [task for worker, task in self._asking.items() if worker.service == service and not task.done()]
+
+    def _refresh(self) -> None:
+        """Forget the workers that are gone, and start asking the new ones."""
+        nodes, now = self._registry.nodes(), asyncio.get_running_loop().time()
+        if self._is_closed or (nodes is self._nodes and min(self._retry_at.values(), default=now + 1) > now):
+            return
+        self._nodes = nodes
+        workers = {
+            _Worker(service, node.id, node.boot_id)
+            for node in nodes
+            for service in node.services
+            if node.is_usable and service in self._exposure.services
+        }
+        self._described = {worker: found for worker, found in self._described.items() if worker in workers}
+        self._retry_at = {worker: at for worker, at in self._retry_at.items() if worker in workers and at > now}
+        for worker in self._asking.keys() - workers:
+            self._asking.pop(worker).cancel()
+        for worker in workers.difference(self._described, self._asking, self._retry_at):
+            task = self._asking[worker] = asyncio.create_task(self._ask(worker))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        self._sort_versions()
+
+    async def _ask(self, worker: _Worker) -> None:
+        try:
+            async with self._slots, rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
+                description = await self._cluster.stub(rpcnet.Reflection, node=worker.node_id).describe(worker.service)
+            self._described[worker] = self._version(worker.service, description)
+        except Exception as error:  # noqa: BLE001 - one worker must not stop the gateway
+            log.warning("node %s has not described %s: %r", worker.node_id, worker.service, error)
+            self._retry_at[worker] = asyncio.get_running_loop().time() + _RETRY_INTERVAL
+        self._asking.pop(worker, None)
+        self._sort_versions()
+
+    def _version(self, name: str, description: Mapping[str, Any]) -> _Version:
+        for known in self._versions.get(name, ()):
+            if known.description == description:
+                return known
+        service = read_service(description)
+        if service.name != name or any(method.service != name for method in service.methods.values()):
+            raise Unreadable(f"the node was asked for {name}, but describes another service")
+        methods = {
+            method: Method(self._cluster, found, description["methods"][method])
+            for method, found in service.methods.items()
+            if self._exposure.includes(name, method)
+        }
+        return _Version(description, (service.version, next(self._appearances)), methods)
+
+    def _sort_versions(self) -> None:
+        running: dict[str, set[_Version]] = {}
+        for worker, version in self._described.items():
+            running.setdefault(worker.service, set()).add(version)
+        self._current = set(running)
+        for service, versions in running.items():
+            self._versions[service] = sorted(versions, key=lambda version: version.rank, reverse=True)

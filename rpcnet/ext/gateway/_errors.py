@@ -1,0 +1,130 @@
+"""Errors as HTTP clients see them, in the format of the Connect protocol.
+
+The rules of this file:
+
+* A client gets the message of an error only if it is about the request: a declared error, or a status in ``_PUBLIC``
+  that the called service raised itself. Other messages may name nodes, addresses, selectors or other services, so they
+  go to the log, and the client gets a fixed text.
+* Tracebacks and the path of an error never reach a client. The call id does: it is only a reference to a node's log.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from starlette.responses import Response
+
+from rpcnet._json.misfit import Misfit
+from rpcnet.errors import NodeCrashed, NoWorkers, RpcNetError, Status, StatusError
+
+log = logging.getLogger("rpcnet.gateway")
+
+HTTP_STATUS = {
+    Status.CANCELLED: 499,
+    Status.UNKNOWN: 500,
+    Status.INVALID_ARGUMENT: 400,
+    Status.DEADLINE_EXCEEDED: 504,
+    Status.NOT_FOUND: 404,
+    Status.ALREADY_EXISTS: 409,
+    Status.PERMISSION_DENIED: 403,
+    Status.RESOURCE_EXHAUSTED: 429,
+    Status.FAILED_PRECONDITION: 400,
+    Status.ABORTED: 409,
+    Status.OUT_OF_RANGE: 400,
+    Status.UNIMPLEMENTED: 501,
+    Status.INTERNAL: 500,
+    Status.UNAVAILABLE: 503,
+    Status.DATA_LOSS: 500,
+    Status.UNAUTHENTICATED: 401,
+}
+"""As in the Connect protocol."""
+_PUBLIC = (
+    *(Status.INVALID_ARGUMENT, Status.NOT_FOUND, Status.ALREADY_EXISTS),
+    *(Status.FAILED_PRECONDITION, Status.ABORTED, Status.OUT_OF_RANGE),
+)
+_TEXTS = {
+    Status.CANCELLED: "the call was cancelled",
+    Status.DEADLINE_EXCEEDED: "the deadline has passed",
+    Status.RESOURCE_EXHAUSTED: "a limit of the service was reached",
+    Status.UNAVAILABLE: "the service is unavailable",
+    Status.INTERNAL: "internal error",
+}
+_MAX_MESSAGE_CHARS = 2000
+
+
+def to_json_bytes(data: Any) -> bytes:
+    """Return data as JSON on one line. It is ASCII, so that no character can end a line of a server-sent event."""
+    return _ENCODER.encode(data).encode()
+
+
+_ENCODER = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
+
+
+def code_of(status: Status) -> str:
+    """Return the name of a status in the Connect protocol."""
+    return "canceled" if status is Status.CANCELLED else status.name.lower()
+
+
+class HttpError(Exception):
+    """An error whose whole content may be shown to the client.
+
+    Args:
+        status: determines the code in the body.
+        message: what happened.
+        http_status: the status of the response, if HTTP has a more exact one than that of the code.
+        headers: more headers of the response.
+        details: the details of the Connect protocol.
+    """
+
+    def __init__(
+        self,
+        status: Status,
+        message: str,
+        http_status: int | None = None,
+        headers: Mapping[str, str] | None = None,
+        details: Sequence[Mapping[str, Any]] = (),
+    ) -> None:
+        super().__init__(message)
+        self._http_status = http_status or HTTP_STATUS[status]
+        self._headers = headers
+        data = {"code": code_of(status), "message": message[:_MAX_MESSAGE_CHARS]}
+        self.body = to_json_bytes({**data, "details": details} if details else data)
+
+    def response(self) -> Response:
+        """Return the error as a response."""
+        return Response(self.body, self._http_status, self._headers, "application/json")
+
+
+def declared_error(error: StatusError, service: str, fields: Mapping[str, Any]) -> HttpError:
+    """Return an error that the method declares, with its fields as a detail."""
+    name = type(error).__name__
+    value = base64.b64encode(to_json_bytes(fields)).decode().rstrip("=")
+    detail = {"type": f"{service}.{name}", "value": value, "debug": fields}
+    return HttpError(error.status, error.message, details=[detail])
+
+
+def public_error(error: Exception, path: str) -> HttpError:
+    """Return what a client may know of an error, and log the rest."""
+    match error:
+        case HttpError():
+            return error
+        case Misfit():
+            return HttpError(Status.INVALID_ARGUMENT, str(error))
+        case NoWorkers() | NodeCrashed():
+            status = Status.UNAVAILABLE
+        case StatusError():
+            status = error.status
+            if status in _PUBLIC and len(error.hops) <= 1:
+                return HttpError(status, error.message)
+        case _:
+            status = Status.INTERNAL
+    level = logging.WARNING if HTTP_STATUS[status] >= 500 else logging.INFO
+    traceback = None if isinstance(error, RpcNetError) else error
+    log.log(level, "%r failed with %s: %r", path, type(error).__name__, str(error), exc_info=traceback)
+    text = _TEXTS.get(status, status.name.lower().replace("_", " "))
+    call_id = error.call_id if isinstance(error, StatusError) else None
+    return HttpError(status, f"{text} [call {call_id}]" if call_id else text)

@@ -1,0 +1,138 @@
+"""Writes the results of calls as HTTP responses.
+
+The rules of this file:
+
+* A result is JSON. A stream of bytes is a plain body, and any other stream consists of server-sent events.
+* The response to a stream starts with its first value, so that an early error gets its own HTTP status. Events start
+  after ``HEAD_AFTER`` seconds at the latest, because a subscription may have nothing to say for hours.
+* A client can tell a complete stream from a broken one. The last event is ``end`` or ``error``. A stream of bytes that
+  fails is cut off, without the final chunk of HTTP.
+* The next value is only taken when the server has accepted the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+from starlette.types import Send
+
+from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet.errors import Internal
+from rpcnet.service import Shape
+
+from ._catalog import Method
+from ._errors import HttpError, to_json_bytes
+from ._requests import BYTES, JSON
+
+EVENTS = "text/event-stream"
+HEAD_AFTER = 2.0
+KEEP_ALIVE_INTERVAL = 15.0
+"""Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
+_LAST_WRITE_TIMEOUT = 10.0
+_THREAD_VALUES = 10_000
+"""A result with more values is converted in a thread, so that other requests go on."""
+
+
+class ResponseAborted(Exception):
+    """A response cannot be completed. Raising is how an ASGI application makes its server close the connection."""
+
+
+def response_type(method: MethodDescription) -> str:
+    """Return the content type of the results of a method."""
+    if not Shape(method.shape).streams_results:
+        return JSON
+    return BYTES if method.result.type == "bytes" else EVENTS
+
+
+class OutgoingResponse:
+    """The response to one request."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self.content_type: str | None = None
+        """The type of the response, once it has started."""
+
+    async def send_json(self, body: bytes) -> None:
+        """Send a whole response."""
+        await self._start(JSON, (b"content-length", b"%d" % len(body)))
+        await self._write(body, is_last=True)
+
+    async def send_result(self, method: Method, result: object) -> None:
+        """Send the result of a call."""
+        await self.send_json(await _encode(method, result))
+
+    async def send_stream(self, method: Method, results: AsyncIterator[Any]) -> None:
+        """Send a stream of results."""
+        if response_type(method.description) == EVENTS:
+            await self._send_events(method, results)
+            return
+        async for block in results:
+            if not isinstance(block, bytes):
+                raise Internal(f"{method.description.full_name}: sent {type(block).__name__} in a stream of bytes")
+            await self._start(BYTES)
+            await self._write(block)
+        await self._start(BYTES)
+        await self._write(b"", is_last=True)
+
+    async def send_late_error(self, error: HttpError) -> None:
+        """End a response that has started with an error.
+
+        Raises:
+            ResponseAborted: the response has no place for an error, or the client does not read it.
+        """
+        if self.content_type == EVENTS:
+            try:
+                async with asyncio.timeout(_LAST_WRITE_TIMEOUT):
+                    return await self._write(b"event: error\ndata: %b\n\n" % error.body, is_last=True)
+            except TimeoutError:
+                pass
+        raise ResponseAborted(str(error))
+
+    async def _send_events(self, method: Method, results: AsyncIterator[Any]) -> None:
+        while True:
+            try:
+                async with asyncio.timeout(KEEP_ALIVE_INTERVAL if self.content_type else HEAD_AFTER) as silence:
+                    value = await anext(results)
+            except StopAsyncIteration:
+                break
+            except TimeoutError:
+                if not silence.expired():
+                    raise
+                event = b":\n\n"
+            else:
+                event = b"data: %b\n\n" % await _encode(method, value)
+            await self._start(EVENTS)
+            await self._write(event)
+        await self._start(EVENTS)
+        await self._write(b"event: end\ndata: {}\n\n", is_last=True)
+
+    async def _start(self, content_type: str, header: tuple[bytes, bytes] = (b"x-accel-buffering", b"no")) -> None:
+        """Send the head, once. The default header tells nginx to pass a stream on as it arrives."""
+        if self.content_type is None:
+            self.content_type = content_type
+            headers = [(b"content-type", content_type.encode()), header]
+            await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+
+    async def _write(self, data: bytes, *, is_last: bool = False) -> None:
+        await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
+
+
+async def _encode(method: Method, value: object) -> bytes:
+    def encode() -> bytes:
+        return to_json_bytes(method.values.to_json(value, method.description.result))
+
+    return await asyncio.to_thread(encode) if _is_large(value) else encode()
+
+
+def _is_large(value: object) -> bool:
+    waiting, count = [value], 0
+    while waiting:
+        one = waiting.pop()
+        count += len(one) if isinstance(one, (list, dict)) else getattr(one, "size", 0)  # the size of an array
+        if count > _THREAD_VALUES:
+            return True
+        if isinstance(one, (list, dict)):
+            waiting += one.values() if isinstance(one, dict) else one
+    return False

@@ -1,0 +1,294 @@
+"""``rpcnet gateway`` in a process of its own, with clients and tools that others have written."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+import attrs
+import httpx
+import pytest
+from _store import BLOCK
+from typer.testing import CliRunner
+
+from _stepping import PATIENCE
+from rpcnet.cli.app import app
+from rpcnet.cli.gateway import _Options
+from rpcnet.ext.gateway import GatewayLimits
+
+TOKEN = secrets.token_urlsafe(16)
+AUTHORIZATION = f"Authorization: Bearer {TOKEN}"
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+ENVIRONMENT |= {"RPCNET_SECRET": secrets.token_urlsafe(32), "RPCNET_GATEWAY_TOKEN": TOKEN}
+posix = pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
+slow = pytest.mark.slow
+
+
+def needs_program(name):
+    return pytest.mark.skipif(shutil.which(name) is None, reason=f"{name} is not installed")
+
+
+def needs_module(name):
+    return pytest.mark.skipif(find_spec(name) is None, reason=f"{name} is not installed; it is in the extra 'interop'")
+
+
+@contextmanager
+def started(*arguments: str, prelude: str = "") -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """Run a command, and yield it with its first line."""
+    command = [sys.executable, "-c", f"{prelude}\nfrom rpcnet.__main__ import main; main()", *arguments]
+    here = Path(__file__).parent
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=here, env=ENVIRONMENT, text=True) as process:
+        try:
+            yield process, process.stdout.readline()
+        finally:
+            process.terminate()
+            process.wait(PATIENCE)
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[str]:
+    with started("run", "_store:services", "--bind", "127.0.0.1:0", "--json") as (_, line):
+        yield json.loads(line)["address"]
+
+
+@contextmanager
+def gateway(node: str, *options: str, prelude: str = "") -> Iterator[tuple[subprocess.Popen[str], str]]:
+    exposed = ("--expose", "Types", "--expose", "Store")
+    with started("gateway", "--seed", node, "--bind", "127.0.0.1:0", *exposed, *options, prelude=prelude) as found:
+        yield found[0], found[1].split()[0]
+
+
+@pytest.fixture(scope="module")
+def url(node) -> Iterator[str]:
+    with gateway(node) as (_, url):
+        yield url
+
+
+def client_of(url: str, **options) -> httpx.Client:
+    headers = {"authorization": f"Bearer {TOKEN}"}
+    return httpx.Client(base_url=url, headers=headers, timeout=PATIENCE, trust_env=False, **options)
+
+
+def wait_for_history(url: str, last: str) -> None:
+    with client_of(url) as http:
+        until = time.monotonic() + PATIENCE
+        while http.post("/Store/history", json={}).json()[-1:] != [last]:
+            assert time.monotonic() < until
+
+
+def run(*command: str, **options) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(command, capture_output=True, env=ENVIRONMENT, timeout=4 * PATIENCE, check=False, **options)
+
+
+@slow
+@needs_program("curl")
+def test_curl(url):
+    def curl(path, *options, kind="json", **more):
+        return run(
+            "curl", "-sS", "-H", AUTHORIZATION, "-H", f"Content-Type: application/{kind}", url + path, *options, **more
+        )
+
+    assert curl("/Types/vector", "-d", '{"values": [1, 0.5]}').stdout == b"[1.0,0.5]"
+    assert curl("/Store/news", "-d", '{"count": 1, "then": "end"}').stdout == b"data: 0\n\nevent: end\ndata: {}\n\n"
+    data = curl("/Store/download", "-d", '{"count": 40}').stdout
+    assert len(data) == 40 * BLOCK
+    stored = curl("/Store/upload?name=a", "-X", "POST", "-T", "-", kind="octet-stream", input=data)
+    assert json.loads(stored.stdout) == ["a", "None", hashlib.sha256(data).hexdigest()]
+    assert b"limit of 1048576 bytes" in curl("/Types/order", "--data-binary", "@-", input=data).stdout
+    assert curl("/Store/download", "-d", '{"count": 1, "then": "fail"}').returncode == 18  # a partial file
+    assert b"unauthenticated" in run("curl", "-s", f"{url}/openapi.json").stdout
+
+
+FETCH = """
+const post = (path, body) => fetch(process.argv[1] + path, {
+  method: "POST", body: JSON.stringify(body),
+  headers: {"content-type": "application/json", authorization: `Bearer ${process.env.RPCNET_GATEWAY_TOKEN}`},
+});
+const price = await (await post("/Types/order", {item: {name: "thé", count: 2}})).json();
+const refusal = await post("/Types/order", {item: {name: 7}});
+const news = await post("/Store/news", {count: 1, then: "wait"});
+const events = news.body.pipeThrough(new TextDecoderStream()).getReader();
+for (let text = ""; !text.includes("data: 0\\n\\n"); ) text += (await events.read()).value;
+while ((await (await post("/Store/history", {})).json()).at(-1) !== "waiting");
+await events.cancel();
+console.log(JSON.stringify([price, refusal.status, (await refusal.json()).message]));
+"""
+
+
+@slow
+@needs_program("node")
+def test_the_fetch_of_node(url):
+    done = run("node", "--input-type=module", "-e", FETCH, url)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == [5, 400, "item.name: expected str, got 7"]
+    wait_for_history(url, "cancelled")
+
+
+CONNECT = """
+import json, os, sys
+from connectrpc.client import ConnectClientSync
+from connectrpc.codec import proto_json_codec
+from connectrpc.errors import ConnectError
+from connectrpc.method import IdempotencyLevel, MethodInfo, StreamType
+from protobuf.wkt import Struct, Value
+
+def call(service, name, /, **arguments):
+    method = MethodInfo(
+        name=name, service_name=service, input=Struct, output=Value,
+        idempotency_level=IdempotencyLevel.UNKNOWN, stream_type=StreamType.UNARY,
+    )
+    headers = {"authorization": "Bearer " + os.environ["RPCNET_GATEWAY_TOKEN"]}
+    try:
+        request = Struct.from_json(json.dumps(arguments))
+        return json.loads(client.execute_unary(request=request, method=method, headers=headers).to_json())
+    except ConnectError as error:
+        return [error.code.value, error.message, *(detail.type_name for detail in error.details)]
+
+with ConnectClientSync(sys.argv[1], codec=proto_json_codec(), timeout_ms=50_000) as client:
+    print(json.dumps([
+        call("Types", "customer", name="Ann"),
+        call("Types", "order", item={"name": "tea", "count": 11}),
+        call("Store", "fail", status="NOT_FOUND"),
+        call("Store", "missing")[0],
+        call("Store", "about")["seconds"] < 51,
+    ]))
+"""
+
+
+@slow
+@needs_module("connectrpc")
+def test_the_official_connect_client(url):
+    done = run(sys.executable, "-c", CONNECT, url)
+    assert done.returncode == 0, done.stderr.decode()
+    assert json.loads(done.stdout) == [
+        {"name": "Ann", "country": "FR"},
+        ["failed_precondition", "SoldOut(left=10)", "Types.SoldOut"],
+        ["not_found", "about 10.1.2.3"],
+        "unimplemented",
+        True,
+    ]
+
+
+@slow
+@needs_module("openapi_spec_validator")
+def test_the_document_is_valid_openapi(url, tmp_path):
+    with client_of(url) as http:
+        (tmp_path / "openapi.json").write_bytes(http.get("/openapi.json").raise_for_status().content)
+    done = run(sys.executable, "-m", "openapi_spec_validator", "--schema", "3.1", str(tmp_path / "openapi.json"))
+    assert done.returncode == 0, done.stdout.decode()
+
+
+@slow
+@pytest.mark.untraced
+@needs_module("schemathesis")
+def test_schemathesis_finds_no_error_and_no_response_outside_the_document(url, tmp_path):
+    checks = ["not_a_server_error", "ignored_auth", "unsupported_method"]
+    checks += [f"{part}_conformance" for part in ("status_code", "content_type", "response_schema")]
+    options = ["--seed=1", "--max-examples=15", "--phases=fuzzing", "--suppress-health-check=all"]
+    options += ["--include-tag=Types", f"--checks={','.join(checks)}", "--header", AUTHORIZATION]
+    options += ["--header", "Connect-Timeout-Ms: 60000"]  # a generated one may pass, and rightly cause a 504
+    program = "from schemathesis.cli import schemathesis; schemathesis()"
+    done = run(sys.executable, "-c", program, "run", f"{url}/openapi.json", *options, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout.decode() + done.stderr.decode()
+
+
+@slow
+@posix
+@pytest.mark.parametrize(
+    ("number", "is_busy", "code"), [("SIGTERM", False, 0), ("SIGINT", False, 130), ("SIGTERM", True, 1)]
+)
+def test_a_signal_ends_it_after_the_drain_timeout_at_the_latest(node, url, number, is_busy, code):
+    body = {"count": 1, "then": "wait" if is_busy else "end"}
+    with (
+        gateway(node, "--drain-timeout", "1") as (process, own),
+        client_of(own) as http,
+        http.stream("POST", "/Store/news", json=body) as response,
+    ):
+        lines = response.iter_lines()
+        assert "data: 0" in lines
+        if is_busy:
+            wait_for_history(url, "waiting")
+        else:
+            assert "event: end" in lines
+        process.send_signal(getattr(signal, number))
+        assert process.wait(PATIENCE) == code
+    if is_busy:
+        wait_for_history(url, "cancelled")
+
+
+@slow
+def test_connections_without_progress_are_closed_but_running_requests_are_not(node):
+    prelude = "import rpcnet.ext.gateway._server as server; server.IDLE_TIMEOUT = 1"
+    with gateway(node, prelude=prelude) as (_, url), client_of(url) as http:
+        address = (http.base_url.host, http.base_url.port)
+        with socket.create_connection(address, PATIENCE) as running:
+            head = f"POST /Store/history HTTP/1.1\r\nHost: a\r\n{AUTHORIZATION}\r\nContent-Type: application/json\r\n"
+            running.sendall(f"{head}Content-Length: 2\r\n\r\n".encode())
+            for sent in (b"", b"POST /Store/history HTTP/1.1\r\nHo"):
+                with socket.create_connection(address, PATIENCE) as idle, suppress(ConnectionResetError):
+                    idle.sendall(sent)
+                    assert idle.recv(1) == b""
+            running.sendall(b"{}")
+            assert running.recv(12) == b"HTTP/1.1 200"
+
+
+@slow
+@needs_program("openssl")
+def test_https(node, tmp_path):
+    cert, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
+    subject = ("-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1")
+    run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", cert, "-keyout", key, *subject)
+    trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusted.load_verify_locations(cert)
+    with gateway(node, "--tls-cert", cert, "--tls-key", key) as (_, url), client_of(url, verify=trusted) as http:
+        assert url.startswith("https://")
+        assert http.post("/Types/customer", json={"name": "Ann"}).json()["name"] == "Ann"
+
+
+@pytest.fixture
+def refusal(monkeypatch):
+    """Runs the command with a seed and an address that this test holds, and returns its complaint."""
+    monkeypatch.delenv("RPCNET_GATEWAY_TOKEN", raising=False)
+    with socket.create_server(("127.0.0.1", 0)) as taken, socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+
+        def refusal(*options: str, host: str = "127.0.0.1") -> str:
+            places = ("--bind", f"{host}:{taken.getsockname()[1]}", "--seed", f"127.0.0.1:{silent.getsockname()[1]}")
+            result = CliRunner().invoke(app, ["gateway", *places, *options])
+            assert result.exit_code in (1, 2)
+            return result.stderr
+
+        yield refusal
+
+
+def test_mistakes_are_reported_before_anything_is_served(refusal, monkeypatch, tmp_path):
+    assert "--expose" in refusal()
+    assert "built-in services cannot be exposed" in refusal("--expose", "rpcnet.Admin")
+    assert "set RPCNET_GATEWAY_TOKEN, or pass --no-token" in refusal("--expose", "Store", host="0.0.0.0")
+    assert "--bind 127.0.0.1:" in refusal("--expose", "Store")
+    assert "belong together" in refusal("--expose", "Store", "--tls-cert", "a")
+    missing = str(tmp_path / "missing")
+    assert "cannot be used" in refusal("--expose", "Store", "--tls-cert", missing, "--tls-key", missing)
+    monkeypatch.setenv("RPCNET_GATEWAY_TOKEN", "")
+    assert "at least 16" in refusal("--expose", "Store")
+    monkeypatch.setitem(sys.modules, "rpcnet.ext.gateway._server", None)
+    assert "pip install starlette uvicorn" in refusal("--expose", "Store")
+
+
+def test_the_command_has_the_default_limits_and_listens_on_loopback():
+    defaults = attrs.asdict(_Options())
+    assert attrs.asdict(GatewayLimits()).items() <= defaults.items()
+    assert (defaults["bind"], defaults["no_token"]) == ("127.0.0.1:8080", False)
