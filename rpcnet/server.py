@@ -16,6 +16,7 @@ from .config import NodeConfig, RpcConfig
 if TYPE_CHECKING:
     from ._assembly.server import ServerAssembly
     from ._builtin.health import HealthState
+    from ._core.calls.batch_meter import BatchStatistics
     from ._core.calls.call_meter import MethodCalls
     from ._net.ports import PortStatistics
     from ._net.pump import PumpStatistics
@@ -31,6 +32,7 @@ if not TYPE_CHECKING:
         late_types(
             "_assembly.server.ServerAssembly",
             "_builtin.health.HealthState",
+            "_core.calls.batch_meter.BatchStatistics",
             "_core.calls.call_meter.MethodCalls",
             "_net.ports.PortStatistics",
             "_net.pump.PumpStatistics",
@@ -62,6 +64,8 @@ class ServerStatistics:
     """Calls rejected because the server was full."""
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished calls, by method; empty until :meth:`Server.measure_calls`."""
+    batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
+    """The batches of the methods with ``@batched``, by method."""
 
 
 class Server(AsyncOnly):

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import attrs
 
 from ._core.broadcast.user_events import UserStatistics
+from ._core.calls.batch_meter import BatchStatistics
 from ._core.calls.call_meter import MethodCalls
 from ._core.detector.detector_snapshot import DetectorStatistics
 from ._net.membership_port import MembershipPortStatistics
@@ -94,5 +95,7 @@ class NodeStatistics:
     """Incoming calls that were rejected because this node was full."""
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished incoming calls, by method; empty until :meth:`Node.measure_calls`."""
+    batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
+    """The batches of the methods with ``@batched``, by method."""
     client: ClientStatistics
     """The node's default client."""

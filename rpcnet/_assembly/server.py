@@ -328,5 +328,6 @@ class ServerAssembly:
             "sealing": endpoint.sealing_statistics(),
             "active_calls": endpoint.calls.active,
             "shed_calls": endpoint.calls.shed,
+            "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
             "served": self.table.metered(endpoint.calls.meter),
         }

@@ -89,7 +89,8 @@ class Batcher:
     async def invoke(self, call: IncomingCall, arguments: list[object]) -> object:
         """Run a call as part of a batch, and return its result."""
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
-        member = _Member(call, arguments + omitted, trio.current_time(), trio.current_effective_deadline())
+        deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
+        member = _Member(call, arguments + omitted, trio.current_time(), deadline)
         self._waiting[member] = None
         try:
             if self._leader is None:

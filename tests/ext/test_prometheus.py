@@ -177,3 +177,30 @@ async def test_reading_the_metrics_in_another_thread_is_an_error() -> None:
             await trio.to_thread.run_sync(lambda: list(exporter.collect()))
 
     await on_loopback(use)
+
+
+@rpcnet.service
+class Model:
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=3)
+    async def predict(self, number: list[int]) -> list[int]:
+        await trio.sleep(2)
+        return number
+
+
+def test_the_sizes_of_batches_and_the_waits_for_them_are_histograms() -> None:
+    async def scenario(cluster: SimulatedCluster) -> Values:
+        async with (
+            rpcnet.Server([Model()], security=cluster.security) as server,
+            rpcnet.connect(server.address, security=cluster.security) as connection,
+        ):
+            async with trio.open_nursery() as nursery:
+                for number in range(4):
+                    nursery.start_soon(connection.stub(Model).predict, number)
+                    await trio.sleep(0.1)
+            return parsed(scraped(Exporter(server)))
+
+    (values,) = run(scenario)
+    assert [values["rpcnet_server_batch_size_bucket", size, "predict", "Model"] for size in "124"] == [1, 1, 2]
+    assert values["rpcnet_server_batch_size_sum", "predict", "Model"] == 4
+    assert [values["rpcnet_server_batch_wait_seconds_bucket", le, "predict", "Model"] for le in ("1", "2.5")] == [1, 4]

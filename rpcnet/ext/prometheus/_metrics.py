@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import accumulate
 from typing import Any, Generic, TypeVar
 
 import attrs
@@ -18,6 +19,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric as Family
 
 import rpcnet
+from rpcnet._core.calls.batch_meter import BATCH_SIZES
 from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._net.security.sealing import REFUSALS
 from rpcnet._version import __version__
@@ -28,8 +30,7 @@ from rpcnet.views import ClusterHealth
 S = TypeVar("S")
 S_contra = TypeVar("S_contra", contravariant=True)
 Reading = Iterable[tuple[tuple[str, ...], Any]]
-"""Values by labels; the value of a histogram is a :class:`MethodCalls`."""
-_BOUNDS = (*(f"{bound:g}" for bound in DURATIONS), "+Inf")
+"""Values by labels; the value of a histogram is its count in each bucket, and its sum."""
 
 
 @attrs.frozen(eq=False)
@@ -44,35 +45,30 @@ class Metric(Generic[S_contra]):
     """Returns the values."""
     labels: tuple[str, ...] = ()
     """The names of the labels."""
+    buckets: tuple[float, ...] = ()
+    """The upper bounds of a histogram's buckets."""
 
     @property
     def kind(self) -> str:
         """The type in Prometheus: counter, gauge or histogram."""
         if self.name.endswith("_total"):
             return "counter"
-        return "histogram" if self.name.endswith("_duration_seconds") else "gauge"
+        return "histogram" if self.buckets else "gauge"
 
     def family(self, source: S_contra | None = None) -> Family:
         """Return the metric for Prometheus, without values if there is no source."""
         values = () if source is None else self.read(source)
         if self.kind == "histogram":
             histogram = HistogramMetricFamily(self.name, self.help, labels=self.labels)
-            for labels, calls in values:
-                histogram.add_metric(labels, _buckets(calls), calls.seconds)
+            for labels, (counts, total) in values:
+                bounds = (*(f"{bound:g}" for bound in self.buckets), "+Inf")
+                histogram.add_metric(labels, list(zip(bounds, accumulate(counts), strict=True)), total)
             return histogram
         kind = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
         family = kind(self.name, self.help, labels=self.labels)
         for labels, value in values:
             family.add_metric(labels, value)
         return family
-
-
-def _buckets(calls: MethodCalls) -> list[tuple[str, float]]:
-    below, buckets = 0, list[tuple[str, float]]()
-    for bound, count in zip(_BOUNDS, calls.durations, strict=True):
-        below += count
-        buckets.append((bound, below))
-    return buckets
 
 
 def _one(read: Callable[[S], float]) -> Callable[[S], Reading]:
@@ -102,7 +98,7 @@ def _ended(calls: Calls) -> Reading:
 
 
 def _taken(calls: Calls) -> Reading:
-    return [(_method(name), method) for name, method in calls.items()]
+    return [(_method(name), (method.durations, method.seconds)) for name, method in calls.items()]
 
 
 CALLS: tuple[Metric[Calls], ...] = (
@@ -117,6 +113,7 @@ CALLS: tuple[Metric[Calls], ...] = (
         "Duration of calls as seen by the caller, including all attempts.",
         _taken,
         ("service", "method"),
+        DURATIONS,
     ),
 )
 """The metrics of calls that a program makes; see :class:`ClientCalls`."""
@@ -158,6 +155,21 @@ COMMON: tuple[Metric[Statistics], ...] = (
         "Time from the arrival of a call to its answer.",
         lambda s: _taken(s.served),
         ("service", "method"),
+        DURATIONS,
+    ),
+    Metric(
+        "rpcnet_server_batch_size",
+        "Calls in each batch of a batched method.",
+        lambda s: [(_method(name), (each.sizes, each.calls)) for name, each in s.batches.items()],
+        ("service", "method"),
+        BATCH_SIZES,
+    ),
+    Metric(
+        "rpcnet_server_batch_wait_seconds",
+        "Time that calls wait for their batch to start.",
+        lambda s: [(_method(name), (each.waits, each.wait_seconds)) for name, each in s.batches.items()],
+        ("service", "method"),
+        DURATIONS,
     ),
     Metric("rpcnet_server_calls_in_flight", "Calls that are waiting or running here.", _one(lambda s: s.active_calls)),
     Metric(
