@@ -32,16 +32,18 @@ spec:
           ports:
             - {name: rpcnet, containerPort: 7946, protocol: UDP}
             - {name: metrics, containerPort: 9464, protocol: TCP}
+          startupProbe: # allows ten minutes for imports and for loading a model
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 300
           readinessProbe:
-            exec:
-              command: [rpcnet, ping, --ready, --node, "127.0.0.1:7946", --timeout, "8"]
-            periodSeconds: 15
-            timeoutSeconds: 10
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
           livenessProbe:
-            exec:
-              command: [rpcnet, ping, --node, "127.0.0.1:7946", --timeout, "8"]
-            initialDelaySeconds: 30
-            periodSeconds: 30
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
             timeoutSeconds: 10
           resources:
             requests: {cpu: 100m, memory: 128Mi}

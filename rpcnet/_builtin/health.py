@@ -57,6 +57,11 @@ class HealthState:
         self._is_live = live
         self._note()
 
+    @property
+    def is_live(self) -> bool:
+        """What :meth:`set_live` has set; unlike :meth:`status`, it can be read before the node runs."""
+        return self._is_live
+
     def status(self, service: str = "") -> HealthStatus:
         """Return the health of the node or of one of its services.
 

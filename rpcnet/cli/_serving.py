@@ -7,7 +7,7 @@ The rules of this file:
   try other nodes, and running calls get ``drain_timeout`` seconds. Then the block exits.
 * A node that was asked to leave the cluster has already drained, so nothing more is done.
 * The metrics address is bound before the server is entered, so that a mistake there does not cause a member to join and
-  leave again. Metrics are served until the server has drained.
+  leave again. It answers probes from then on, until the server has stopped.
 * Exit code 2 means that a restart does not help: a setting, key material or the application is invalid. All other
   errors have code 1, including an address that is still in use: a process manager may try again.
 * Errors that rpcnet raises on purpose are one line; only errors in user code get a traceback.
@@ -29,7 +29,7 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -101,7 +101,7 @@ class _Serving:
     _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _asked: trio.Event = attrs.field(factory=trio.Event, init=False)
     _signal: signal.Signals | None = attrs.field(default=None, init=False)
-    _has_entered: bool = attrs.field(default=False, init=False)
+    _entered: trio.Event = attrs.field(factory=trio.Event, init=False)
     _is_drained: bool = attrs.field(default=True, init=False)
 
     @property
@@ -117,21 +117,20 @@ class _Serving:
             return
         self._signal = signal.Signals(await anext(signals))
         self._asked.set()
-        if not self._has_entered:
+        if not self._entered.is_set():
             self._scope.cancel()
 
     async def run(self) -> None:
         """Enter, serve until the end is requested, drain and exit."""
+        metrics: AbstractAsyncContextManager[str | None] = nullcontext()
+        if self.serve_metrics is not None:
+            metrics = started_in_background(partial(self.serve_metrics, self.server, entered=self._entered))
         with self._scope:
-            async with self.server:
-                self._has_entered = True
-                if self.serve_metrics is None:
-                    await self._serve()
-                else:
-                    async with started_in_background(partial(self.serve_metrics, self.server)) as url:
-                        await self._serve(url)
+            async with metrics as url, self.server:
+                self._entered.set()
+                await self._serve(url)
 
-    async def _serve(self, metrics: str | None = None) -> None:
+    async def _serve(self, metrics: str | None) -> None:
         self._notify_ready(metrics)
         telling = partial(notify_service_manager, self._asked)
         async with beside(self._print_events), beside(self._notice_leaving), beside(telling):

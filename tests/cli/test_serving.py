@@ -301,6 +301,52 @@ async def test_metrics_are_served_until_the_server_has_drained(
             await prometheus.get(url)
 
 
+async def test_probes_are_answered_from_before_the_services_start_until_they_have_stopped() -> None:
+    answers, go_on, reached = [], trio.Semaphore(0), trio.Semaphore(0)
+
+    @rpcnet.service
+    class Model:
+        async def __aenter__(self):
+            reached.release()
+            await go_on.acquire()
+
+        async def __aexit__(self, *error):
+            await self.__aenter__()
+
+        @rpcnet.rpc
+        async def predict(self) -> None: ...
+
+    async def ask(*paths):
+        async with httpx.AsyncClient(timeout=60) as kubelet:
+            answers.append([(await kubelet.get(f"http://{address}/{path}")).status_code for path in paths])
+
+    with trio.socket.socket() as free:
+        await free.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    server, (reader, writer) = rpcnet.Server([Model()]), os.pipe()
+    output = Output(as_json=True, descriptor=writer)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(serve, server, drain_timeout=60, output=output, shows_events=False, metrics=address))
+        await reached.acquire()
+        await ask("livez", "readyz", "metrics")
+        go_on.release()
+        while b'"ready"' not in await trio.to_thread.run_sync(os.read, reader, 65536):
+            pass
+        await ask("livez", "readyz", "readyz?service=Model", "readyz?service=Other")
+        server.health.set_ready(False, "Model")
+        await ask("livez", "readyz", "readyz?service=Model")
+        server.health.set_live(False)
+        await ask("livez", "readyz")
+        server.health.set_live(True)
+        signal.raise_signal(signal.SIGTERM)
+        await reached.acquire()
+        await ask("livez", "readyz", "metrics")
+        go_on.release()
+    os.close(reader)
+    os.close(writer)
+    assert answers == [[200, 503, 200], [200, 200, 200, 404], [200, 200, 503], [503, 503], [200, 503, 200]]
+
+
 async def test_a_signal_ends_a_node_that_is_still_joining() -> None:
     with trio.fail_after(60), trio.socket.socket(type=trio.socket.SOCK_DGRAM) as silent:
         await silent.bind(("127.0.0.1", 0))

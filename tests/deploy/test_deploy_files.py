@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
-import resource
 import secrets
 import shutil
 import subprocess
@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import httpx
 import kubernetes_validate
 import pytest
 import typer
@@ -71,8 +72,7 @@ def test_all_manifests_mean_the_same_pods_and_port() -> None:
 
 def test_the_options_of_the_commands_exist() -> None:
     containers = [each["spec"]["template"]["spec"]["containers"][0] for each in WORKLOADS]
-    probes = [each[f"{kind}Probe"]["exec"]["command"][1:] for each in containers for kind in ("readiness", "liveness")]
-    commands = [COMPOSED["command"], *(each["args"] for each in containers), *probes]
+    commands = [COMPOSED["command"], *(each["args"] for each in containers)]
     for name, *arguments in commands:
         command = typer.main.get_command(app).commands[name]  # type: ignore[attr-defined]
         known = {option for parameter in command.params for option in parameter.opts}
@@ -97,32 +97,21 @@ def test_the_image_and_the_systemd_instructions_require_the_native_engine() -> N
     assert "RPCNET_BUILD_ENGINE=required /opt/rpcnet/bin/pip install" in page
 
 
-def cpus(quantity: str) -> float:
-    return float(quantity.removesuffix("m")) / (1000 if quantity.endswith("m") else 1)
-
-
 @pytest.mark.slow
 @pytest.mark.untraced
-def test_the_probes_tell_a_node_that_is_ready_from_one_that_is_not_there() -> None:
-    probe = WORKLOADS[0]["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]
-    path = f"{Path(sys.executable).parent}:/usr/bin:/bin"
-    environment = {**os.environ, "PATH": path, "RPCNET_SECRET": secrets.token_urlsafe(32), "RPCNET_BIND": "127.0.0.1:0"}
-    with subprocess.Popen(["rpcnet", "agent"], env=environment, stdout=subprocess.PIPE, text=True) as node:
-        assert node.stdout is not None
+def test_the_probes_find_a_node_that_is_ready() -> None:
+    command = [sys.executable, "-m", "rpcnet", "agent", "--json"]
+    environment = {"RPCNET_SECRET": secrets.token_urlsafe(32), "RPCNET_BIND": "127.0.0.1:0"}
+    environment |= {"RPCNET_METRICS": "127.0.0.1:0"}
+    with subprocess.Popen(command, env=os.environ | environment, stdout=subprocess.PIPE, text=True) as node:
         try:
-            address = node.stdout.readline().split()[-1]
-            here = [{"127.0.0.1:7946": address, "8": "60"}.get(part, part) for part in probe]
-            before = resource.getrusage(resource.RUSAGE_CHILDREN)
-            assert subprocess.run(here, env=environment, check=False).returncode == 0
-            after = resource.getrusage(resource.RUSAGE_CHILDREN)
+            url = json.loads(node.stdout.readline())["metrics"].removesuffix("/metrics")
+            for workload in WORKLOADS:
+                container = workload["spec"]["template"]["spec"]["containers"][0]
+                for kind, answer in [("startup", "ready\n"), ("readiness", "ready\n"), ("liveness", "live\n")]:
+                    probe = container[f"{kind}Probe"]["httpGet"]
+                    assert probe["port"] == container["ports"][1]["name"]
+                    assert httpx.get(url + probe["path"], timeout=60).raise_for_status().text == answer
         finally:
             node.terminate()
             node.stdout.read()
-    cpu_time = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    for workload in WORKLOADS:  # a node that is busy leaves its probes only what the container has requested
-        container = workload["spec"]["template"]["spec"]["containers"][0]
-        available = cpus(container["resources"]["requests"]["cpu"])
-        for kind in ("readiness", "liveness"):
-            assert cpu_time / available < container[f"{kind}Probe"]["timeoutSeconds"]
-    nobody = [{"127.0.0.1:7946": address, "8": "1"}.get(part, part) for part in probe]
-    assert subprocess.run(nobody, env=environment, check=False, capture_output=True).returncode != 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import trio
 from prometheus_client import CollectorRegistry, make_asgi_app
@@ -19,6 +20,7 @@ from rpcnet._net.http import HttpListener
 from rpcnet.errors import Status
 
 from ._metrics import CALLS, COMMON, NODE, NodeSeen
+from ._probes import probe_routes
 
 __all__ = ["ClientCalls", "Exporter", "HttpListener", "serve_at", "serve_metrics"]
 
@@ -107,8 +109,8 @@ async def serve_metrics(
 ) -> None:
     """Serve the metrics of a node or a server over HTTP until cancelled: ``await nursery.start(serve_metrics, node)``.
 
-    ``start`` returns the URL. Anyone who can reach the address can read the metrics, so the default is loopback. Only
-    ``/metrics`` is served, and nothing can be changed.
+    ``start`` returns the URL. Anyone who can reach the address can read the metrics, so the default is loopback. It
+    serves ``/metrics`` and the probes ``/livez`` and ``/readyz``; nothing can be changed.
 
     Args:
         node: a running node or server.
@@ -132,15 +134,37 @@ async def serve_at(
     *,
     client: ClientCalls | None = None,
     registry: CollectorRegistry | None = None,
+    entered: trio.Event | None = None,
     task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Do the same as :func:`serve_metrics` at an address that is open already."""
+    """Do the same as :func:`serve_metrics` at an address that is open already.
+
+    With ``entered``, the node need not run yet: until that is set, it is live but not ready, and has no metrics.
+    """
     registry = CollectorRegistry() if registry is None else registry
+    probes = probe_routes(node.health, lambda: entered is None or entered.is_set())
+    app = Starlette(routes=[Route("/metrics", _MetricsPage(registry)), *probes])
+    if entered is None:
+        with _exporting(registry, node, client):
+            task_status.started(f"{listener.url}metrics")
+            await listener.serve(app)
+    else:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(listener.serve, app)
+            task_status.started(f"{listener.url}metrics")
+            await entered.wait()
+            with _exporting(registry, node, client):
+                await trio.sleep_forever()
+
+
+@contextmanager
+def _exporting(
+    registry: CollectorRegistry, node: rpcnet.Node | rpcnet.Server, client: ClientCalls | None
+) -> Iterator[None]:
     exporter = Exporter(node, client)
     registry.register(exporter)
     try:
-        task_status.started(f"{listener.url}metrics")
-        await listener.serve(Starlette(routes=[Route("/metrics", _MetricsPage(registry))]))
+        yield
     finally:
         registry.unregister(exporter)
 
