@@ -160,6 +160,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     )
     from .files import partial_size as partial_size, read_file as read_file, save_file as save_file
     from .node import Node as Node
+    from .processes import ProcessPool as ProcessPool, ProcessStatistics as ProcessStatistics
     from .quorum import (
         KeepMajority as KeepMajority,
         KeepOldest as KeepOldest,
@@ -282,6 +283,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "ext": (),
     "files": ("partial_size", "read_file", "save_file"),
     "node": ("Node",),
+    "processes": ("ProcessPool", "ProcessStatistics"),
     "quorum": ("KeepMajority", "KeepOldest", "LeaseQuorum", "QuorumStrategy", "StaticQuorum"),
     "selectors": (),
     "server": ("Server",),

@@ -12,6 +12,7 @@ from ._util.blocks import AsyncOnly
 from ._util.late_imports import import_late, late_types
 from ._util.middleware import Middleware
 from .config import NodeConfig, RpcConfig
+from .processes import ProcessStatistics
 
 if TYPE_CHECKING:
     from ._assembly.server import ServerAssembly
@@ -66,6 +67,8 @@ class ServerStatistics:
     """Finished calls, by method; empty until :meth:`Server.measure_calls`."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
+    processes: tuple[ProcessStatistics, ...] = ()
+    """The worker processes of its pools."""
 
 
 class Server(AsyncOnly):

@@ -15,6 +15,7 @@ from ._net.ports import PortStatistics
 from ._net.pump import PumpStatistics
 from ._net.quic.endpoint import EndpointStatistics
 from ._net.security.sealing import SealingStatistics
+from .processes import ProcessStatistics
 
 __all__ = ["ClientStatistics", "NodeCalls", "NodeStatistics"]
 
@@ -99,3 +100,5 @@ class NodeStatistics:
     """The batches of the methods with ``@batched``, by method."""
     client: ClientStatistics
     """The node's default client."""
+    processes: tuple[ProcessStatistics, ...] = ()
+    """The worker processes of its pools."""

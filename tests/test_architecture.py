@@ -39,6 +39,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
         "rpcnet.service",
         "rpcnet.selectors",
         "rpcnet.quorum",
+        "rpcnet.processes",
         "rpcnet._version",
         "rpcnet._util",
         "rpcnet._services",

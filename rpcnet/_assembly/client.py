@@ -44,6 +44,8 @@ from .lifetime import serving
 class ClientAssembly:
     """The settings and the parts of a client. The arguments are those of :func:`rpcnet.connect`.
 
+    A worker process also passes ``node``, the id and the boot id of the node on whose behalf it calls.
+
     Raises:
         ConfigError: an argument is wrong.
     """
@@ -63,7 +65,9 @@ class ClientAssembly:
         config: RpcConfig | None,
         retry: RetryPolicy | None,
         middleware: Iterable[Middleware[ClientCall]],
+        node: tuple[str, int] = ("", 0),
     ) -> None:
+        self._node = node
         self._given_name = checked("name", name or "", str)
         self._security = checked_security(security)
         self.config = checked_config(config)
@@ -144,7 +148,7 @@ class ClientAssembly:
         security.check_name(self.name)
         may_be_local = not (follows_cluster and allows_other_machines(security))
         found, failures = await resolve_all(addresses, environment, self.config)
-        hello = hello_of(self.config)
+        hello = attrs.evolve(hello_of(self.config), node_id=self._node[0], boot_id=self._node[1])
         ports: dict[bool, DatagramPort] = {}
         endpoints: dict[bool, Endpoint] = {}
         try:

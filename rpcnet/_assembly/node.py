@@ -8,6 +8,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Unpack
 
+import attrs
 import trio
 
 from rpcnet._builtin.admin import AdminService, check_admins
@@ -28,8 +29,9 @@ from rpcnet._core.registry.readiness import with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._dashboard import ClusterSource, dashboard_task
+from rpcnet._net.addresses import format_address, is_wildcard, parse_address
 from rpcnet._net.ports import Environment
-from rpcnet._net.security.identity import Security
+from rpcnet._net.security.identity import Security, export_security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
@@ -169,6 +171,22 @@ class NodeAssembly(ServerAssembly):
             is_ipv6=self.endpoint.address.startswith("["),
         )
         self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining)
+
+    def _on_table_complete(self) -> None:
+        super()._on_table_complete()
+        self._check_metadata(self.name, self.tags)
+        self.local = attrs.evolve(self.local, services=self.table.service_names)
+
+    def _for_workers(self) -> dict[str, object]:
+        host, port = parse_address(self.endpoint.address)
+        local_host = ("::1" if ":" in host else "127.0.0.1") if is_wildcard(host) else host
+        return {
+            **super()._for_workers(),
+            "id": self.local.id,
+            "boot_id": self.local.boot_id,
+            "local_address": format_address((local_host, port)),
+            "security": None if self._security is None else export_security(self._security),
+        }
 
     def _before_start(self) -> None:
         self._client = ClusterClient(self._node, middleware=self._client_middleware)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
 from types import TracebackType
-from typing import Any, ClassVar, Self, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypedDict, Unpack
 
 import trio
 
@@ -39,9 +39,13 @@ from rpcnet.call import CallHost, ServerCall
 from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo
+from rpcnet.processes import ProcessPool
 
 from .common import advertised, checked_config, checked_security, hello_of
 from .lifetime import serving
+
+if TYPE_CHECKING:
+    from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
 
@@ -107,12 +111,20 @@ class ServerAssembly:
         if self._advertise is not None:
             check_setting("advertise", self._advertise, is_dialled=True)
         self._security = checked_security(settings["security"])
-        self._services = list(checked("services", settings["services"], Iterable))
+        given = list(checked("services", settings["services"], Iterable))
+        self.pools = tuple(each for each in given if isinstance(each, ProcessPool))
+        self._services = [each for each in given if not isinstance(each, ProcessPool)]
         self.health = HealthState(self._draining)
         everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions)]
         host = CallHost(owner, find_node, self._draining, config.rpc)
-        self.table = HandlerTable([*self._services, *everywhere, *builtin], config.rpc, host, settings["middleware"])
+        served = [*self._services, *everywhere, *builtin]
+        self.table = HandlerTable(served, config.rpc, host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
+        self._workers: ProcessPools | None = None
+        if self.pools:
+            from . import pools  # noqa: PLC0415 - most programs have none
+
+            self._workers = pools.ProcessPools(self.pools, self.table, host, self.health, self._on_table_complete)
         self._said: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
@@ -155,7 +167,7 @@ class ServerAssembly:
         self._is_entered = True
         self.health.thread = thread
         environment = current_environment()
-        security = self._security or Security.default()
+        security = self._security = self._security or Security.default()
         security.check_bind(self._bind)
         self.rng = environment.rng()
         await self._assemble(environment, security)
@@ -227,7 +239,7 @@ class ServerAssembly:
     ) -> None:
         """Enter the service objects, and run the port and the tasks until cancelled; then close the port."""
         try:
-            lifetimes = ServiceLifetimes(self._services, self.table.contexts)
+            lifetimes = await self._lifetimes()
             async with (
                 lifetimes.entered(on_crash, self._exit_timeout, self._answer_while_starting),
                 trio.open_nursery() as nursery,
@@ -235,11 +247,32 @@ class ServerAssembly:
                 await nursery.start(self.endpoint.run)
                 for name, make in self._tasks().items():
                     await nursery.start(self._supervise, name, make, on_crash)
+                if self._workers is not None:
+                    await self._workers.begin(self._for_workers())
                 await self._start_more(nursery)
                 self._has_started = True
                 task_status.started()
         finally:
             self.close()
+
+    async def _lifetimes(self) -> ServiceLifetimes:
+        """Return what is entered before the first call; a simulation has no processes, so it loads their services."""
+        if self._workers is None:
+            return ServiceLifetimes(self._services, self.table.contexts)
+        if hasattr(current_environment(), "usual_engine"):  # only simulated ones have it
+            loaded = await self._workers.load_here()
+            return ServiceLifetimes([*loaded, *self._services], self.table.contexts)
+        workers = self._workers.running(self.name, self.config, self.endpoint.draining)
+        return ServiceLifetimes(self._services, [*self.table.contexts, workers])
+
+    def _on_table_complete(self) -> None:
+        """Take note of the services of the process pools."""
+        self.table.check_limits()
+        self.health.know(self.table.service_names)
+
+    def _for_workers(self) -> dict[str, object]:
+        """Return what worker processes learn about this server."""
+        return {"address": self.address}
 
     async def _answer_while_starting(self) -> None:
         self.health.is_starting = True
@@ -329,5 +362,6 @@ class ServerAssembly:
             "active_calls": endpoint.calls.active,
             "shed_calls": endpoint.calls.shed,
             "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
+            "processes": () if self._workers is None else self._workers.statistics(),
             "served": self.table.metered(endpoint.calls.meter),
         }

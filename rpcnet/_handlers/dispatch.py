@@ -503,7 +503,9 @@ class _Worker:
                     pool.drop(call)
                     return None
                 handler = pool.admit(call)
-            if len(call.body) > BULKY_BYTES and is_bulky(call.body):
+            if handler.is_forwarded:
+                arguments: list[object] = []
+            elif len(call.body) > BULKY_BYTES and is_bulky(call.body):
                 handler, arguments = decoding_in_thread(handler), []
             else:
                 arguments = handler.codec.decode_arguments(call.body)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import types
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,9 @@ from .thread_pool import ThreadPool
 if TYPE_CHECKING:
     from .asyncio_handlers import AsyncioLoop
 
+MakeHandler = Callable[[MethodCodec, Callable[[Handler], Handler]], Handler]
+"""Takes a codec, and a function that puts the node's middleware around a handler."""
+
 
 class HandlerTable:
     """All methods that a node serves, numbered in the order of their services.
@@ -65,10 +68,17 @@ class HandlerTable:
         config: limits for values and threads.
         host: the node or server, which provides what handlers may know about a call.
         middleware: runs around every call, the outermost first.
+        is_complete: whether these are all services of the node, so that ``method_limits`` can be checked.
     """
 
     def __init__(
-        self, services: Sequence[object], config: RpcConfig, host: Host, middleware: Iterable[Middleware[Any]] = ()
+        self,
+        services: Sequence[object],
+        config: RpcConfig,
+        host: Host,
+        middleware: Iterable[Middleware[Any]] = (),
+        *,
+        is_complete: bool = True,
     ) -> None:
         self._handlers: dict[int, Handler] = {}
         self.get: Callable[[int], Handler | None] = self._handlers.get
@@ -93,7 +103,12 @@ class HandlerTable:
             name: RunLimit(name, most, "method_limits") for name, most in (config.method_limits or {}).items()
         }
         for service in services:
-            self._add(service)
+            self.add(service)
+        if is_complete:
+            self.check_limits()
+
+    def check_limits(self) -> None:
+        """Raise ConfigError if ``method_limits`` names something that is not served."""
         served = {name for entry in self._entries for name in (entry.name, *_names_of(entry))}
         for name in self._limits:
             if name not in served:
@@ -101,16 +116,41 @@ class HandlerTable:
                     f"RpcConfig.method_limits: {name!r} is not served here: no service or method has this name"
                 )
 
+    def add_forwarded(
+        self, definition: ServiceDefinition, hashes: Mapping[str, str], makers: Mapping[str, MakeHandler]
+    ) -> None:
+        """Serve a service of worker processes; only before the first call.
+
+        Args:
+            definition: the service as they have described it.
+            hashes: of the schema of each method, by name.
+            makers: return the handler of each method.
+        """
+        self._check_name(definition)
+        methods: list[MethodEntry] = []
+        codecs = contract_of(definition).codecs(self._config.max_depth, self._config.max_message_bytes)
+        for name, method in definition.methods.items():
+            methods.append(MethodEntry(name, len(self._handlers), method.idempotent, method.shape, hashes[name]))
+            handler = makers[name](codecs[name], self._with_middleware)
+            limits = self._limits_of(handler)
+            self._serve(limited(handler, limits) if limits else handler)
+        self._definitions.append(definition)
+        self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
+
+    def _check_name(self, definition: ServiceDefinition) -> None:
+        if any(entry.name == definition.name for entry in self._entries):
+            raise ConfigError(f"services: two services are named {definition.name!r}")
+
     def __len__(self) -> int:
         """Return the number of methods."""
         return len(self._handlers)
 
-    def _add(self, service: object) -> None:
+    def add(self, service: object, middleware: Sequence[Middleware[Any]] = ()) -> None:
+        """Serve a service object, with middleware of its own inside that of the node; only before the first call."""
         if isinstance(service, type):
             raise ConfigError(f"services: {service.__name__} is a class; pass an object, {service.__name__}()")
         definition = definition_of(service)
-        if any(entry.name == definition.name for entry in self._entries):
-            raise ConfigError(f"services: two services are named {definition.name!r}")
+        self._check_name(definition)
         warn_of_asyncio(service, definition)
         if definition.asyncio and isinstance(service, AbstractAsyncContextManager):
             self._asyncio_loop(definition.name)
@@ -121,10 +161,12 @@ class HandlerTable:
             methods.append(
                 MethodEntry(name, len(self._handlers), method.idempotent, method.shape, contract.hashes[name])
             )
-            handler = self._handler(service, method, codecs[name])
+            handler = self._handler(service, method, codecs[name], middleware)
             if (other := codecs[name].without_unset()) is not None:
                 guard = handler.guard or (lambda _: None)  # only guarded calls look at their caller
-                handler = attrs.evolve(handler, guard=guard, without_unset=self._handler(service, method, other))
+                handler = attrs.evolve(
+                    handler, guard=guard, without_unset=self._handler(service, method, other, middleware)
+                )
             self._serve(handler)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
@@ -136,7 +178,9 @@ class HandlerTable:
         if handler.guard is None and not handler.limits:
             self.unguarded[number] = handler
 
-    def _handler(self, service: object, method: MethodDefinition, codec: MethodCodec) -> Handler:
+    def _handler(
+        self, service: object, method: MethodDefinition, codec: MethodCodec, middleware: Sequence[Middleware[Any]]
+    ) -> Handler:
         function = implementation_of(service, method)
         plain: Callable[..., Any] | None = None
         window = self._config.stream_window_bytes
@@ -157,8 +201,7 @@ class HandlerTable:
         handler = Handler(method, codec, plain, invoke, guard_of(method, self._host))
         if method.shape.streams_results:
             handler = attrs.evolve(handler, encode=end_of_results)
-        if self._middleware and not handler.is_builtin:
-            handler = with_middleware(handler, self._middleware, self.call_of)
+        handler = self._with_middleware(handler, middleware)
         if codec.returns_buffers and not method.shape.streams_results:
             handler = sending_own_memory(handler)
         elif codec.returns_containers and not method.shape.streams_results:
@@ -184,6 +227,12 @@ class HandlerTable:
 
         self.asyncio = self.asyncio or AsyncioLoop(user)
         return self.asyncio
+
+    def _with_middleware(self, handler: Handler, more: Sequence[Middleware[Any]] = ()) -> Handler:
+        if any(hasattr(each, NEEDS_ASYNCIO) for each in more):
+            more = (self._asyncio_loop("a middleware").provide, *more)
+        middleware = (*self._middleware, *more)
+        return with_middleware(handler, middleware, self.call_of) if middleware and not handler.is_builtin else handler
 
     def _limits_of(self, handler: Handler) -> tuple[RunLimit, ...]:
         method = handler.definition

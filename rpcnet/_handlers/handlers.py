@@ -47,6 +47,7 @@ from rpcnet.errors import (
     StatusError,
     error_for_status,
 )
+from rpcnet.events import NodeInfo
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 from rpcnet.service import BUILTIN_PREFIX, Kind, MethodDefinition, Shape
 
@@ -93,7 +94,8 @@ def _is_builtin(handler: Handler) -> bool:
 
 
 def _is_async_unary(handler: Handler) -> bool:
-    return handler.definition.shape is Shape.UNARY and handler.definition.kind is not Kind.THREAD
+    method = handler.definition
+    return method.shape is Shape.UNARY and method.kind is not Kind.THREAD and not handler.is_forwarded
 
 
 @attrs.frozen
@@ -118,6 +120,8 @@ class Handler:
     """Turns what it returns into bytes."""
     without_unset: Handler | None = None
     """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
+    is_forwarded: bool = False
+    """Whether it passes the call on to a worker process, so that the arguments are not decoded."""
     is_builtin: bool = attrs.field(init=False, default=attrs.Factory(_is_builtin, takes_self=True))
     """Whether every node has it, even while draining."""
     has_concurrency_limit: bool = attrs.field(init=False, default=attrs.Factory(_is_async_unary, takes_self=True))
@@ -137,6 +141,9 @@ class Host(Protocol):
 
     def tags_of(self, call: IncomingCall) -> Mapping[str, str]:
         """Return the tags of the verified peer; empty if it is not a member of the cluster."""
+
+    def member_of(self, call: IncomingCall) -> NodeInfo | None:
+        """Return the member that makes a call; None if the caller is not one."""
 
 
 # --- running

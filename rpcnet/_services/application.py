@@ -141,7 +141,26 @@ async def make_application(spec: str, found: object) -> Server | list[object]:
     return [_service(spec, found)]
 
 
+async def make_services(spec: str, found: object) -> list[object]:
+    """Return the service objects of an application for worker processes; see :func:`make_application`."""
+    made = await make_application(spec, found)
+    if not isinstance(made, list):
+        raise ApplicationConfigError(
+            f"{spec}: is a {type(made).__name__}, but workers run services; put a ProcessPool among its services"
+        )
+    if not all(map(_is_service, made)):
+        raise ApplicationConfigError(f"{spec}: contains a ProcessPool, but workers cannot have workers")
+    return made
+
+
+def import_list(spec: str | None) -> Any:
+    """Import what a name stands for, such as a list of middleware; nothing for None."""
+    return () if spec is None else import_application(spec)
+
+
 def _service(origin: str, found: object) -> object:
+    if hasattr(found, "__rpcnet_pool__") and not isinstance(found, type):
+        return found
     if not _is_service(found):
         kind = f"the class {found.__name__}" if isinstance(found, type) else f"of type {type(found).__name__}"
         raise ApplicationConfigError(f"{origin}: is {kind}: {_RULE}")

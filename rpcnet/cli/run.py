@@ -17,12 +17,12 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, aclosing, contextmanager, suppress
 from functools import cache, partial
 from importlib.util import cache_from_source
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import attrs
 import trio
@@ -55,6 +55,26 @@ def run(
         str, typer.Argument(metavar="MODULE:APP", help="What to serve, as in 'shop.services:app'.", show_default=False)
     ],
     *,
+    workers: Annotated[
+        str | None,
+        typer.Option(
+            "--workers",
+            envvar="RPCNET_WORKERS",
+            metavar="N|auto",
+            show_default="none",
+            help="Run the handlers in so many child processes; 'auto' for one per processor.",
+        ),
+    ] = None,
+    kill_after: Annotated[
+        float | None,
+        typer.Option(
+            "--kill-after",
+            envvar="RPCNET_KILL_AFTER",
+            metavar="SECONDS",
+            show_default="30",
+            help="How long a cancelled handler may go on before its worker is replaced.",
+        ),
+    ] = None,
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart when a Python file below the current directory changes.")
     ] = False,
@@ -70,6 +90,8 @@ def run(
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
     after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
 
+    With --workers, only the workers import MODULE, and SIGHUP replaces them one by one without a failed call.
+
     --reload is for development, and needs the extra [reload].
     """
     if reload:
@@ -78,19 +100,47 @@ def run(
     if ends_with is not None:
         _end_with(ends_with)
 
-    imported = cache(partial(import_application, application))
+    imported = cache(partial(_load, application, workers, kill_after))
+    run_until_signal(partial(_serve, options, context, application, imported), imported)
 
-    async def serve_it() -> int:
-        found = await make_application(application, imported())
-        begin = partial(serve, output=options.output, metrics=options.metrics, shows_events=False)
-        if isinstance(found, list):
-            node = options.node(found)
-            return await begin(node, drain_timeout=node.config.drain_timeout)
+
+def _load(application: str, workers: str | None, kill_after: float | None) -> object:
+    """Import the application, or return a pool of workers that will."""
+    if workers is None:
+        if kill_after is not None:
+            raise ApplicationConfigError("--kill-after: needs --workers, because only a process can be killed")
+        return import_application(application)
+    count: Any = int(workers) if workers.isdecimal() else workers
+    limits: dict[str, Any] = {} if kill_after is None else {"kill_after": kill_after}
+    return rpcnet.ProcessPool(application, workers=count, **limits)
+
+
+async def _serve(options: NodeOptions, context: typer.Context, application: str, imported: Callable[[], object]) -> int:
+    found = await make_application(application, imported())
+    if isinstance(found, list):
+        server: Server = options.node(found)
+    else:
         _refuse_options(context, application, found)
-        timeout = getattr(getattr(found, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
-        return await begin(found, drain_timeout=timeout)
+        server = found
+    timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
+    with _reloading_on_hangup(getattr(getattr(server, "_assembly", None), "pools", ())):
+        return await serve(
+            server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
+        )
 
-    run_until_signal(serve_it, imported)
+
+@contextmanager
+def _reloading_on_hangup(pools: Sequence[rpcnet.ProcessPool]) -> Iterator[None]:
+    """Reload the pools on SIGHUP; without any, the signal keeps its usual meaning."""
+
+    def reload(*_: object) -> None:
+        for pool in pools:
+            pool.reload()
+
+    with ExitStack() as stack:
+        if sys.platform != "win32" and pools:
+            stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, reload))
+        yield
 
 
 def _refuse_options(context: typer.Context, application: str, server: Server) -> None:

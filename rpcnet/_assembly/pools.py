@@ -1,0 +1,107 @@
+"""Connects the process pools of a node or server with its table of methods and its health."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+
+import trio
+
+from rpcnet._builtin.health import HealthState
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handlers import Host
+from rpcnet._handlers.processes.described import Described, definition_from
+from rpcnet._handlers.processes.forwarding import Forwarder
+from rpcnet._handlers.processes.supervisor import PoolSupervisor
+from rpcnet._services.application import (
+    ApplicationConfigError,
+    ApplicationFailure,
+    import_application,
+    import_list,
+    make_services,
+)
+from rpcnet._util.middleware import check_middleware
+from rpcnet.config import NodeConfig
+from rpcnet.errors import ConfigError, NodeCrashed
+from rpcnet.processes import ProcessPool, ProcessStatistics
+
+
+class ProcessPools:
+    """The pools among the services of one node, whose methods are only known when their workers have started.
+
+    Args:
+        pools: the pools.
+        table: gets their methods.
+        host: knows the callers.
+        health: gets their readiness.
+        on_complete: called when the table has all methods.
+    """
+
+    def __init__(
+        self,
+        pools: Iterable[ProcessPool],
+        table: HandlerTable,
+        host: Host,
+        health: HealthState,
+        on_complete: Callable[[], None],
+    ) -> None:
+        self.pools = tuple(pools)
+        self._table, self._host, self._health = table, host, health
+        self._on_complete = on_complete
+        self._supervisors: list[PoolSupervisor] = []
+
+    async def load_here(self) -> list[object]:
+        """Serve the applications in this process, as in a simulation, and return their service objects."""
+        loaded: list[object] = []
+        for pool in self.pools:
+            try:
+                services = await make_services(pool.app, import_application(pool.app))
+                middleware = check_middleware(import_list(pool.middleware))
+            except ApplicationConfigError as error:
+                raise ConfigError(str(error)) from None
+            except ApplicationFailure as failure:
+                raise NodeCrashed(f"{pool.app} has failed:\n{failure}") from failure.__cause__
+            for service in services:
+                self._table.add(service, middleware)
+            loaded += services
+        self._on_complete()
+        return loaded
+
+    @asynccontextmanager
+    async def running(self, name: str, config: NodeConfig, draining: trio.Event) -> AsyncGenerator[None, None]:
+        """Run the workers for the duration of a block, which begins when each pool has one."""
+        if sys.platform == "win32":
+            raise ConfigError("worker processes need Linux or macOS; on Windows, start one node per processor instead")
+        token = trio.lowlevel.current_trio_token()
+        async with AsyncExitStack() as stack:
+            for pool in self.pools:
+                supervisor = PoolSupervisor(
+                    pool, name, config, draining=draining, on_described=self._serve, set_ready=self._health.set_ready
+                )
+                self._supervisors.append(supervisor)
+                reload, listeners = partial(token.run_sync_soon, supervisor.reload), pool._on_reload  # noqa: SLF001
+                listeners.append(reload)
+                stack.callback(listeners.remove, reload)
+                await stack.enter_async_context(supervisor.running())
+            self._on_complete()
+            yield
+
+    def _serve(self, supervisor: PoolSupervisor, services: Sequence[Described]) -> None:
+        number = 0
+        for described in services:
+            definition, makers = definition_from(described), {}
+            for name, method in definition.methods.items():
+                makers[name] = Forwarder(supervisor, number, method, self._host).handler
+                number += 1
+            self._table.add_forwarded(definition, described["hashes"], makers)
+
+    async def begin(self, node: Mapping[str, object]) -> None:
+        """Tell the workers that the node runs, and wait until each pool takes calls."""
+        for supervisor in self._supervisors:
+            await supervisor.begin(node)
+
+    def statistics(self) -> tuple[ProcessStatistics, ...]:
+        """Return the state of all workers."""
+        return tuple(process for supervisor in self._supervisors for process in supervisor.statistics())

@@ -1,0 +1,166 @@
+"""Puts the parts of a worker process together: its services, the channel to its node, and a client of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import Any
+
+import attrs
+import trio
+
+from rpcnet._builtin.health import HealthState
+from rpcnet._core.registry.readiness import ALL_SERVICES
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.processes.channel import Channel, Message
+from rpcnet._handlers.processes.described import describe
+from rpcnet._handlers.processes.serving import WorkerServer, header_of
+from rpcnet._handlers.processes.tickets import TicketHolder
+from rpcnet._handlers.service_lifetimes import ServiceLifetimes
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.security.identity import import_security
+from rpcnet._services.application import import_list
+from rpcnet._util.context import logged_as
+from rpcnet._util.middleware import check_middleware
+from rpcnet._util.threads import enter_run
+from rpcnet.call import CallHost, Peer, ServerCall
+from rpcnet.client import ClientHost, ClusterClient
+from rpcnet.config import RpcConfig
+
+from .client import ClientAssembly
+from .common import check_seeds
+
+_OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
+
+
+class WorkerNode:
+    """What ``current_call().node`` is in a worker process: the parts of a node that a handler can use from there."""
+
+    name: str
+    address: str
+    id: str
+    client: ClusterClient
+
+    def __init__(self, health: HealthState) -> None:
+        self.health = health
+
+    def __repr__(self) -> str:
+        return f"<rpcnet.Node {vars(self).get('name')!r}, seen from a worker process>"
+
+    @property
+    def tags(self) -> Mapping[str, str]:
+        """The node's current tags."""
+        node = self.client.registry.get(self.id)
+        return {} if node is None else node.tags
+
+    def _client_host(self) -> ClientHost:
+        return self.client._host  # noqa: SLF001 - a client and its node are one component
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _OF_THE_CLIENT and "client" in vars(self):
+            return getattr(self.client, name)
+        offered = ", ".join([*vars(self), *(("tags", *_OF_THE_CLIENT) if "client" in vars(self) else ())])
+        raise AttributeError(f"in a worker process, the node has no {name!r}, only {offered}")
+
+
+class _WorkerCall(ServerCall):
+    @property
+    def peer(self) -> Peer:
+        """The caller."""
+        header = header_of(self._incoming)
+        return Peer(header.peer_name, header.peer_id, MappingProxyType(header.peer_tags), header.peer_address)
+
+
+@attrs.frozen(eq=False)
+class _WorkerHost(CallHost):
+    def call_of(self, call: IncomingCall, handler: Handler) -> ServerCall:
+        return _WorkerCall(self, call, handler)
+
+    def tags_of(self, call: IncomingCall) -> Mapping[str, str]:
+        return header_of(call).peer_tags
+
+
+class WorkerAssembly:
+    """The parts of a worker process.
+
+    Args:
+        services: the service objects.
+        settings: the argument of ``Message.START``.
+        channel: the connection with the node.
+        tickets: says which calls the node has taken back.
+    """
+
+    def __init__(
+        self, services: Sequence[object], settings: Mapping[str, Any], channel: Channel, tickets: TicketHolder
+    ) -> None:
+        self._services, self._channel = services, channel
+        self._name = settings["name"]
+        self._exit_timeout: float = settings["drain_timeout"]
+        self._config = config = RpcConfig(**settings["rpc"])
+        self._client_middleware = check_middleware(import_list(settings["client_middleware"]), "client_middleware")
+        self._draining, self._node_runs = trio.Event(), trio.Event()
+        self._health = HealthState(lambda: self._draining)
+        self._node = WorkerNode(self._health)
+        self._about_node: Mapping[str, Any] = {}
+        host = _WorkerHost(self._node, lambda _: None, lambda: self._draining, config)
+        self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
+        self._health.know(self._table.service_names)
+        self._server = WorkerServer(channel, tickets, self._table, config, self._take)
+        self._serving = trio.CancelScope()
+        self._crash: Exception | None = None
+
+    async def run(self) -> None:
+        """Enter the services, serve until the node says so or is gone, and leave them."""
+        self._health.thread = enter_run()
+        logged_as.set(self._name)
+        lifetimes = ServiceLifetimes(self._services, self._table.contexts)
+        async with lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever):
+            self._channel.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._join_node)
+                with self._serving:
+                    await self._server.run()
+                nursery.cancel_scope.cancel()
+        if self._crash is not None:
+            raise self._crash
+
+    def _on_crash(self, error: Exception) -> None:
+        self._crash = error
+        self._serving.cancel()
+
+    def _take(self, message: Message, argument: Any) -> None:
+        if message is Message.NODE_RUNS:
+            self._about_node = argument
+            self._node_runs.set()
+        elif message is Message.DRAIN:
+            self._draining.set()
+        else:
+            self._serving.cancel()
+
+    async def _join_node(self) -> None:
+        await self._node_runs.wait()
+        about, node = self._about_node, self._node
+        node.name, node.address = self._name, about["address"]
+        if about.get("security") is None:  # a server, which makes no calls
+            await self._report_readiness()
+        node.id = about["id"]
+        assembly = ClientAssembly(
+            name=self._name,
+            security=import_security(about["security"]),
+            config=self._config,
+            retry=None,
+            middleware=self._client_middleware,
+            node=(about["id"], about["boot_id"]),
+        )
+        async with assembly.connect_cluster(check_seeds([about["local_address"]])) as node.client:
+            await self._report_readiness()
+
+    async def _report_readiness(self) -> None:
+        """Tell the node that this worker is ready, and then which services are not, until cancelled."""
+        self._channel.tell(Message.READY)
+        reported: tuple[str, ...] = ()
+        while True:
+            await self._health.wait_not_ready_changed(reported)
+            reported = self._health.not_ready()
+            self._channel.tell(Message.HEALTH, self._table.service_names if ALL_SERVICES in reported else reported)

@@ -1,0 +1,198 @@
+"""The private connection between a node and one of its worker processes: the frames of calls on a socket pair.
+
+The rules of this file:
+
+* The pair has no address, so no other process can connect to it.
+* The node never waits for its socket; what does not fit is sent by a task. A worker does wait, so that an answer has
+  left before the next handler can block its event loop.
+* Streams have credit as on a QUIC connection, which bounds what both sides buffer.
+* A STATE frame is a message about the process itself: a :class:`Message` and its argument.
+"""
+
+from __future__ import annotations
+
+import enum
+import socket
+from collections import deque
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, NamedTuple, cast
+
+import cbor2
+import trio
+
+from rpcnet._core.calls.flow import GrowthBudget
+from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
+from rpcnet._core.typed_arrays import strings_of
+from rpcnet._net.rpc.call_stream import CallStream, StreamHost
+
+_READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
+_JOIN_BYTES = 64 << 10
+_MAX_FRAME_BYTES = (1 << 32) - 1
+"""The node has checked the size of requests, and checks that of results when it passes them on."""
+_NO_NETWORK = SimpleNamespace(buffered_at_most=0, engine=SimpleNamespace(smoothed_rtt=0.0))
+"""What a stream reads of its QUIC connection: here nothing is unacknowledged, and there is no delay."""
+
+
+class Message(enum.IntEnum):
+    """The messages about a worker process, in the order of its life."""
+
+    START = 0
+    """To the worker: what to load, and its limits."""
+    FAILED = 1
+    """To the node: whether a setting is to blame, and the traceback or the reason."""
+    ENTERED = 2
+    """To the node: the descriptions of the services, which have been entered."""
+    NODE_RUNS = 3
+    """To the worker: the node's name and address, and what a client needs."""
+    READY = 4
+    """To the node: the worker takes calls."""
+    HEALTH = 5
+    """To the node: the services that the application has marked as not ready."""
+    LOG = 6
+    """To the node: the fields of a log record."""
+    DRAIN = 7
+    """To the worker: no further calls follow."""
+    STOP = 8
+    """To the worker: leave the services and exit."""
+
+
+class CallHeader(NamedTuple):
+    """What the node knows about a call; it takes the place of the metadata in the call's frame."""
+
+    ticket: int
+    """See ``tickets.py``."""
+    deadline: float
+    """On the clock of ``time.monotonic``, which all processes of a machine share."""
+    metadata: bytes
+    peer_name: str
+    peer_id: str
+    peer_tags: dict[str, str]
+    peer_address: str
+    knows_unset: bool
+    wants_tracebacks: bool
+
+
+def message_of(frame: Frame) -> tuple[Message, Any]:
+    """Decode a STATE frame."""
+    return Message(frame.a), cbor2.loads(bytes(frame.body))
+
+
+class Channel:
+    """One end of the socket pair.
+
+    Args:
+        sock: the socket, which the channel closes.
+        waits: whether sending blocks until the other side has taken everything.
+    """
+
+    def __init__(self, sock: socket.socket, *, waits: bool) -> None:
+        sock.setblocking(waits)
+        self._socket = sock
+        self._reader = FrameReader(_MAX_FRAME_BYTES)
+        self._output: deque[bytes | memoryview] = deque()
+        self._sender = trio.lowlevel.ParkingLot()
+        self.unsent_bytes = 0
+        """What was written and has not been sent."""
+        self.has_ended = False
+        """Whether the other side has closed its end, and everything before that was read."""
+        # The rest is for the streams; see ``StreamHost``.
+        self.message_limit = _MAX_FRAME_BYTES
+        self.growth = GrowthBudget(0)
+        self.link = _NO_NETWORK
+
+    def open_stream(self, call_id: int, *, credit: int, window: int) -> CallStream:
+        """Return this side's end of a call."""
+        return CallStream(cast("StreamHost", self), 0, call_id, credit=credit, window=window, watermark=0)
+
+    # --- sending
+
+    def send(self, kind: int, call_id: int, a: int = 0, b: int = 0, body: bytes = b"", *, prefix: bytes = b"") -> None:
+        """Send a frame now, whose body begins with the prefix."""
+        self._queue(encode_head(kind, call_id, a, b, len(prefix) + len(body)) + prefix)
+        for part in strings_of(body):
+            self._queue(part)
+        self.write_out()
+
+    def tell(self, message: Message, argument: object = None) -> None:
+        """Send a message about the process now."""
+        self.send(FrameKind.STATE, 0, message, 0, cbor2.dumps(argument))
+
+    def write(self, _stream_id: int, data: bytes) -> None:
+        """Queue bytes; they are sent in the next turn of the scheduler, together with others."""
+        self._queue(data)
+        if self._sender:
+            self._sender.unpark()
+
+    def _queue(self, data: bytes) -> None:
+        self._output.append(data)
+        self.unsent_bytes += len(data)
+
+    def write_out(self) -> None:
+        """Send as much as the socket takes; if the other side is gone, drop everything."""
+        output = self._output
+        while output:
+            parts = [output.popleft()]
+            size = len(parts[0])
+            while output and size + len(output[0]) <= _JOIN_BYTES:
+                parts.append(output.popleft())
+                size += len(parts[-1])
+            data = parts[0] if len(parts) == 1 else b"".join(parts)
+            try:
+                sent = self._socket.send(data)
+            except BlockingIOError:
+                output.appendleft(data)
+                self._sender.unpark()
+                return
+            except OSError:
+                output.clear()
+                self.unsent_bytes = 0
+                return
+            self.unsent_bytes -= sent
+            if sent < size:
+                output.appendleft(memoryview(data)[sent:])
+
+    @trio.lowlevel.enable_ki_protection
+    async def keep_sending(self) -> None:
+        """Send what :meth:`write` has queued, and what the socket did not take, until cancelled."""
+        while True:
+            self.write_out()
+            if self._output:
+                await trio.lowlevel.wait_writable(self._socket)
+            else:
+                await self._sender.park()
+
+    # --- receiving
+
+    def receive(self, *, waits: bool = False) -> list[Frame] | None:
+        """Read once, and return the frames that are complete now; None if nothing could be read.
+
+        Raises:
+            ProtocolError: the other side has written something else.
+        """
+        try:
+            data = self._socket.recv(_READ_BYTES, 0 if waits else socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return None
+        except OSError:
+            data = b""
+        self.has_ended = not data
+        return self._reader.feed(data) if data else None
+
+    @trio.lowlevel.enable_ki_protection
+    async def keep_receiving(self, take: Callable[[list[Frame]], None]) -> None:
+        """Pass on the frames that arrive, until the other side has closed its end."""
+        while not self.has_ended:
+            await trio.lowlevel.wait_readable(self._socket)
+            if frames := self.receive():
+                take(frames)
+            del frames  # a long body would stay in memory until the next frame
+
+    def receive_rest(self, take: Callable[[list[Frame]], None]) -> None:
+        """Pass on the frames that have already arrived."""
+        while (frames := self.receive()) is not None:
+            take(frames)
+
+    def close(self) -> None:
+        """Close the socket; no task may use it any more."""
+        self._socket.close()

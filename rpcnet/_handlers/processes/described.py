@@ -1,0 +1,50 @@
+"""The services of a worker process as plain data, from which the node serves them without importing their code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any
+
+import attrs
+
+from rpcnet._core.contracts.contracts import contract_of, described_service, use_description
+from rpcnet._core.contracts.schema import describe_service
+from rpcnet.selectors import Selector
+from rpcnet.service import ServiceDefinition, definition_of
+
+Described = Mapping[str, Any]
+"""The description of a service, and for each method the hash of its schema and who may call it."""
+
+
+def describe(definition: ServiceDefinition) -> Described:
+    """Describe a service that this worker runs."""
+    allow = {name: str(method.allow) for name, method in definition.methods.items() if method.allow is not None}
+    return {**describe_service(definition), "hashes": dict(contract_of(definition).hashes), "allow": allow}
+
+
+def definition_from(described: Described) -> ServiceDefinition:
+    """Return a definition whose values are not converted: every annotation is Any."""
+    methods = {}
+    for name, description in described["methods"].items():
+        allow = described["allow"].get(name)
+        method = definition_of(described_service(description)).methods[name]
+        methods[name] = attrs.evolve(method, allow=None if allow is None else Selector.parse(allow))
+    contract = type(described["name"], (), {})
+    definition = ServiceDefinition(described["name"], described["version"], MappingProxyType(methods), contract)
+    use_description(definition, described["methods"])
+    return definition
+
+
+def changes(served: Iterable[Described], offered: Iterable[Described]) -> list[str]:
+    """Return the methods in which two workers differ for the node or its callers."""
+    old, new = _methods(served), _methods(offered)
+    return sorted(name for name in old | new if old.get(name) != new.get(name))
+
+
+def _methods(services: Iterable[Described]) -> dict[str, object]:
+    return {
+        f"{service['name']}.{name}": (place, service["hashes"][name], service["allow"].get(name), method["idempotent"])
+        for place, service in enumerate(services)
+        for name, method in service["methods"].items()
+    }

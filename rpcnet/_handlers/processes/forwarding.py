@@ -1,0 +1,172 @@
+"""The node's handlers for the methods of worker processes: they pass calls on without decoding them.
+
+The rules of this file:
+
+* A stream is accepted when the worker has accepted it, so a call that goes to another worker has lost no request.
+* Each value is read only when the next hop has room for the one before, so back-pressure reaches from end to end.
+* A worker's error reaches the caller unchanged, with its fields, its traceback and whether a handler ran.
+* A cancelled call counts as running until the worker's handler has ended, as it does without workers.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import attrs
+import trio
+
+from rpcnet._core.addresses import format_address
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._handlers.handlers import END_OF_RESULTS, ArgumentsRefused, Handler, Host, guard_of
+from rpcnet._handlers.shedding import Overloaded
+from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.stream_values import BATCH
+from rpcnet._util.middleware import sole_error
+from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
+from rpcnet.service import MethodDefinition, Shape
+
+from .channel import CallHeader
+from .process import NotStarted
+from .supervisor import PoolSupervisor
+
+
+@attrs.frozen
+class EncodedResult:
+    """What the node's middleware gets from ``proceed()``, and returns."""
+
+    body: bytes = attrs.field(repr=False)
+
+
+class Forwarder:
+    """Passes the calls of one method on to the workers of a pool.
+
+    Args:
+        pool: the workers.
+        number: of the method in their table.
+        method: the method.
+        host: knows the callers.
+    """
+
+    def __init__(self, pool: PoolSupervisor, number: int, method: MethodDefinition, host: Host) -> None:
+        self._pool = pool
+        self._number = number
+        self._method = method
+        self._host = host
+        self._config = pool.config.rpc
+        self._errors: dict[IncomingCall, StatusError] = {}
+
+    def handler(self, codec: MethodCodec, add_middleware: Callable[[Handler], Handler]) -> Handler:
+        """Return the handler of the method.
+
+        Args:
+            codec: only used if middleware reads the arguments, or returns a result of its own.
+            add_middleware: puts the node's middleware around a handler.
+        """
+
+        def encode(result: object) -> bytes:
+            if isinstance(result, EncodedResult):
+                return result.body
+            return b"" if result is END_OF_RESULTS else codec.encode_result(result)
+
+        guard = guard_of(self._method, self._host)
+        handler = add_middleware(
+            Handler(self._method, codec, None, self._invoke, guard, encode=encode, is_forwarded=True)
+        )
+        run = handler.invoke
+
+        async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+            try:
+                return await run(call, arguments)
+            except Exception as error:
+                answer = self._errors.get(call)
+                if answer is None or answer is not sole_error(error):
+                    raise
+                if isinstance(answer, ResourceExhausted) and answer.never_ran:
+                    raise Overloaded(answer.message, call) from None
+                raise ArgumentsRefused(answer) from None
+            finally:
+                self._errors.pop(call, None)
+
+        return attrs.evolve(handler, invoke=invoke)
+
+    async def _invoke(self, call: IncomingCall, _: list[object]) -> object:
+        while True:
+            try:
+                body = await self._attempt(call)
+            except NotStarted:
+                await trio.lowlevel.checkpoint_if_cancelled()
+            except StatusError as error:
+                self._errors[call] = error
+                raise
+            else:
+                return END_OF_RESULTS if self._method.shape.streams_results else EncodedResult(body)
+
+    async def _attempt(self, call: IncomingCall) -> bytes:
+        worker = await self._pool.choose(self._method.service_name)
+        stream = worker.start_call(self._number, partial(self._header, call), call.body, self._config.max_request_bytes)
+        if stream is None:
+            raise ResourceExhausted(f"the node is full: too many calls wait for {worker}", never_ran=True)
+        try:
+            if self._method.shape is not Shape.UNARY:
+                await stream.wait_accepted()
+                if not stream.has_ended or self._method.shape.streams_results:
+                    await self._relay(call, stream)
+            return await stream.wait_end()
+        finally:
+            stream.finish()
+            if not stream.has_ended:
+                worker.cancel(stream)
+                if call.is_cancelled or trio.current_time() >= call.deadline:
+                    with trio.CancelScope(shield=True), suppress(RpcNetError):
+                        await stream.wait_end()
+
+    def _header(self, call: IncomingCall, ticket: int) -> CallHeader:
+        session, member = call.session, self._host.member_of(call)
+        return CallHeader(
+            ticket,
+            call.deadline - trio.current_time() + time.monotonic(),
+            call.metadata,
+            session.peer_name or "",
+            "" if member is None else member.id,
+            {} if member is None else dict(member.tags),
+            format_address(session.link.address),
+            session.knows_unset,
+            session.wants_tracebacks,
+        )
+
+    async def _relay(self, call: IncomingCall, worker: CallStream) -> None:
+        """Pass values on in both directions, until the worker has ended the call."""
+        has_requests = self._method.shape.streams_requests
+        caller = call.open_channel(self._config.stream_window_bytes if has_requests else 0)
+        failure: RpcNetError | None = None
+        async with trio.open_nursery() as nursery:
+            if has_requests:
+                nursery.start_soon(_relay_requests, caller, worker)
+            try:
+                await _copy(worker, caller)
+            except RpcNetError as error:  # raised again below, outside the nursery and its group
+                failure = error
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+
+
+async def _relay_requests(caller: CallStream, worker: CallStream) -> None:
+    try:
+        await _copy(caller, worker)
+    except StatusError as error:
+        worker.send_error(error)
+    else:
+        worker.send_end()
+
+
+async def _copy(source: CallStream, sink: CallStream) -> None:
+    count = 0
+    while (body := await source.receive()) is not None and await sink.send(bytes(body)):
+        count += 1
+        if count % BATCH == 0:
+            await trio.lowlevel.checkpoint()

@@ -1,0 +1,293 @@
+"""One worker process as its node sees it: its life, and its calls in progress.
+
+The rules of this file:
+
+* A worker is spawned, in a session of its own. So Ctrl-C only reaches the node, which drains first, and the processes
+  that a handler has started are killed together with their worker.
+* The command line has only the name of the application and descriptors. Settings and secrets go through the channel.
+* A call counts until the worker has answered it, even if it was cancelled.
+* When a worker ends, its answers are read first. Calls that it has not started end with :class:`NotStarted`, and the
+  others with ``Unavailable``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import cbor2
+import trio
+
+from rpcnet._core.calls.calls import status_error_of
+from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
+from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
+
+from .channel import CallHeader, Channel, Message, message_of
+from .logs import log_received
+from .tickets import TicketIssuer
+
+_MAIN = "rpcnet.cli._worker"
+_CALL_IDS = 1 << 32
+_EXIT_TIMEOUT = 5.0
+"""Seconds for which a worker may live on after it has closed its channel without being asked to."""
+
+
+class NotStarted(RpcNetError):
+    """The worker has not started the call and never will, so another one can run it."""
+
+
+class State(enum.Enum):
+    """The states of a worker, in their order."""
+
+    STARTING = "starting"
+    READY = "ready"
+    STOPPING = "stopping"
+    ENDED = "ended"
+
+
+class WorkerProcess:
+    """A child process that runs handlers.
+
+    Args:
+        app: the name of the application.
+        index: the number of the worker in its pool.
+        window: bytes of results that a stream may buffer here.
+        on_message: takes the messages about the process.
+    """
+
+    def __init__(
+        self, app: str, index: int, window: int, on_message: Callable[[WorkerProcess, Message, Any], None]
+    ) -> None:
+        self.app, self.index = app, index
+        self._window = window
+        self._on_message = on_message
+        self._process: trio.Process | None = None
+        self._channel: Channel
+        self._tickets: TicketIssuer
+        self._first_unclaimed = 0
+        self.state = State.STARTING
+        self.calls: dict[int, CallStream] = {}
+        """The calls that it has not answered, by id."""
+        self.cancelled: dict[int, float] = {}
+        """When some of them were cancelled, the earliest first."""
+        self.has_entered = False
+        """Whether it has entered its services."""
+        self.ready_since: float | None = None
+        self.not_ready: frozenset[str] = frozenset()
+        """The services that its application has marked as not ready."""
+        self.stalled_since: float | None = None
+        """Since when it is known not to start the calls that wait for it."""
+        self.last_call = 0
+        """The pool's count of calls when it got its last one."""
+        self.kill_at = math.inf
+        self.was_told_to_stop = False
+        self.failure = ""
+        """Why it could not start, or why it has ended."""
+        self.is_misconfigured = False
+        """Whether a setting is the reason, and not an error in the application."""
+
+    def __str__(self) -> str:
+        """Return its name for the log and for errors."""
+        return f"worker {self.index} of {self.app}" + ("" if self.pid is None else f" (pid {self.pid})")
+
+    @property
+    def pid(self) -> int | None:
+        """Its process id, once it was spawned."""
+        return None if self._process is None else self._process.pid
+
+    @property
+    def has_exited_normally(self) -> bool:
+        """Whether it has exited with code 0."""
+        return self._process is not None and self._process.returncode == 0
+
+    # --- its life
+
+    async def run(self, settings: Mapping[str, object], reap: Callable[[int], None]) -> None:
+        """Spawn the process, and serve its channel until it has ended. Cancelling kills it.
+
+        Args:
+            settings: the argument of ``Message.START``.
+            reap: takes the lines for ``reaper.py``.
+        """
+        with contextlib.ExitStack() as stack:
+            try:
+                process, log_channel = await self._spawn(stack)
+            except OSError as error:
+                self.state, self.failure = State.ENDED, f"could not be spawned: {error}"
+                return
+            reap(process.pid)  # before the settings, without which the worker exits by itself
+            try:
+                self.tell(Message.START, settings)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._channel.keep_sending)
+                    nursery.start_soon(self._receive, self._channel)
+                    nursery.start_soon(self._receive, log_channel)
+                    await process.wait()
+                    nursery.cancel_scope.cancel()
+            finally:
+                self._kill_group()
+                with trio.CancelScope(shield=True):
+                    code = await process.wait()
+                reap(-process.pid)
+                with contextlib.suppress(ProtocolError):
+                    log_channel.receive_rest(self._take)
+                    self._channel.receive_rest(self._take)
+                self._end(code)
+
+    async def _spawn(self, stack: contextlib.ExitStack) -> tuple[trio.Process, Channel]:
+        with contextlib.ExitStack() as inherited:
+            channels, descriptors = [], []
+            for _ in ("calls", "log"):
+                ours, theirs = socket.socketpair()
+                channels.append(Channel(stack.enter_context(ours), waits=False))
+                descriptors.append(inherited.enter_context(theirs).fileno())
+            self._channel, self._tickets = channels[0], TicketIssuer()
+            stack.callback(self._tickets.close)
+            descriptors.append(self._tickets.pipe)
+            self._process = await trio.lowlevel.open_process(
+                [sys.executable, "-P", "-m", _MAIN, self.app, *map(str, descriptors)],
+                stdin=subprocess.DEVNULL,
+                env=_environment(self.index),
+                pass_fds=descriptors,
+                start_new_session=True,
+            )
+        return self._process, channels[1]
+
+    async def _receive(self, channel: Channel) -> None:
+        try:
+            await channel.keep_receiving(self._take)
+        except ProtocolError as error:
+            self.kill(f"wrote something else to its channel: {error}")
+        await trio.sleep(_EXIT_TIMEOUT)
+        if not self.was_told_to_stop:
+            self.kill("closed its channel")
+
+    def tell(self, message: Message, argument: object = None) -> None:
+        """Send a message to a process that was spawned."""
+        self._channel.tell(message, argument)
+
+    def kill(self, reason: str) -> None:
+        """Kill the process, and those that it has started."""
+        self.failure = self.failure or reason
+        if self._process is not None and self._process.returncode is None:
+            self._kill_group()
+
+    def _kill_group(self) -> None:
+        if sys.platform != "win32" and self._process is not None:  # pragma: no branch: for mypy
+            with contextlib.suppress(OSError):  # nothing is left of it
+                os.killpg(self._process.pid, signal.SIGKILL)
+
+    def _end(self, code: int) -> None:
+        self.state = State.ENDED
+        self.failure = self.failure or _cause_of_exit(code)
+        self.take_back()
+        for stream in self.calls.values():
+            stream.fail(Unavailable(f"{self} {self.failure}"))
+        self.calls.clear()
+        self.cancelled.clear()
+
+    # --- calls
+
+    def start_call(self, number: int, header: Callable[[int], CallHeader], body: bytes, room: int) -> CallStream | None:
+        """Send a call and return this side's end of it; None if too much waits for the worker already.
+
+        Args:
+            number: of the method in the worker's table.
+            header: returns the header for a ticket.
+            body: the encoded arguments.
+            room: how many bytes may wait to be sent.
+        """
+        while (self._tickets.issued + 1) % _CALL_IDS in self.calls:  # a stream has outlasted all ids
+            self._tickets.issued += 1
+        ticket = None if self._channel.unsent_bytes > room else self._tickets.issue()
+        if ticket is None:
+            return None
+        call_id, encoded = ticket % _CALL_IDS, cbor2.dumps(header(ticket))
+        self._channel.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=len(encoded).to_bytes(4) + encoded)
+        stream = self.calls[call_id] = self._channel.open_stream(call_id, credit=0, window=self._window)
+        return stream
+
+    def cancel(self, stream: CallStream) -> None:
+        """Cancel the handler of a call that has not ended."""
+        self.cancelled[stream.call_id] = trio.current_time()
+        self._channel.send(FrameKind.CANCEL, stream.call_id)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether there are calls that it has not started."""
+        return bool(self.calls) and self._tickets.unclaimed > 0
+
+    def check_progress(self, now: float) -> None:
+        """Note a stall if a call that waited at the last check is still the next one."""
+        unclaimed = self._tickets.unclaimed
+        first = self._tickets.issued - unclaimed + 1 if unclaimed else 0
+        if first and first != self._first_unclaimed:
+            self.stalled_since = None
+        elif first and self.stalled_since is None:
+            self.stalled_since = now
+        self._first_unclaimed = first
+
+    def take_back(self) -> None:
+        """End the calls that it has not started. It answers them when it runs again, which ends a stall."""
+        for ticket in self._tickets.take_back():
+            if (stream := self._forget(ticket % _CALL_IDS)) is not None:
+                stream.fail(NotStarted())
+
+    def _forget(self, call_id: int) -> CallStream | None:
+        self.cancelled.pop(call_id, None)
+        return self.calls.pop(call_id, None)
+
+    def _take(self, frames: list[Frame]) -> None:
+        for frame in frames:
+            kind, call_id = frame.kind, frame.call_id
+            if kind == FrameKind.STATE:
+                self._take_message(*message_of(frame))
+                continue
+            self.stalled_since = None
+            if (stream := self.calls.get(call_id)) is None:
+                continue  # it was taken back
+            if kind == ITEM:
+                stream.put(frame.body)
+            elif kind == FrameKind.CREDIT:
+                stream.grant(frame.b)
+            elif kind == RESULT:
+                self._forget(call_id)
+                stream.succeed(bytes(frame.body))
+            else:
+                error = status_error_of(frame)
+                self._forget(call_id)
+                stream.fail(error)
+
+    def _take_message(self, message: Message, argument: Any) -> None:
+        if message is Message.LOG:
+            log_received(argument)
+        else:
+            self._on_message(self, message, argument)
+
+
+def _environment(index: int) -> dict[str, str]:
+    environment = {**os.environ, "RPCNET_WORKER_INDEX": str(index)}
+    environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
+    root = Path(__file__).parents[3]
+    if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
+    return environment
+
+
+def _cause_of_exit(code: int) -> str:
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:  # most real-time signals have no name
+        return f"was killed by signal {-code}"

@@ -1,0 +1,203 @@
+"""The worker's side of calls: turns frames into incoming calls for the usual dispatcher.
+
+The rules of this file:
+
+* Every call is answered, even a cancelled one, when its handler has ended. The node waits for that.
+* The ticket of a call is claimed just before its handler starts, so that a handler that blocks the event loop does not
+  keep the calls behind it from going to another worker.
+* The node has checked everything that concerns it as a whole, such as draining.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from random import Random
+from threading import get_ident
+from typing import Any, cast
+
+import cbor2
+import trio
+
+from rpcnet._core.calls.bodies import encode_error, split_metadata
+from rpcnet._core.calls.calls import status_error_of
+from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
+from rpcnet._handlers.dispatch import Dispatcher
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.loop_watch import LoopWatch
+from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.pump import PortPump
+from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
+from rpcnet.config import RpcConfig
+from rpcnet.errors import CallCancelled, StatusError, Unavailable
+
+from .channel import CallHeader, Channel, Message, message_of
+from .tickets import TicketHolder
+
+
+class ForwardedSession:
+    """Stands for the connection on which the node has received one call; see ``ServerSession``."""
+
+    def __init__(self, server: WorkerServer, header: CallHeader) -> None:
+        self._server = server
+        self.header = header
+        self.peer_name = header.peer_name
+        self.knows_unset = header.knows_unset
+        self.wants_tracebacks = header.wants_tracebacks
+
+    def answer(self, call: IncomingCall, body: bytes) -> None:
+        """Send the result of a call."""
+        self._server.end(call).send(RESULT, call.call_id, 0, 0, body)
+
+    def refuse(self, call: IncomingCall, error: StatusError) -> None:
+        """Send the error that a call ended with."""
+        channel = self._server.end(call)
+        body = encode_error(error, channel.message_limit)
+        channel.send(FrameKind.ERROR, call.call_id, error.status, int(error.never_ran), body)
+
+    def forget(self, call: IncomingCall) -> None:
+        """Report that the handler of a cancelled call has ended."""
+        self.refuse(call, CallCancelled("cancelled by the caller"))
+
+    def open_channel(self, call: IncomingCall, window: int) -> CallStream:
+        """Accept a streaming call."""
+        call.channel = stream = self._server.open_stream(call.call_id, window)
+        stream.accept(window)
+        return stream
+
+
+def header_of(call: IncomingCall) -> CallHeader:
+    """Return what the node knows about a call that this worker serves."""
+    return cast("ForwardedSession", call.session).header
+
+
+class _NoPort:
+    """Stands for the pump: the channel has a reader of its own, and answers are sent immediately."""
+
+    def __init__(self) -> None:
+        self.busy = False
+        self.thread = get_ident()
+
+    def take_reading(self) -> bool:
+        return False
+
+    def finish(self) -> None:
+        pass
+
+
+class _ClaimingDispatcher(Dispatcher):
+    tickets: TicketHolder
+
+    def admit(self, call: IncomingCall) -> Handler:
+        if not self.tickets.claim(header_of(call).ticket):
+            raise Unavailable("the node has given the call to another worker")
+        return super().admit(call)
+
+
+class WorkerServer:
+    """Serves the calls that a node passes on.
+
+    Args:
+        channel: the connection with the node.
+        tickets: says which calls the node has taken back.
+        table: the methods that are served.
+        config: the node's limits.
+        on_message: takes the messages about this process.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        tickets: TicketHolder,
+        table: HandlerTable,
+        config: RpcConfig,
+        on_message: Callable[[Message, Any], None],
+    ) -> None:
+        self._channel = channel
+        self._tickets = tickets
+        self._table = table
+        self._config = config
+        self._on_message = on_message
+        self._queue = CallQueue()
+        self._calls: dict[int, IncomingCall] = {}
+
+    async def run(self) -> None:
+        """Serve until the node closes the channel, or until cancelled; then end the handlers."""
+        async with trio.open_nursery() as nursery:
+            dispatcher = self._dispatcher(nursery)
+
+            def take(frames: list[Frame]) -> None:
+                for frame in frames:
+                    self._take(frame)
+                dispatcher.on_calls()
+
+            try:
+                nursery.start_soon(self._channel.keep_sending)
+                await self._channel.keep_receiving(take)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await dispatcher.end()
+
+    def _dispatcher(self, nursery: trio.Nursery) -> Dispatcher:
+        config = self._config
+        dispatcher = _ClaimingDispatcher(
+            nursery,
+            pump=cast("PortPump", _NoPort()),
+            queue=self._queue,
+            table=self._table,
+            draining=trio.Event(),
+            max_running=config.max_running_handlers,
+            max_waiting=config.max_waiting_calls,
+            queue_timeout=config.queue_timeout,
+            refuses_late=config.refuse_late_calls,
+            rng=Random(),
+            sends_tracebacks=config.tracebacks,
+            watch=LoopWatch(config.blocked_warning, trio.lowlevel.current_clock().current_time),
+        )
+        dispatcher.tickets = self._tickets
+        return dispatcher
+
+    def _take(self, frame: Frame) -> None:
+        kind = frame.kind
+        if kind == CALL_WITH_METADATA:
+            self._accept(frame)
+        elif kind == FrameKind.STATE:
+            self._on_message(*message_of(frame))
+        elif (call := self._calls.get(frame.call_id)) is None:
+            return  # it has just ended
+        elif kind == FrameKind.CANCEL:
+            call.cancel()
+        else:
+            _take_for_stream(cast("CallStream", call.channel), frame)
+
+    def _accept(self, frame: Frame) -> None:
+        encoded, body = split_metadata(frame.body)
+        header = CallHeader(*cbor2.loads(encoded))
+        session = cast("ServerSession", ForwardedSession(self, header))
+        call = self._calls[frame.call_id] = IncomingCall(session, 0, frame.call_id, frame.a, body)
+        call.own_stream, call.metadata = True, header.metadata
+        call.deadline = header.deadline - time.monotonic() + trio.current_time()
+        self._queue.accept((call,))
+
+    def open_stream(self, call_id: int, window: int) -> CallStream:
+        """Return this side's end of a streaming call."""
+        return self._channel.open_stream(call_id, credit=self._config.stream_window_bytes, window=window)
+
+    def end(self, call: IncomingCall) -> Channel:
+        """Forget a call, and return the channel for its answer."""
+        del self._calls[call.call_id]
+        self._tickets.drop(header_of(call).ticket)
+        if call.channel is not None:
+            call.channel.finish()
+        return self._channel
+
+
+def _take_for_stream(stream: CallStream, frame: Frame) -> None:
+    if frame.kind == ITEM:
+        stream.put(frame.body)
+    elif frame.kind == FrameKind.CREDIT:
+        stream.grant(frame.b)
+    else:
+        stream.end(status_error_of(frame) if frame.kind == FrameKind.ERROR else None)

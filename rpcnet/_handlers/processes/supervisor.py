@@ -1,0 +1,437 @@
+"""Keeps the worker processes of a pool running, and chooses one for each call.
+
+The rules of this file:
+
+* The first worker that has entered its services defines the methods that the node serves. Callers keep them for as long
+  as they are connected, so a later worker with other methods counts as one that could not start.
+* A worker that ends is restarted, after a pause that doubles while workers end soon after their start.
+* If no worker can start, the node does not start. Later, it crashes when all have failed to start several times.
+* On a reload, a worker is only stopped when its successor is ready. It then finishes its calls, however long they take,
+  unless its successor is replaced too.
+* A worker whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
+* A call goes to the worker with the fewest calls. A worker that starts none of its waiting calls is stalled: it gets no
+  more, and those that wait go to others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from typing import Any
+
+import attrs
+import trio
+from trio.lowlevel import ParkingLot, enable_ki_protection
+
+from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
+from rpcnet.config import NodeConfig
+from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
+from rpcnet.processes import ProcessPool, ProcessStatistics
+
+from . import reaper
+from .channel import Message
+from .described import Described, changes
+from .logs import log_levels
+from .process import State, WorkerProcess
+
+log = logging.getLogger("rpcnet.node")
+_CHECK_INTERVAL = 0.05
+_LONG_STALL = 1.0
+"""Seconds after which calls leave a stalled worker even for one that has a backlog of its own."""
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
+_STABLE_AFTER = 10.0
+_MAX_FAILED_STARTS = 5
+
+
+@attrs.define(eq=False)
+class _Slot:
+    """The place of one worker, which processes fill one after another."""
+
+    index: int
+    current: WorkerProcess | None = None
+    previous: WorkerProcess | None = None
+    last_failed: WorkerProcess | None = None
+    starts: int = 0
+    finished_starts: int = 0
+    failed_starts: int = 0
+    """In a row."""
+    restarts: int = 0
+    pause: float = 0.0
+    is_stale: bool = False
+
+    @property
+    def is_serving(self) -> bool:
+        return self.current is not None and self.current.state is State.READY
+
+
+class PoolSupervisor:
+    """The running workers of one pool on one node.
+
+    Args:
+        settings: those of the pool.
+        name: of the node.
+        config: its settings.
+        draining: set when the node rejects new calls.
+        on_described: called once with the services, before the node starts.
+        set_ready: takes whether a service is ready, and its name.
+    """
+
+    def __init__(
+        self,
+        settings: ProcessPool,
+        name: str,
+        config: NodeConfig,
+        *,
+        draining: trio.Event,
+        on_described: Callable[[PoolSupervisor, Sequence[Described]], None],
+        set_ready: Callable[[bool, str], None],
+    ) -> None:
+        self.settings, self.config = settings, config
+        self._name, self._draining = name, draining
+        self._on_described, self._set_ready = on_described, set_ready
+        self._slots = [_Slot(index) for index in range(settings.workers)]
+        self._processes: list[WorkerProcess] = []
+        self._services: Sequence[Described] | None = None
+        self._ready: dict[str, bool] = {}
+        self._node: Mapping[str, object] | None = None
+        self._changes, self._idle = ParkingLot(), ParkingLot()
+        self._calls = 0
+        self._wants_reload = self._is_closing = False
+
+    def statistics(self) -> list[ProcessStatistics]:
+        """Return the state of each process, and of each worker that has none."""
+        return [
+            ProcessStatistics(
+                pool=self.settings.app,
+                index=slot.index,
+                pid=None if process is None else process.pid,
+                state=_state_of(process),
+                calls=0 if process is None else len(process.calls),
+                restarts=slot.restarts,
+            )
+            for slot in self._slots
+            for process in [each for each in self._processes if each.index == slot.index] or [None]
+        ]
+
+    # --- the life of the pool
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncGenerator[None, None]:
+        """Start the workers, wait until one has entered its services, and stop all of them after the block.
+
+        Raises:
+            ConfigError: the application does not exist, or cannot be served.
+            NodeCrashed: no worker could start; the message has the traceback.
+        """
+        outcome: Exception | None = None
+        async with _reaper() as reap, trio.open_nursery() as nursery:
+            for slot in self._slots:
+                nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker {slot.index}")
+            for task in (self._watch, self._reload_on_request, self._drain_with_node):
+                nursery.start_soon(task)
+            try:
+                await self._wait_entered()
+                yield
+            except Exception as error:  # noqa: BLE001 - raised again below, outside the nursery and its group
+                outcome = error
+            await self._stop_all()
+            nursery.cancel_scope.cancel()
+        if outcome is not None:
+            raise outcome
+
+    async def _wait_entered(self) -> None:
+        await self._until(lambda: self._services is not None or all(slot.failed_starts for slot in self._slots))
+        if self._services is None:
+            raise self._error_of_start()
+        self._on_described(self, self._services)
+        self._ready = {service["name"]: True for service in self._services}
+
+    def _error_of_start(self) -> RpcNetError:
+        process = next(slot.last_failed for slot in self._slots if slot.last_failed is not None)
+        return ConfigError(process.failure) if process.is_misconfigured else NodeCrashed(f"{process} {process.failure}")
+
+    async def begin(self, node: Mapping[str, object]) -> None:
+        """Tell the workers that the node runs, and wait until one is ready or has failed. A checkpoint.
+
+        Args:
+            node: the argument of ``Message.NODE_RUNS``.
+        """
+        self._node = node
+        entered = [process for process in self._processes if process.has_entered]
+        for process in entered:
+            process.tell(Message.NODE_RUNS, node)
+        await self._until(lambda: not entered or any(process.state is not State.STARTING for process in entered))
+        await trio.lowlevel.checkpoint()
+
+    async def _stop_all(self) -> None:
+        self._is_closing = True
+        for process in self._processes:
+            self._stop(process)
+        await self._until(lambda: not any(process.has_entered for process in self._processes))
+
+    def _stop(self, process: WorkerProcess) -> None:
+        if not process.has_entered:
+            process.kill("was not needed any more")
+        elif not process.was_told_to_stop:
+            process.state, process.was_told_to_stop = State.STOPPING, True
+            process.tell(Message.STOP)
+            self._limit(process)
+
+    def _limit(self, process: WorkerProcess) -> None:
+        """Give a stopping process at most ``drain_timeout`` from now."""
+        process.kill_at = min(process.kill_at, trio.current_time() + self.config.drain_timeout)
+        self._idle.unpark()
+
+    def _retire(self, process: WorkerProcess) -> None:
+        """Give a process no more calls, and stop it when it has none."""
+        if process.state is State.READY:
+            process.state = State.STOPPING
+            process.tell(Message.DRAIN)
+            self._idle.unpark()
+            self._note_change()
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._changes.park()
+
+    def _note_change(self) -> None:
+        self._changes.unpark_all()
+        if self._node is None or self._is_closing:
+            return
+        serving = [process for process in self._processes if process.state is State.READY]
+        for name, was_ready in self._ready.items():
+            is_ready = self._ready[name] = any(name not in process.not_ready for process in serving)
+            if is_ready != was_ready:
+                self._set_ready(is_ready, name)
+
+    @enable_ki_protection
+    async def _drain_with_node(self) -> None:
+        await self._draining.wait()
+        for process in self._processes:
+            if process.has_entered:
+                process.tell(Message.DRAIN)
+        self._note_change()
+
+    # --- the life of a worker
+
+    @enable_ki_protection
+    async def _keep_filled(self, slot: _Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
+        while not (self._is_closing or self._draining.is_set()):
+            slot.is_stale = False
+            slot.starts += 1
+            slot.restarts += slot.starts > 1 and not slot.is_serving
+            process = WorkerProcess(self.settings.app, slot.index, self.config.rpc.stream_window_bytes, self._take)
+            self._processes.append(process)
+            nursery.start_soon(self._run, process, reap)
+            await self._fill(slot, process)
+            await self._until(lambda: slot.is_stale or not slot.is_serving)
+            if not slot.is_serving:
+                since = process.ready_since
+                is_stable = since is not None and trio.current_time() - since >= _STABLE_AFTER
+                slot.pause = 0.0 if is_stable else min(max(2 * slot.pause, _FIRST_PAUSE), _LONGEST_PAUSE)
+                await trio.sleep(slot.pause)
+
+    async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
+        """Wait for the start of a process, and let it replace the current one of its slot."""
+        await self._until(lambda: process.state is not State.STARTING)
+        slot.finished_starts += 1
+        self._changes.unpark_all()
+        if process.ready_since is not None:
+            if slot.previous is not None:
+                self._limit(slot.previous)
+            slot.previous, slot.current, slot.failed_starts = slot.current, process, 0
+            if slot.previous is not None:
+                self._retire(slot.previous)
+        elif not self._is_closing:
+            slot.failed_starts += 1
+            slot.last_failed = process
+            if self._services is not None or not all(each.failed_starts for each in self._slots):
+                log.error("%s %s", process, process.failure)
+            if all(each.failed_starts >= _MAX_FAILED_STARTS and not each.is_serving for each in self._slots):
+                raise self._error_of_start()
+
+    @enable_ki_protection
+    async def _run(self, process: WorkerProcess, reap: Callable[[int], None]) -> None:
+        settings = {
+            "name": self._name,
+            "middleware": self.settings.middleware,
+            "client_middleware": self.settings.client_middleware,
+            "path": [str(entry) for entry in sys.path],
+            "log_levels": log_levels(),
+            "rpc": attrs.asdict(self.config.rpc),
+            "drain_timeout": self.config.drain_timeout,
+        }
+        try:
+            await process.run(settings, reap)
+        finally:
+            self._processes.remove(process)
+            self._note_change()
+        if process.ready_since is not None and not (process.was_told_to_stop and process.has_exited_normally):
+            log.error("%s %s", process, process.failure)
+
+    def _take(self, process: WorkerProcess, message: Message, argument: Any) -> None:
+        if process.failure:
+            return
+        if message is Message.FAILED:
+            process.is_misconfigured, process.failure = argument
+        elif message is Message.ENTERED:
+            self._check_services(process, argument)
+        elif message is Message.HEALTH:
+            process.not_ready = frozenset(argument)
+        elif process.state is State.STARTING:
+            process.state, process.ready_since = State.READY, trio.current_time()
+        self._note_change()
+
+    def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
+        self._services = self._services or services
+        process.has_entered = True
+        if changed := changes(self._services, services):
+            process.failure = f"has another contract for {', '.join(changed)}; only a restart of the node changes that"
+            process.is_misconfigured = process.was_told_to_stop = True
+            process.tell(Message.STOP)
+            self._limit(process)
+        elif self._node is not None:
+            process.tell(Message.NODE_RUNS, self._node)
+
+    # --- reloading
+
+    def reload(self) -> None:
+        """Replace the workers one by one, in the background."""
+        self._wants_reload = True
+        self._changes.unpark_all()
+
+    @enable_ki_protection
+    async def _reload_on_request(self) -> None:
+        while True:
+            await self._until(lambda: self._wants_reload and self._node is not None)
+            self._wants_reload = False
+            for slot in self._slots:
+                if not await self._replace(slot):
+                    log.error("the reload of %s has stopped; the remaining workers keep running", self.settings.app)
+                    break
+            else:
+                log.info("the workers of %s were reloaded", self.settings.app)
+
+    async def _replace(self, slot: _Slot) -> bool:
+        """Start a new process in a slot, and return whether that has worked."""
+        slot.is_stale, begun = True, slot.starts
+        self._changes.unpark_all()
+        await self._until(lambda: slot.finished_starts > begun)
+        with trio.move_on_after(0 if slot.failed_starts else self.config.drain_timeout):  # so that its memory is free
+            await self._until(lambda: slot.previous not in self._processes)
+        return not slot.failed_starts
+
+    # --- calls
+
+    async def choose(self, service: str) -> WorkerProcess:
+        """Return the worker for a call. A checkpoint only if it has to wait for one.
+
+        Raises:
+            Unavailable: none became ready in time.
+        """
+        if (process := self._least_busy(service)) is None:
+            timeout = self.config.rpc.queue_timeout
+            with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
+                await self._until(lambda: self._least_busy(service) is not None or self._draining.is_set())
+            if (process := self._least_busy(service)) is None:
+                raise Unavailable(f"no worker process of {self.settings.app} is running", never_ran=True)
+        self._calls += 1
+        process.last_call = self._calls
+        if self._idle:
+            self._idle.unpark()
+        return process
+
+    def _least_busy(self, service: str) -> WorkerProcess | None:
+        return min(
+            [process for process in self._processes if process.state is State.READY],
+            key=lambda each: (
+                each.stalled_since is not None,
+                service in each.not_ready,
+                len(each.calls),
+                each.last_call,
+            ),
+            default=None,
+        )
+
+    @enable_ki_protection
+    async def _watch(self) -> None:
+        """Check the workers regularly, as long as there are calls or one of them is stopping."""
+        while True:
+            calls = self._calls
+            await trio.sleep(_CHECK_INTERVAL)
+            now = trio.current_time()
+            for process in self._processes:
+                if process.calls:
+                    self._check_stall(process, now)
+                    self._check_cancelled(process, now)
+                if process.state is State.STOPPING and not process.calls:
+                    self._stop(process)
+                if now >= process.kill_at:
+                    process.kill(f"was killed, because it did not stop within {self.config.drain_timeout:g} s")
+            if calls == self._calls and not any(map(_needs_watching, self._processes)):
+                await self._idle.park()
+
+    def _check_stall(self, process: WorkerProcess, now: float) -> None:
+        process.check_progress(now)
+        if process.stalled_since is None:
+            return
+        is_long = now - process.stalled_since >= _LONG_STALL
+        others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
+        if any(is_long or not other.has_backlog for other in others):
+            process.take_back()
+
+    def _check_cancelled(self, process: WorkerProcess, now: float) -> None:
+        overdue = now - self.settings.kill_after
+        if next(iter(process.cancelled.values()), math.inf) > overdue:
+            return
+        process.take_back()  # a call that has not started is no reason
+        if next(iter(process.cancelled.values()), math.inf) > overdue:
+            return
+        reason = f"a cancelled handler did not end within {self.settings.kill_after:g} s"
+        if process.state is State.READY:
+            log.warning("%s is replaced, because %s", process, reason)
+            self._retire(process)
+        self._limit(process)
+        if len(process.cancelled) == len(process.calls) or now >= process.kill_at:
+            process.kill(f"was killed, because {reason}")
+
+
+def _needs_watching(process: WorkerProcess) -> bool:
+    return bool(process.calls) or process.state is State.STOPPING or process.was_told_to_stop
+
+
+def _state_of(process: WorkerProcess | None) -> str:
+    if process is None:
+        return "down"
+    return "stalled" if process.state is State.READY and process.stalled_since is not None else process.state.value
+
+
+@contextlib.asynccontextmanager
+async def _reaper() -> AsyncGenerator[Callable[[int], None], None]:
+    """Run ``reaper.py``, and yield a function that sends it a line."""
+    reading, writing = os.pipe()
+    command = [sys.executable, "-I", "-S", reaper.__file__, str(os.getpid())]
+
+    def reap(group: int) -> None:
+        with contextlib.suppress(OSError):  # someone has killed it
+            os.write(writing, b"%d\n" % group)
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, writing)
+        try:
+            process = await trio.lowlevel.open_process(
+                command, stdin=reading, stdout=subprocess.DEVNULL, start_new_session=True
+            )
+        finally:
+            os.close(reading)
+        try:
+            yield reap
+        finally:
+            process.kill()
+            with trio.CancelScope(shield=True):
+                await process.wait()

@@ -1,0 +1,89 @@
+"""The main program of a worker process: ``python -m rpcnet.cli._worker APP CHANNEL LOG TICKETS``.
+
+The rules of this file:
+
+* Only the node ends a worker. SIGTERM, SIGINT and SIGHUP do nothing, because systemd sends them to every process of a
+  service, and the node needs its workers while it drains.
+* A worker calls other services as a client of the cluster, with the name and the id of its node. So they see the node
+  as the caller, with its tags. It follows the node's registry before it takes its first call.
+* An error before the worker is ready goes to the node, which decides what follows.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import rpcnet
+from rpcnet._assembly.worker import WorkerAssembly
+from rpcnet._handlers.processes.channel import Channel, Message, message_of
+from rpcnet._handlers.processes.logs import printable, send_log
+from rpcnet._handlers.processes.tickets import TicketHolder
+from rpcnet._handlers.serving_loop import run_serving
+from rpcnet._services.application import (
+    ApplicationConfigError,
+    ApplicationFailure,
+    import_application,
+    make_services,
+    users_traceback,
+)
+from rpcnet._util.middleware import sole_error
+
+log = logging.getLogger("rpcnet.node")
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Serve an application until the node says so, and return the exit code."""
+    _disregard_signals()
+    app, descriptors = arguments[0], list(map(int, arguments[1:]))
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
+    channel, log_channel = (Channel(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
+    settings = _receive_settings(channel)
+    if settings is None:
+        return 1
+    sys.path[:] = settings["path"]
+    send_log(log_channel, settings["log_levels"])
+    try:
+        found = import_application(app)
+        run_serving(partial(_serve, app, found, settings, channel, TicketHolder(descriptors[2])), found)
+    except (ApplicationConfigError, rpcnet.ConfigError) as error:
+        channel.tell(Message.FAILED, (True, printable(error)))
+    except Exception as error:  # noqa: BLE001 - from the application
+        text = str(error) if isinstance(error, ApplicationFailure) else users_traceback(sole_error(error))
+        channel.tell(Message.FAILED, (False, f"has failed:\n{printable(text)}"))
+    else:
+        return 0
+    return 1
+
+
+async def _serve(app: str, found: object, settings: Mapping[str, Any], channel: Channel, tickets: TicketHolder) -> None:
+    services = await make_services(app, found)
+    await WorkerAssembly(services, settings, channel, tickets).run()
+
+
+def _disregard_signals() -> None:
+    if sys.platform == "win32":
+        raise NotImplementedError
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        # Programs that a handler starts would inherit SIG_IGN, and its forks the function.
+        before = signal.signal(number, lambda *_: None)
+        os.register_at_fork(after_in_child=partial(signal.signal, number, before))
+
+
+def _receive_settings(channel: Channel) -> Mapping[str, Any] | None:
+    while (frames := channel.receive(waits=True)) is not None:
+        if frames:
+            settings: Mapping[str, Any] = message_of(frames[0])[1]
+            return settings
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,130 @@
+"""Worker processes: one node whose handlers run in several child processes."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal
+
+import attrs
+
+from ._services.application import ApplicationConfigError, split_name
+from ._util.checks import is_number, is_whole_number
+from .errors import ConfigError
+
+__all__ = ["ProcessPool", "ProcessStatistics"]
+
+MAX_WORKERS = 256
+_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
+
+
+@attrs.frozen(kw_only=True)
+class ProcessStatistics:
+    """The state of one worker process."""
+
+    pool: str
+    """The application of its pool, ``"module:attribute"``."""
+    index: int
+    """Its number in the pool, from 0. While it is replaced, two processes have the same."""
+    pid: int | None
+    """Its process id; None if there is no process at the moment."""
+    state: str
+    """``"starting"``, ``"ready"``, ``"stalled"`` while it is blocked, ``"stopping"``, or ``"down"`` until a restart."""
+    calls: int
+    """Its calls in progress."""
+    restarts: int
+    """How often the worker with this number was restarted because it ended or was stuck; reloads do not count."""
+
+
+class ProcessPool:
+    """An entry of ``services=`` whose handlers run in child processes: ``ProcessPool("shop:Orders", workers=4)``.
+
+    The node keeps one port, one name and one vote, and does not import the application. Each worker imports it, creates
+    its own service objects, and finds its number in the environment variable ``RPCNET_WORKER_INDEX``. A call goes to
+    the least busy worker. If a worker dies, only its calls fail, with :class:`Unavailable`, and it is restarted.
+
+    Entering the node waits for the first worker. It raises ``NodeCrashed`` with the traceback if none can start, and
+    ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.
+
+    Args:
+        app: ``"module:attribute"``, as for ``rpcnet run``: a service class without required arguments, a service
+            object, a sequence of these, or a function that returns one of these.
+        workers: how many processes, at most 256; ``"auto"`` for one per processor that this process may use.
+        kill_after: seconds that a cancelled handler may go on before its worker is replaced; infinity for no limit.
+        middleware: ``"module:attribute"`` of a list of middleware that runs in the workers, around the handlers. The
+            node's own middleware runs in the node, where results are encoded.
+        client_middleware: the same for the calls that handlers make.
+
+    Raises:
+        ConfigError: an argument is wrong; the message names it.
+    """
+
+    __rpcnet_pool__ = True
+
+    def __init__(
+        self,
+        app: str,
+        *,
+        workers: int | Literal["auto"] = "auto",
+        kill_after: float = 30.0,
+        middleware: str | None = None,
+        client_middleware: str | None = None,
+    ) -> None:
+        _check_name("app", app)
+        for argument, name in (("middleware", middleware), ("client_middleware", client_middleware)):
+            if name is not None:
+                _check_name(argument, name)
+        count = min(_usable_processors(), MAX_WORKERS) if workers == "auto" else workers
+        if not (is_whole_number(count) and 1 <= count <= MAX_WORKERS):
+            raise ConfigError(f"workers = {workers!r}: must be 'auto' or a whole number from 1 to {MAX_WORKERS}")
+        if not (is_number(kill_after) and kill_after > 0):
+            raise ConfigError(f"kill_after = {kill_after!r}: must be a number of seconds above 0")
+        self.app: str = app
+        """The name of the application."""
+        self.workers: int = count
+        """The number of processes."""
+        self.kill_after: float = kill_after
+        """Seconds that a cancelled handler may go on."""
+        self.middleware: str | None = middleware
+        """The name of the workers' middleware."""
+        self.client_middleware: str | None = client_middleware
+        """The name of their client middleware."""
+        self._on_reload: list[Callable[[], None]] = []
+
+    def __repr__(self) -> str:
+        """Return the application and the number of workers."""
+        return f"rpcnet.ProcessPool({self.app!r}, workers={self.workers})"
+
+    def reload(self) -> None:
+        """Start replacing the workers one by one with new processes, which import the application again.
+
+        A worker is stopped when its successor is ready and its own calls have finished, so no call fails. If a new
+        worker cannot start, or has another contract, that is logged and the old ones go on. Can be called from any
+        thread; does nothing while no node runs the pool.
+        """
+        for reload in tuple(self._on_reload):
+            reload()
+
+
+def _check_name(argument: str, name: object) -> None:
+    if not isinstance(name, str):
+        raise ConfigError(f"{argument} = {name!r}: must be a name that workers can import, as in 'shop.services:app'")
+    try:
+        module, _ = split_name(name)
+    except ApplicationConfigError as error:
+        raise ConfigError(f"{argument} = {error}") from None
+    if module == "__main__":
+        raise ConfigError(f"{argument} = {name!r}: workers cannot import __main__; use the name of its file instead")
+
+
+def _usable_processors() -> int:
+    """Return the number of processors that this process may use, within the limit of its container."""
+    count = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    with contextlib.suppress(OSError, ValueError):  # there is no such file, or the quota is "max"
+        quota, period = _CPU_QUOTA.read_text(encoding="ascii").split()
+        count = min(count, math.ceil(int(quota) / int(period)))
+    return count
