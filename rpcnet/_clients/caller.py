@@ -21,7 +21,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Itera
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 import trio
 
@@ -35,9 +35,9 @@ from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.codec_threads import decode_in_thread, decoded, encode_in_thread, encoded
 from rpcnet._net.rpc.early import EarlyDataLost
 from rpcnet._net.rpc.stream_values import send_values
-from rpcnet._util.context import served_call
+from rpcnet._util.context import current_bridge, served_call
 from rpcnet._util.middleware import Middleware, check_middleware
-from rpcnet._util.threads import check_run
+from rpcnet._util.threads import check_run, check_thread, in_asyncio_task
 from rpcnet.errors import (
     ApplicationError,
     DeadlineExceeded,
@@ -54,6 +54,9 @@ from rpcnet.service import Shape
 from .attempt import Attempt, OpenCall
 from .contracts import Incompatible, compare_contracts, explain_refusal, is_compatible, method_entry
 from .targets import Peer, Request, Target, status_of, time_left
+
+if TYPE_CHECKING:
+    from rpcnet._asyncio.bridge import Bridge
 
 T = TypeVar("T")
 P = TypeVar("P", bound=Peer)
@@ -243,11 +246,34 @@ class Caller(ABC, Generic[P]):
 
     async def call(self, target: Target, /, *args: object, **kwargs: object) -> object:
         """Call a unary method. A checkpoint."""
+        if (bridge := current_bridge.get()) is not None and in_asyncio_task():
+            return await self.call_from_asyncio(target, bridge, *args, **kwargs)
         try:
             body = target.codec.encode_arguments(args, kwargs, may_block=False)
         except Bulky:
             body = await encode_in_thread(target.codec.encode_arguments, args, kwargs)
         return await self.finish(self.start_attempt(target, body, self.deadline()))
+
+    async def call_from_asyncio(self, target: Target, bridge: Bridge, /, *args: object, **kwargs: object) -> object:
+        """Call a unary method from an asyncio task. Trio only takes part if the first attempt has to wait, or fails."""
+        own_deadline, served = bridge.deadline(), served_call.get()
+        check_thread(self.thread)
+        try:
+            body = target.codec.encode_arguments(args, kwargs, may_block=False)
+        except Bulky:
+            return await bridge.call(self.call, target, *args, **kwargs)
+        deadline = own_deadline if served is None else min(own_deadline, served.deadline)
+        ended = bridge.loop.create_future()
+        attempt = self.start_attempt(target, body, deadline, lambda _: ended.done() or ended.set_result(None))
+        try:
+            if attempt.is_in_flight:
+                await ended
+            if attempt.result is not None and not is_bulky(attempt.result):
+                return target.codec.decode_result(attempt.result)
+            return await bridge.run(lambda _: self.finish(attempt), own_deadline)
+        except BaseException:
+            attempt.cancel()
+            raise
 
     async def call_encoded(self, target: Target, body: bytes) -> object:
         """Call a unary method whose arguments are already encoded. A checkpoint."""

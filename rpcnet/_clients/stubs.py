@@ -6,6 +6,7 @@ The rules of this file:
   call. Leaving ends the call, and cancels it if it is still running.
 * A separate task sends the requests of a bidirectional call, and never outlives the block. Its error ends the block.
   Errors are raised without a group.
+* The handlers of asyncio services use the same stubs as Trio tasks do.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
+from rpcnet._util.context import FROM_ASYNCIO, current_bridge
+from rpcnet._util.threads import in_asyncio_task
 from rpcnet.config import RpcConfig
 from rpcnet.errors import StatusError
 from rpcnet.service import Shape, definition_of
@@ -161,9 +164,31 @@ def make_stub(caller: Caller[Any], service: Callable[..., Any], config: RpcConfi
             idempotent=method.idempotent,
             contract=contract,
         )
-        methods[method.name] = call = caller_of(caller, target, config)
+        call = caller_of(caller, target, config)
+        if caller.has_layers(target):
+            call = _also_for_asyncio(call, target)
+        else:
+            setattr(call, FROM_ASYNCIO, functools.partial(caller.call_from_asyncio, target))
+        methods[method.name] = call
         setattr(call, MADE_OF, (caller, target, config))
     return Stub(definition.name, methods)
+
+
+def _also_for_asyncio(call: Callable[..., Any], target: Target) -> Callable[..., Any]:
+    """Return a function that makes a call in Trio, and for an asyncio handler through the bridge of its service."""
+
+    def start(*args: object, **kwargs: object) -> Any:
+        if (bridge := current_bridge.get()) is None or not in_asyncio_task():
+            return call(*args, **kwargs)
+        from rpcnet._asyncio import views  # noqa: PLC0415 - Trio programs do not import asyncio
+
+        return views.call(bridge, call, *args, **kwargs)
+
+    async def awaited(*args: object, **kwargs: object) -> object:
+        return await start(*args, **kwargs)
+
+    awaited.__qualname__ = target.full_name  # the name in Python's warning if the coroutine is never awaited
+    return start if target.shape.streams_results else awaited
 
 
 def caller_of(caller: Caller[Any], target: Target, config: RpcConfig) -> Callable[..., Any]:

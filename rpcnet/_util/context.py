@@ -45,6 +45,9 @@ call_maker: ContextVar[Callable[[Any], Any] | None] = ContextVar("rpcnet call ma
 current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
 """The ``Bridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
 
+FROM_ASYNCIO = "__rpcnet_from_asyncio__"
+"""The attribute of a stub's method that makes its call without a Trio task, given a bridge and the arguments."""
+
 logged_as: ContextVar[str] = ContextVar("rpcnet logged as", default="")
 """The name of the node, server or client that the current task belongs to, for the log."""
 

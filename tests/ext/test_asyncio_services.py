@@ -255,6 +255,25 @@ async def test_the_node_and_the_drain_of_the_current_call_are_awaited_from_async
         assert await call == "draining"
 
 
+@needs_trio_asyncio
+def test_a_handler_awaits_the_stubs_of_a_trio_program() -> None:
+    async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:
+        shop = Shop()
+        async with (
+            rpcnet.Server([Shop()], security=cluster.security) as far,
+            rpcnet.connect(far.address, security=cluster.security) as to_far,
+            rpcnet.Server([shop], security=cluster.security) as near,
+            rpcnet.connect(near.address, security=cluster.security) as to_near,
+        ):
+            shop.other = to_far.stub(Shop)
+            with trio.fail_after(10):
+                own, *inherited = await to_near.stub(Shop).relay()
+            assert inherited == [pytest.approx(own, abs=0.1)] * 2
+            assert await to_near.stub(Shop).relay_streams() == [3, 7]
+
+    rpcnet.testing.run(scenario)
+
+
 @rpcnet.service(asyncio=True)
 class Notes:
     def __init__(self, path: Path) -> None:
