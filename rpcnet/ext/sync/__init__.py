@@ -1,0 +1,171 @@
+"""A blocking client for scripts, notebooks, Django, Flask and plain ``def`` handlers.
+
+    cluster = rpcnet.ext.sync.connect_cluster(["10.0.0.1:7946"])
+    embedder = cluster.stub(Embedder, timeout=5)
+    vector = embedder.embed("tea")
+
+A client connects at its first call and closes when the program ends, so it can be created at module level. Any number
+of threads can share it, and a forked child makes connections of its own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, nullcontext
+from functools import partial
+from typing import Any
+
+import rpcnet
+from rpcnet import (
+    CircuitBreaker,
+    ClientCall,
+    HedgePolicy,
+    LoadBalancingStrategy,
+    LoadLimit,
+    Middleware,
+    RetryPolicy,
+    RpcConfig,
+    Security,
+    SeedSource,
+)
+from rpcnet._util.middleware import check_middleware
+
+from ._calls import TakenByCaller
+from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_loop
+from ._jobs import NEVER, CallTimeout, TaskJob
+from ._scatter import ScatterResults, scatter
+
+__all__ = [
+    "CallTimeout",
+    "ClusterClient",
+    "Connection",
+    "ScatterResults",
+    "connect",
+    "connect_cluster",
+    "current_node",
+    "save_file",
+    "scatter",
+]
+
+for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter):
+    _public.__module__ = __name__
+
+
+def connect(
+    address: str,
+    *,
+    timeout: float | None = None,
+    name: str | None = None,
+    server: str | None = None,
+    security: Security | None = None,
+    config: RpcConfig | None = None,
+    retry: RetryPolicy | None = None,
+    middleware: Iterable[Middleware[ClientCall]] = (),
+) -> Connection:
+    """Return a blocking client of one server, which connects at its first call.
+
+    ``timeout`` is the number of seconds that a call may take, unless its stub has another; by default there is no
+    limit. The other arguments are those of :func:`rpcnet.connect`.
+
+    Raises:
+        ConfigError: an argument is wrong.
+    """
+    opener = partial(
+        rpcnet.connect,
+        address,
+        name=name,
+        server=server,
+        security=security,
+        config=config,
+        retry=retry,
+        middleware=check_middleware(middleware),
+    )
+    opener()  # checks the arguments
+    return Connection(OwnConnection(opener, address), timeout, config or RpcConfig())
+
+
+def connect_cluster(
+    seeds: Sequence[str | SeedSource],
+    *,
+    timeout: float | None = None,
+    name: str | None = None,
+    security: Security | None = None,
+    config: RpcConfig | None = None,
+    balancing: LoadBalancingStrategy | None = None,
+    retry: RetryPolicy | None = None,
+    hedge: HedgePolicy | None = None,
+    breaker: CircuitBreaker | None = None,
+    limit: LoadLimit | None = None,
+    middleware: Iterable[Middleware[ClientCall]] = (),
+) -> ClusterClient:
+    """Return a blocking client of a cluster, which connects at its first call.
+
+    If no seed answers, that call fails with ``Unavailable``, and the next one tries again. ``timeout`` is the number of
+    seconds that a call may take, unless its stub has another; by default there is no limit. The other arguments are
+    those of :func:`rpcnet.connect_cluster`.
+
+    Raises:
+        ConfigError: an argument is wrong.
+    """
+    opener = partial(
+        rpcnet.connect_cluster,
+        seeds,
+        name=name,
+        security=security,
+        config=config,
+        balancing=balancing,
+        retry=retry,
+        hedge=hedge,
+        breaker=breaker,
+        limit=limit,
+        middleware=check_middleware(middleware),
+    )
+    opener()  # checks the arguments
+    return ClusterClient(OwnConnection(opener, ", ".join(map(str, seeds))), timeout, config or RpcConfig())
+
+
+def current_node() -> ClusterClient:
+    """Return a blocking client that calls through the node of the current plain ``def`` handler.
+
+    ``rpcnet.ext.sync.current_node().stub(Prices).of(item)``. It needs no seeds, and the other nodes see this node as
+    the caller. Closing it has no effect.
+
+    Raises:
+        RuntimeError: this is not a handler of a node, or the node is simulated.
+    """
+    node = rpcnet.current_call().node
+    if not hasattr(type(node), "client"):
+        raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
+    return ClusterClient(ServingNode(node.client), None, None)
+
+
+def save_file(
+    path: str | os.PathLike[str],
+    blocks: Iterable[bytes],
+    *,
+    start: int = 0,
+    sha256: str | None = None,
+    progress: Callable[[int], object] | None = None,
+) -> None:
+    """Save a stream of bytes, such as the results of a call or the requests of a handler, as a file.
+
+    The arguments, the errors and the partial file are those of :func:`rpcnet.save_file`. The calling thread takes the
+    blocks and calls ``progress``.
+    """
+
+    def report(position: int) -> None:
+        if progress is not None:
+            job.mailbox.put(partial(progress, position))
+
+    def save() -> Any:
+        return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
+
+    with closing(OwnConnection(nullcontext, "no server")) as own:
+        loop = serving_loop() or own.opened(NEVER)[0]  # in its node's run, a transfer can replace one that has stalled
+        loop.check()
+        job = TaskJob(loop, "save_file", NEVER, save)
+        with TakenByCaller(job, blocks) as taken:
+            job.run()
+        while not job.mailbox.empty():
+            job.wait()

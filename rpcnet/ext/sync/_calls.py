@@ -1,0 +1,282 @@
+"""Blocking calls of every shape.
+
+The rules of this file:
+
+* The calling thread encodes the arguments and decodes the result of a unary call. The run only starts its attempt, and
+  needs a task only to connect, to retry, or for middleware and hedging.
+* The requests of a call with a single result are taken in the calling thread, so they may come from a database cursor.
+  Those of a bidirectional call are taken in another thread, because the calling one reads the results.
+* One task enters the block of a stream, reads values when the thread asks for them, and leaves the block.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+
+import attrs
+import trio
+
+from rpcnet._clients.attempt import Attempt
+from rpcnet._clients.remote_methods import RemoteMethod
+from rpcnet._clients.targets import Peer, Target
+from rpcnet._net.rpc.stream_values import ReceivedValues
+from rpcnet._services.thread_streams import is_in_memory, one_by_one
+from rpcnet.files import opened_file
+
+from ._jobs import CallTimeout, Job, Loop, Mailbox, TaskJob
+
+T = TypeVar("T")
+_END = object()
+_USAGE = "with stub.method(...) as values:"
+
+
+class UnaryCall(Job):
+    """A call without streams and layers, whose arguments are encoded."""
+
+    def __init__(
+        self, loop: Loop, remote: RemoteMethod, body: bytes, until: float, mailbox: Mailbox | None = None
+    ) -> None:
+        super().__init__(loop, remote.name, until, mailbox)
+        self._remote = remote
+        self._body = body
+        self._attempt: Attempt[Any] | None = None
+        self._is_encoded = False
+        self.peer: Peer | None = None
+        """The peer of the latest attempt."""
+
+    def result(self) -> Any:
+        if self._is_encoded and self.error is None:
+            return self._remote.target.codec.decode_result(self.value)
+        return super().result()
+
+    def start(self) -> None:
+        remote = self._remote
+        self._attempt = attempt = remote.caller.start_attempt(remote.target, self._body, self.deadline(), self._on_end)
+        if not attempt.is_in_flight:
+            self._on_end(attempt)
+
+    def stop(self) -> None:
+        super().stop()
+        if self._attempt is not None:
+            self._attempt.cancel()
+
+    def _on_end(self, attempt: Attempt[Any]) -> None:
+        self.peer = attempt.peer
+        if attempt.result is None:
+            attempt.target = attrs.evolve(attempt.target, on_attempt=partial(note_peer, self))
+            self.start_task(partial(self._remote.caller.finish, attempt))
+        elif not self.is_over:
+            self._is_encoded = True
+            self.succeed(attempt.result)
+        if attempt.result is not None or self._scope is not None:
+            self._attempt = None  # it has ended, or belongs to the task
+
+
+def note_peer(call: Any, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
+    """Store the peer of an attempt in ``call.peer`` if it succeeds; see ``Target.on_attempt``."""
+
+    def end(error: BaseException | None) -> None:
+        if error is None:
+            call.peer = peer
+
+    return attrs.evolve(target, on_attempt=None), end
+
+
+def call_with_requests(
+    loop: Loop, remote: RemoteMethod, until: float, args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> Any:
+    """Call a method that takes a stream of requests and returns one result."""
+    _, _, requests = remote.target.codec.split_requests(args, kwargs)
+    job = TaskJob(loop, remote.name, until, lambda: remote.call(*args, **kwargs))
+    if requests is None or not needs_calling_thread(requests):
+        return job.run()
+    with TakenByCaller[object](job, requests) as taken:  # type: ignore[arg-type]
+        args = tuple(taken if value is requests else value for value in args)
+        kwargs = {name: taken if value is requests else value for name, value in kwargs.items()}
+        return job.run()
+
+
+def needs_calling_thread(values: object) -> bool:
+    """Return whether iterating runs code of the application that is not async."""
+    return not (isinstance(values, AsyncIterable) or is_in_memory(values) or opened_file(values) is not None)
+
+
+class TakenByCaller(AsyncIterator[T]):
+    """An async iterator whose values are taken from a plain one by the thread that waits for a job.
+
+    That thread uses it as a context manager, which closes the plain iterator if it was started.
+    """
+
+    def __init__(self, job: Job, values: Iterable[T]) -> None:
+        self._job = job
+        self._values = values
+        self._iterator: Iterator[T] | None = None
+        self._value: Any = None
+        self._error: Exception | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        close = getattr(self._iterator, "close", None)
+        if close is not None:
+            close()
+
+    async def __anext__(self) -> T:
+        taken = trio.Event()
+        self._job.mailbox.put(partial(self._take, taken))
+        await taken.wait()
+        if self._error is not None:
+            raise self._error
+        value: T = self._value
+        if value is _END:
+            raise StopAsyncIteration
+        return value
+
+    def _take(self, taken: trio.Event) -> None:
+        try:
+            if self._iterator is None:
+                self._iterator = iter(self._values)
+            self._value = next(self._iterator, _END)
+        except Exception as error:  # noqa: BLE001 - raised in the task, so that the server learns of it
+            self._error = error
+        self._job.loop.run_soon(taken.set)
+
+
+class _StreamJob(Job):
+    """Keeps a call with a stream of results open, and reads a batch of them whenever the thread asks."""
+
+    def __init__(self, loop: Loop, remote: RemoteMethod, until: float, open_block: Callable[[], Any]) -> None:
+        super().__init__(loop, remote.name, until)
+        self._open_block = open_block
+        self._request = trio.Event()
+        self._is_leaving = False
+        self.values: deque[Any] = deque()
+        self.is_accepted = self.is_reading = False
+
+    def start(self) -> None:
+        self.start_task(self._stay)
+
+    def read(self) -> None:
+        """Read the next values, unless that is under way or the thread has not taken the last ones."""
+        if not (self.is_reading or self.values):
+            self._request.set()
+
+    def leave(self) -> None:
+        """Leave the block."""
+        self._is_leaving = True
+        self._request.set()
+        if self.is_reading:
+            self.stop()
+
+    async def _stay(self) -> None:
+        async with self._open_block() as results:
+            receive = results.batch if isinstance(results, ReceivedValues) else one_by_one(results)
+            self.is_accepted = True
+            batch: Sequence[Any] = ()
+            while True:
+                self._request, self.is_reading = trio.Event(), False
+                self.values.extend(batch)
+                self.mailbox.put(None)
+                await self._request.wait()
+                self.is_reading = True
+                if self._is_leaving or not (batch := await receive()):
+                    return
+
+
+class Stream(Generic[T]):
+    """A call whose results are a stream: ``with stub.rows() as rows: for row in rows: ...``.
+
+    Entering returns when a server has accepted the call. Leaving ends the call, and cancels it if it is still running.
+    """
+
+    def __init__(
+        self,
+        bind: Callable[[], tuple[Loop, RemoteMethod, float]],
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+    ) -> None:
+        self._bind = bind
+        self._args, self._kwargs = args, kwargs
+        self._results: _Results[T] | None = None
+
+    def __enter__(self) -> Iterator[T]:
+        """Make the call, and return the results as they arrive.
+
+        Raises:
+            StatusError: no server accepted the call.
+        """
+        if self._results is not None:
+            raise RuntimeError("a stream can be entered once; call the method again")
+        loop, remote, until = self._bind()
+        job = _StreamJob(loop, remote, until, partial(remote.call, *self._args, **self._kwargs))
+        self._results = _Results(job)
+        try:
+            loop.submit(job)
+            while not (job.is_accepted or job.is_over):
+                job.wait()
+        except BaseException:
+            job.cancel()
+            raise
+        if not job.is_accepted:
+            job.result()
+        return self._results
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """End the call."""
+        if self._results is None:
+            raise RuntimeError("the stream was not entered")
+        self._results.end(has_failed=error is not None and not isinstance(error, GeneratorExit))
+
+    if not TYPE_CHECKING:  # type checkers find this mistake themselves
+
+        def __iter__(self) -> NoReturn:
+            raise TypeError(f"enter this block first, then iterate over the result: write `{_USAGE}`")
+
+
+class _Results(Iterator[T]):
+    """The results of an open :class:`Stream`."""
+
+    def __init__(self, job: _StreamJob) -> None:
+        self._job = job
+        self._is_left = False
+
+    def __next__(self) -> T:
+        job = self._job
+        if not job.values:
+            self._wait()
+        value: T = job.values.popleft()
+        return value
+
+    def _wait(self) -> None:
+        job = self._job
+        if self._is_left:  # ending quietly would pass for the end of the stream
+            raise RuntimeError(f"the results of {job.name} can only be read inside their block: `{_USAGE}`")
+        job.loop.check()
+        job.loop.run_soon(job.read)
+        while not (job.values or job.is_over):
+            job.wait()
+        if not job.values:
+            job.result()
+            raise StopIteration
+
+    def end(self, *, has_failed: bool) -> None:
+        """Leave the block; raise the error of the requests if the reader has not seen it."""
+        job, self._is_left = self._job, True
+        try:
+            if not (has_failed or job.loop.is_inherited):
+                job.loop.run_soon(job.leave)
+                while not job.is_over:
+                    job.wait()
+                if not isinstance(job.error, CallTimeout):  # the reader has all that it wanted
+                    job.result()
+        finally:
+            if not job.is_over:
+                job.cancel()
+            job.values.clear()

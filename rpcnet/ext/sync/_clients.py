@@ -1,0 +1,402 @@
+"""Blocking clients and their stubs.
+
+The rules of this file:
+
+* Making a client or a stub checks its arguments, and neither starts a thread nor uses the network.
+* A stub outlives connections: it makes a new async stub whenever its client has connected again, as after a fork.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
+from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
+
+from rpcnet._clients.remote_methods import RemoteMethod, remote_method
+from rpcnet._clients.stubs import Stub
+from rpcnet._core.calls.bodies import encode_metadata
+from rpcnet._util.checks import is_number
+from rpcnet._util.context import serving_run
+from rpcnet.config import RpcConfig
+from rpcnet.errors import ConfigError, Unavailable
+from rpcnet.events import NodeInfo
+from rpcnet.selectors import Selector
+from rpcnet.service import MethodDefinition, Shape, contract_of_method, definition_of
+
+from ._calls import Stream, UnaryCall, call_with_requests
+from ._jobs import Loop, TaskJob, deadline_after
+from ._threads import ClientThread, Opener, process
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_Awaited: TypeAlias = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _R]]
+_Streamed: TypeAlias = Callable[Concatenate[Any, _P], AbstractAsyncContextManager[AsyncIterator[_R]]]
+_ANYBODY = Selector()
+
+
+class Source(Protocol):
+    """Provides the async client or node behind a blocking client."""
+
+    def opened(self, until: float) -> tuple[Loop, Any]:
+        """Return its run and the client itself; connect if necessary."""
+
+    def close(self) -> None:
+        """Close it, if it belongs to the blocking client."""
+
+
+class OwnConnection:
+    """Opens an async client in a thread when it is needed, once in each process.
+
+    Args:
+        opener: returns the block of the client.
+        peer: what it connects to, for errors.
+    """
+
+    def __init__(self, opener: Opener, peer: str) -> None:
+        self._opener = opener
+        self._peer = peer
+        self._thread: ClientThread | None = None
+        self._is_closed = False
+
+    def __str__(self) -> str:
+        return self._peer
+
+    def __del__(self) -> None:
+        if self._thread is not None:
+            self._thread.stop()
+
+    def opened(self, until: float) -> tuple[Loop, Any]:
+        thread = self._thread
+        if thread is None or not thread.is_usable:
+            with process().lock:
+                if self._is_closed:
+                    raise Unavailable("the client has been closed", never_ran=True)
+                if (thread := self._thread) is None or not thread.is_usable:
+                    thread = self._thread = ClientThread(self._opener, self._peer)
+                    thread.start()
+        return thread.opened(until)
+
+    def close(self) -> None:
+        with process().lock:
+            self._is_closed = True
+        if self._thread is not None:
+            self._thread.stop()
+            self._thread.join()
+
+
+class ServingNode:
+    """The client of the node whose handler runs in the current thread.
+
+    Raises:
+        RuntimeError: the node is simulated.
+    """
+
+    def __init__(self, client: object) -> None:
+        loop = serving_loop()
+        if loop is None:
+            raise RuntimeError("a plain handler cannot wait for a call in a simulation: write it with async def")
+        self._opened = loop, client
+
+    def __str__(self) -> str:
+        return "this node"
+
+    def opened(self, until: float) -> tuple[Loop, Any]:
+        return self._opened
+
+    def close(self) -> None:
+        pass
+
+
+def serving_loop() -> Loop | None:
+    """Return the run whose handler the current thread runs; None if there is none, or if it is simulated."""
+    run = serving_run.get()
+    if run is None or not run.has_real_threads:
+        return None
+    return Loop(run.token, run.thread, run.pid)
+
+
+class _Binding:
+    """The options of a stub, and the async stub that was last made from them."""
+
+    def __init__(self, source: Source, service: Any, timeout: float | None, options: Mapping[str, Any]) -> None:
+        self.source = source
+        self.timeout = timeout
+        self.options = options
+        self._service = service
+        self._latest: tuple[object, object] = None, None
+
+    def stub_of(self, client: Any) -> object:
+        made_by, stub = self._latest
+        if made_by is not client:
+            stub = client.stub(self._service, **self.options)
+            self._latest = client, stub
+        return stub
+
+
+class Method:
+    """A method of a blocking stub."""
+
+    def __init__(self, binding: _Binding, definition: MethodDefinition, where: Selector = _ANYBODY) -> None:
+        self.definition = definition
+        self._binding = binding
+        self._where = where
+        self._latest: tuple[object, RemoteMethod] | None = None
+
+    def __repr__(self) -> str:
+        return f"<rpcnet blocking method {self.definition.full_name}>"
+
+    def __call__(self, /, *args: object, **kwargs: object) -> Any:
+        shape = self.definition.shape
+        if shape is not Shape.UNARY and shape.streams_results:
+            return Stream(self.bind, args, kwargs)
+        loop, remote, until = self.bind()
+        if not remote.has_layers:
+            return UnaryCall(loop, remote, remote.target.codec.encode_arguments(args, kwargs), until).run()
+        return call_with_requests(loop, remote, until, args, kwargs)
+
+    def bind(self) -> tuple[Loop, RemoteMethod, float]:
+        """Begin a call: connect if necessary, and return the run, the async method and the deadline."""
+        binding, latest = self._binding, self._latest
+        until = deadline_after(binding.timeout)
+        loop, client = binding.source.opened(until)
+        loop.check()
+        if latest is None or latest[0] is not client:
+            remote = remote_method(getattr(binding.stub_of(client), self.definition.name))
+            latest = self._latest = client, remote.narrowed(self._where)
+        return loop, latest[1], until
+
+    def narrowed(self, where: Selector) -> Method:
+        """Return the method restricted to nodes that match another selector as well.
+
+        Raises:
+            ConfigError: it is a method of a single server.
+        """
+        if where.terms and "where" not in self._binding.options:
+            name = self.definition.full_name
+            raise ConfigError(f"where = {str(where)!r}: {name} is called through a connection with one server")
+        return Method(self._binding, self.definition, where)
+
+
+def checked_timeout(timeout: float | None) -> float | None:
+    """Return a timeout.
+
+    Raises:
+        ConfigError: it is neither None nor a positive number.
+    """
+    if timeout is not None and not (is_number(timeout) and timeout > 0):
+        raise ConfigError(f"timeout = {timeout!r}: must be a positive number of seconds, or None")
+    return timeout
+
+
+def _service_of(method: object) -> tuple[type, str]:
+    if not isinstance(method, types.FunctionType):
+        raise ConfigError(f"method = {method!r:.100}: must be a method of a service class, as in Hashing.digest")
+    return contract_of_method(method), method.__name__
+
+
+class _Client:
+    """What both kinds of blocking clients can do."""
+
+    def __init__(self, source: Source, timeout: float | None, config: RpcConfig | None) -> None:
+        self._source = source
+        self._timeout = checked_timeout(timeout)
+        self._config = config
+        self._methods: dict[object, Method] = {}
+
+    def __repr__(self) -> str:
+        """Return what it connects to."""
+        return f"<rpcnet.ext.sync.{type(self).__name__} of {self._source}>"
+
+    def __enter__(self) -> Self:
+        """Return the client, which still connects at its first call."""
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Close the client."""
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. Running calls and later ones fail with ``Unavailable``."""
+        self._source.close()
+
+    def stub(self, service: Callable[..., object]) -> Any:
+        raise NotImplementedError
+
+    @overload
+    def call(self, method: str, /, *args: object) -> Any: ...
+    @overload
+    def call(self, method: _Awaited[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
+    @overload
+    def call(
+        self, method: _Streamed[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> AbstractContextManager[Iterator[_R], None]: ...
+    def call(self, method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a method in a way that type checkers understand: ``client.call(Embedder.embed, "tea")``.
+
+        The call has the client's timeout. ``method()`` sets another one, and the other options of a stub.
+
+        Args:
+            method: a method of a service class, or a name such as ``"service.method"`` to call without the contract.
+            args: the arguments.
+            kwargs: the keyword arguments.
+
+        Raises:
+            RpcNetError: the call failed.
+        """
+        if isinstance(method, str):
+            if kwargs:
+                raise ConfigError(f"{method}: a call by name takes its arguments by position")
+            return self._run(method, lambda client: self._call_by_name(client, method, args))
+        bound = self._methods.get(method)
+        if bound is None:
+            service, name = _service_of(method)
+            bound = self._methods[method] = getattr(self.stub(service), name)
+        return bound(*args, **kwargs)
+
+    def _call_by_name(self, client: Any, method: str, args: tuple[object, ...]) -> Any:
+        raise NotImplementedError
+
+    def _run(self, name: str, function: Callable[[Any], Any]) -> Any:
+        """Run an async function that takes the async client."""
+        until = deadline_after(self._timeout)
+        loop, client = self._source.opened(until)
+        loop.check()
+        return TaskJob(loop, name, until, partial(function, client)).run()
+
+    def _stub(self, service: Callable[..., object], timeout: float | None, **options: Any) -> Any:
+        definition = definition_of(service)
+        options["metadata"] = metadata = dict(options["metadata"] or {})
+        if self._config is not None:
+            encode_metadata(metadata, self._config.max_metadata_bytes)
+        binding = _Binding(self._source, service, checked_timeout(timeout) or self._timeout, options)
+        return Stub(definition.name, {name: Method(binding, method) for name, method in definition.methods.items()})
+
+
+class Connection(_Client):
+    """A blocking client of one server; made by :func:`connect`."""
+
+    def stub(
+        self, service: Callable[..., object], *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
+    ) -> Any:
+        """Return a proxy with the service's methods, each of which calls the server and waits for its answer.
+
+        Args:
+            service: a class, protocol or abstract class decorated with :func:`rpcnet.service`.
+            timeout: seconds that each call may take, which the server also learns; default that of the client.
+            metadata: text by name, sent with every call.
+
+        Raises:
+            ConfigError: an argument is wrong.
+        """
+        return self._stub(service, timeout, metadata=metadata)
+
+    @overload
+    def method(
+        self, method: _Awaited[_P, _R], /, *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
+    ) -> Callable[_P, _R]: ...
+    @overload
+    def method(
+        self, method: _Streamed[_P, _R], /, *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
+    ) -> Callable[_P, AbstractContextManager[Iterator[_R], None]]: ...
+    def method(self, method: Any, /, **options: Any) -> Any:
+        """Return one method of a stub with its type: ``connection.method(Embedder.embed, timeout=5)``."""
+        service, name = _service_of(method)
+        return getattr(self.stub(service, **options), name)
+
+    def _call_by_name(self, client: Any, method: str, args: tuple[object, ...]) -> Any:
+        return client.call(method, *args)
+
+
+class ClusterClient(_Client):
+    """A blocking client of a cluster; made by :func:`connect_cluster` and :func:`current_node`."""
+
+    def stub(
+        self,
+        service: Callable[..., object],
+        *,
+        timeout: float | None = None,
+        where: str | Selector = "",
+        node: str | None = None,
+        key: str | None = None,
+        wait_for_worker: float = 0.0,
+        metadata: Mapping[str, str] | None = None,
+    ) -> Any:
+        """Return a proxy with the service's methods, each of which calls a worker and waits for its answer.
+
+        Args:
+            service: a class, protocol or abstract class decorated with :func:`rpcnet.service`.
+            timeout: seconds that each call may take, which the worker also learns; default that of the client.
+            where: a selector over the tags of the workers.
+            node: the name or id of a single node to call.
+            key: an affinity key for :class:`rpcnet.ConsistentHash`.
+            wait_for_worker: seconds to wait while no worker matches; 0 raises immediately.
+            metadata: text by name, sent with every call.
+
+        Raises:
+            ConfigError: an argument is wrong.
+        """
+        where = Selector.parse(where)
+        return self._stub(
+            service, timeout, where=where, node=node, key=key, wait_for_worker=wait_for_worker, metadata=metadata
+        )
+
+    @overload
+    def method(
+        self,
+        method: _Awaited[_P, _R],
+        /,
+        *,
+        timeout: float | None = None,
+        where: str | Selector = "",
+        node: str | None = None,
+        key: str | None = None,
+        wait_for_worker: float = 0.0,
+        metadata: Mapping[str, str] | None = None,
+    ) -> Callable[_P, _R]: ...
+    @overload
+    def method(
+        self,
+        method: _Streamed[_P, _R],
+        /,
+        *,
+        timeout: float | None = None,
+        where: str | Selector = "",
+        node: str | None = None,
+        key: str | None = None,
+        wait_for_worker: float = 0.0,
+        metadata: Mapping[str, str] | None = None,
+    ) -> Callable[_P, AbstractContextManager[Iterator[_R], None]]: ...
+    def method(self, method: Any, /, **options: Any) -> Any:
+        """Return one method of a stub with its type: ``cluster.method(Embedder.embed, timeout=5)``."""
+        service, name = _service_of(method)
+        return getattr(self.stub(service, **options), name)
+
+    def call_all_workers(
+        self,
+        method: str | Callable[..., object],
+        /,
+        *args: object,
+        where: str | Selector = "",
+        within: float | None = None,
+        concurrency: int = 256,
+    ) -> dict[NodeInfo, Any]:
+        """Call a method on every matching worker; see :meth:`rpcnet.ClusterClient.call_all_workers`."""
+        answers: dict[NodeInfo, Any] = self._run(
+            getattr(method, "__qualname__", str(method)),
+            lambda client: client.call_all_workers(method, *args, where=where, within=within, concurrency=concurrency),
+        )
+        return answers
+
+    def nodes(self) -> tuple[NodeInfo, ...]:
+        """Return every node with its state and metadata, as this client sees it; connect if necessary."""
+
+        async def read(client: Any) -> tuple[NodeInfo, ...]:
+            return tuple(client.registry.snapshot().nodes)
+
+        nodes: tuple[NodeInfo, ...] = self._run("reading the registry", read)
+        return nodes
+
+    def _call_by_name(self, client: Any, method: str, args: tuple[object, ...]) -> Any:
+        return client.call_worker(method, *args)

@@ -1,0 +1,296 @@
+"""Work that a thread hands to a Trio run, and the wait for its outcome.
+
+The rules of this file:
+
+* The calling thread only adds jobs to a queue. It never changes a connection, so Ctrl-C cannot leave one half changed.
+* The run is woken once for all jobs that wait.
+* A message in a mailbox only wakes the thread; the state is in the job. So an interrupted wait loses nothing.
+* The waiting thread watches the deadline itself, so that a call needs no timer. Times are those of ``perf_counter``.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
+from queue import Empty, SimpleQueue
+from threading import get_ident
+from time import perf_counter
+from typing import Any, TypeAlias
+
+import attrs
+import trio
+
+from rpcnet._util.context import call_maker, served_call, serving_run
+from rpcnet.errors import DeadlineExceeded, Unavailable
+
+NEVER = float("inf")
+_POLL_INTERVAL = 0.1
+"""Seconds between two checks for what cannot interrupt a wait: a handler's cancellation, and Ctrl-C on Windows."""
+_MAX_WAIT = _POLL_INTERVAL if sys.platform == "win32" else 3600.0
+
+Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
+"""Wakes a waiting thread, and passes functions for it to call."""
+
+
+class CallTimeout(DeadlineExceeded, TimeoutError):
+    """The deadline of a blocking call has passed. It is both a ``DeadlineExceeded`` and a ``TimeoutError``."""
+
+
+def deadline_after(timeout: float | None) -> float:
+    """Return the deadline of a call that starts now: its own, or that of the call that this thread serves."""
+    until = NEVER if timeout is None else perf_counter() + timeout
+    served = served_call.get()
+    if served is None or served.deadline == NEVER or (run := serving_run.get()) is None:
+        return until
+    return min(until, perf_counter() + served.deadline - run.now())
+
+
+def next_wait(until: float) -> float:
+    """Return for how many seconds this thread may sleep; 0 if the deadline has passed.
+
+    Raises:
+        trio.Cancelled: the thread runs a handler whose call has been cancelled.
+    """
+    left = max(until - perf_counter(), 0.0)
+    if served_call.get() is None:
+        return min(left, _MAX_WAIT)
+    with suppress(RuntimeError):  # the handler has started this thread itself
+        trio.from_thread.check_cancelled()
+    return min(left, _POLL_INTERVAL)
+
+
+class Loop:
+    """A Trio run, as other threads use it.
+
+    Args:
+        token: the token of the run.
+        thread: its thread.
+        pid: its process.
+    """
+
+    def __init__(self, token: trio.lowlevel.TrioToken, thread: int, pid: int) -> None:
+        self.token = token
+        self._thread = thread
+        self._pid = pid
+        self._jobs: deque[Job] = deque()
+        self._is_woken = False
+
+    def check(self) -> None:
+        """Check that the current thread may wait for the run.
+
+        Raises:
+            RuntimeError: it would wait forever.
+        """
+        if get_ident() == self._thread:
+            raise RuntimeError("a blocking call would stop the event loop that has to make it: use an async client")
+        if self.is_inherited:
+            raise RuntimeError("this belongs to the parent process: after a fork, only clients and their stubs work")
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the run belongs to a process from which this one was forked."""
+        return os.getpid() != self._pid
+
+    def submit(self, job: Job) -> None:
+        """Start a job in the run."""
+        self._jobs.append(job)
+        if not self._is_woken:
+            self._is_woken = True
+            self.wake()
+
+    def wake(self) -> None:
+        """Make the run start the waiting jobs; if it has ended, they fail."""
+        try:
+            self.token.run_sync_soon(self._start_jobs)
+        except trio.RunFinishedError:
+            self._is_woken = False
+            with suppress(IndexError):  # other threads may do the same
+                while True:
+                    self._jobs.popleft().fail(closed_error())
+
+    def run_soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the run, unless that has ended or belongs to another process."""
+        if not self.is_inherited:
+            with suppress(trio.RunFinishedError):
+                self.token.run_sync_soon(function)
+
+    def _start_jobs(self) -> None:
+        self._is_woken = False  # before looking, so that no job is missed
+        for _ in range(len(self._jobs)):
+            try:
+                job = self._jobs.popleft()
+            except IndexError:  # the run is ending, and a thread has taken the rest
+                return
+            try:
+                if not job.is_over:
+                    job.start()
+            except Exception as error:  # noqa: BLE001 - the waiting thread gets it
+                job.fail(error)
+
+
+@attrs.define
+class _ForeignCall:
+    """A call that another run serves; its deadline means nothing on the clock of this one."""
+
+    context: Any
+    deadline: float = NEVER
+
+
+class Job:
+    """Something that a run does for a thread. Subclasses implement :meth:`start`.
+
+    Args:
+        loop: the run.
+        name: what it does, for errors.
+        until: its deadline.
+        mailbox: wakes the thread; by default a new one.
+    """
+
+    def __init__(self, loop: Loop, name: str, until: float, mailbox: Mailbox | None = None) -> None:
+        self.loop = loop
+        self.name = name
+        self.until = until
+        self.mailbox: Mailbox = mailbox or SimpleQueue()
+        self.is_over = False
+        self.value: Any = None
+        self.error: BaseException | None = None
+        self._context = copy_context()
+        self._scope: trio.CancelScope | None = None
+
+    # --- in the calling thread
+
+    def run(self) -> Any:
+        """Start the job, wait for it and return its result. If the wait is interrupted, the job is cancelled."""
+        try:
+            self.loop.submit(self)
+            while not self.is_over:
+                self.wait()
+        except BaseException:
+            self.cancel()
+            raise
+        return self.result()
+
+    def wait(self) -> None:
+        """Wait for the next message, or for a while; at the deadline, end the job."""
+        seconds = next_wait(self.until)
+        try:
+            message = self.mailbox.get(timeout=seconds)
+        except Empty:
+            if not seconds:
+                self.fail(self._timeout())
+                self.cancel()
+        else:
+            if message is not None:
+                message()
+
+    def cancel(self) -> None:
+        """Cancel the job, without waiting for that."""
+        self.is_over = True
+        if not self.loop.is_inherited:
+            self.loop.run_soon(self.stop)
+            self.loop.wake()  # Ctrl-C may have interrupted `submit`, on which other threads rely
+
+    def result(self) -> Any:
+        """Return the result of a job that is over, or raise its error."""
+        error, self.error = self.error, None
+        if error is None:
+            return self.value
+        try:
+            raise error
+        finally:
+            del error  # its traceback refers to this frame
+
+    # --- in either thread
+
+    def succeed(self, value: object) -> None:
+        """End the job with a result, unless it is over."""
+        if not self.is_over:
+            self.value = value
+            self._end()
+
+    def fail(self, error: BaseException) -> None:
+        """End the job with an error, unless it is over."""
+        if not self.is_over:
+            self.error = _as_timeout(error) if type(error) is DeadlineExceeded else error
+            self._end()
+
+    def _end(self) -> None:
+        self.is_over = True
+        self.mailbox.put(None)
+
+    def _timeout(self) -> CallTimeout:
+        return CallTimeout(f"the deadline passed before {self.name} had finished")
+
+    # --- in the run
+
+    def start(self) -> None:
+        """Begin the work, which must lead to :meth:`succeed` or :meth:`fail`."""
+        raise NotImplementedError
+
+    def stop(self) -> None:
+        """Cancel the work."""
+        if self._scope is not None:
+            self._scope.cancel(reason="the calling thread has stopped waiting")
+
+    def deadline(self) -> float:
+        """Return the deadline in Trio time."""
+        return trio.current_time() + self.until - perf_counter()
+
+    def start_task(self, function: Callable[[], Awaitable[object]]) -> None:
+        """Finish the job in a task, which has the context variables of the calling thread."""
+        self._scope = trio.CancelScope(deadline=self.deadline())
+        try:
+            trio.lowlevel.spawn_system_task(self._run, function, self._scope, name=self.name, context=self._context)
+        except RuntimeError:  # the run is ending
+            self.stop()
+            self.fail(closed_error())
+
+    async def _run(self, function: Callable[[], Awaitable[object]], scope: trio.CancelScope) -> None:
+        try:
+            with scope:
+                self._hide_foreign_deadline()
+                self.succeed(await function())
+            self.fail(self._timeout())
+        except trio.Cancelled:
+            self.fail(closed_error())
+            raise
+        except BaseException as error:  # noqa: BLE001 - the waiting thread gets it
+            self.fail(error)
+
+    def _hide_foreign_deadline(self) -> None:
+        served, run, make = served_call.get(), serving_run.get(), call_maker.get()
+        if served is not None and (run is None or run.token is not self.loop.token):
+            served_call.set(_ForeignCall(None if make is None else make(served)))
+
+
+class TaskJob(Job):
+    """A job that runs an async function."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        name: str,
+        until: float,
+        function: Callable[[], Awaitable[object]],
+        mailbox: Mailbox | None = None,
+    ) -> None:
+        super().__init__(loop, name, until, mailbox)
+        self._function = function
+
+    def start(self) -> None:
+        self.start_task(self._function)
+
+
+def closed_error() -> Unavailable:
+    """Return the error of a call whose client or node has stopped."""
+    return Unavailable("the client has been closed")
+
+
+def _as_timeout(error: DeadlineExceeded) -> CallTimeout:
+    timeout = CallTimeout(error.message)
+    vars(timeout).update(vars(error))
+    return timeout

@@ -1,0 +1,227 @@
+"""The thread in which a blocking client runs Trio, from its first call until it is closed or the process ends.
+
+The rules of this file:
+
+* A thread makes one attempt to connect. If that fails, it ends, and the next call starts another one.
+* A forked child shares the keys and packet numbers of its parent's connections, so it must never send on them. It
+  replaces their sockets, and keeps their objects forever, because freeing a task would run the code that closes them.
+* A fork waits until the threads are between two steps, so that the child inherits no lock that they hold.
+* Some servers fork without telling Python. So the process id decides whether a thread is inherited.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from contextvars import Context
+from functools import partial
+from typing import Any, cast
+
+import trio
+
+from rpcnet._net.environment import set_environment
+from rpcnet._net.ports import DatagramPort
+from rpcnet._net.udp.udp import RealEnvironment, UdpPort
+from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
+
+from ._jobs import CallTimeout, Loop, closed_error, next_wait
+
+log = logging.getLogger("rpcnet.client")
+Opener = Callable[[], AbstractAsyncContextManager[Any]]
+"""Returns the block of an async client."""
+_CLOSE_TIMEOUT = 10.0
+_PAUSE_TIMEOUT = 1.0
+"""Seconds that a fork waits for a thread, and that the thread waits for the fork."""
+
+
+class _RecordingEnvironment(RealEnvironment):
+    """Remembers its ports."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ports: list[UdpPort] = []
+
+    async def bind(self, address: str) -> DatagramPort:
+        self.ports.append(port := cast("UdpPort", await super().bind(address)))
+        return port
+
+
+class ClientThread:
+    """A thread that keeps the block of an async client open.
+
+    Args:
+        opener: returns the block.
+        peer: what it connects to, for errors.
+    """
+
+    def __init__(self, opener: Opener, peer: str) -> None:
+        _check_gevent()
+        self._opener = opener
+        self._peer = peer
+        self._pid = os.getpid()
+        self._environment = _RecordingEnvironment()
+        self._scope = trio.CancelScope()
+        self._settled = threading.Event()
+        self._loop: Loop | None = None
+        self._task: trio.lowlevel.Task | None = None
+        self._opened: tuple[Loop, Any] | None = None
+        self._error: BaseException | None = None
+        self._is_over = False
+        self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet client", daemon=True)
+
+    def start(self) -> None:
+        """Start connecting."""
+        process().threads.add(self)
+        try:
+            self._thread.start()
+        except BaseException:
+            self.stop()
+            raise
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is connecting or connected, in this process."""
+        return not self._is_over and self._pid == os.getpid()
+
+    def opened(self, until: float) -> tuple[Loop, Any]:
+        """Wait until the block has been entered; return the run and the async client.
+
+        Raises:
+            RpcNetError: connecting has failed, or the deadline has passed.
+        """
+        while (opened := self._opened) is None:
+            seconds = next_wait(until)
+            if not self._settled.wait(seconds) and not seconds:
+                raise CallTimeout(f"the deadline passed while connecting to {self._peer}", never_ran=True)
+            if self._settled.is_set() and self._opened is None:
+                raise _for_caller(self._error)
+        return opened
+
+    def stop(self) -> None:
+        """Close the client, without waiting."""
+        self._is_over = True
+        if self._loop is not None:
+            self._loop.run_soon(self._scope.cancel)
+
+    def join(self) -> None:
+        """Wait until the thread has ended."""
+        if self._pid == os.getpid() and self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join(_CLOSE_TIMEOUT)
+
+    def _run(self) -> None:
+        try:
+            trio.run(self._stay)
+        except BaseException as error:  # the callers get it
+            self._error = error
+            if self._opened is not None:
+                log.exception("the client of %s has failed, and its next call connects again", self._peer)
+        finally:
+            self._is_over, self._task = True, None
+            self._settled.set()
+            process().threads.discard(self)
+
+    async def _stay(self) -> None:
+        self._task = trio.lowlevel.current_task()  # through it, a forked child keeps the whole run
+        self._loop = loop = Loop(trio.lowlevel.current_trio_token(), threading.get_ident(), self._pid)
+        if self._is_over:
+            return
+        set_environment(self._environment)
+        with self._scope:
+            async with self._opener() as client:
+                self._opened = loop, client
+                self._settled.set()
+                await trio.sleep_forever()
+
+    def pause(self, forked: threading.Event) -> None:
+        """Stop the thread between two steps until an event is set."""
+        if self._loop is not None and not self._is_over and self._thread is not threading.current_thread():
+            paused = threading.Event()
+            self._loop.run_soon(partial(_pause, paused, forked))
+            paused.wait(_PAUSE_TIMEOUT)
+
+    def abandon(self) -> None:
+        """Make sure that this process, a forked child, never uses the connections."""
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+        for port in self._environment.ports:
+            if port.fileno() >= 0:  # the number stays taken, because the native engine knows it
+                with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - is not a path on every system
+                    os.dup2(nothing.fileno(), port.fileno(), inheritable=False)
+
+
+def _pause(paused: threading.Event, forked: threading.Event) -> None:
+    paused.set()
+    forked.wait(_PAUSE_TIMEOUT)
+
+
+def _for_caller(error: BaseException | None) -> BaseException:
+    """Return a caller's own copy of the reason why connecting failed; many threads may wait for one attempt."""
+    if error is None:
+        return closed_error()
+    if isinstance(error, JoinError):
+        return Unavailable(str(error), never_ran=True)
+    if isinstance(error, StatusError):
+        return type(error)(error.message, never_ran=True)
+    return error
+
+
+def _check_gevent() -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and any(map(monkey.is_module_patched, ("threading", "select", "socket", "queue"))):
+        raise ConfigError(
+            "rpcnet.ext.sync needs a real thread and real sockets, which gevent's monkey patching has replaced: "
+            "use threads instead, as with gunicorn --worker-class gthread"
+        )
+
+
+class Process:
+    """The client threads of one process."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.threads: set[ClientThread] = set()
+        self.lock = threading.RLock()
+        """Held while a client starts or stops its thread."""
+        self.forked = threading.Event()
+
+
+_process = Process()
+
+
+def process() -> Process:
+    """Return the state of this process. In a forked child, the first call abandons the threads of the parent."""
+    global _process  # replaced as a whole, so that no lock is inherited
+    if _process.pid != os.getpid():
+        parent, _process = _process, Process()
+        for thread in parent.threads:
+            thread.abandon()
+    return _process
+
+
+def _before_fork() -> None:
+    here = process()
+    here.forked.clear()
+    for thread in here.threads.copy():
+        thread.pause(here.forked)
+
+
+def _after_fork() -> None:
+    process().forked.set()
+
+
+@atexit.register
+def _close_all() -> None:
+    threads = process().threads.copy()
+    for thread in threads:
+        thread.stop()
+    for thread in threads:
+        thread.join()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=process)
