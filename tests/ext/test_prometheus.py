@@ -189,7 +189,9 @@ class Model:
 
 
 def test_the_sizes_of_batches_and_the_waits_for_them_are_histograms() -> None:
-    async def scenario(cluster: SimulatedCluster) -> Values:
+    values: Values = {}
+
+    async def scenario(cluster: SimulatedCluster) -> None:
         async with (
             rpcnet.Server([Model()], security=cluster.security) as server,
             rpcnet.connect(server.address, security=cluster.security) as connection,
@@ -198,9 +200,9 @@ def test_the_sizes_of_batches_and_the_waits_for_them_are_histograms() -> None:
                 for number in range(4):
                     nursery.start_soon(connection.stub(Model).predict, number)
                     await trio.sleep(0.1)
-            return parsed(scraped(Exporter(server)))
+            values.update(parsed(scraped(Exporter(server))))
 
-    (values,) = run(scenario)
+    run(scenario)
     assert [values["rpcnet_server_batch_size_bucket", size, "predict", "Model"] for size in "124"] == [1, 1, 2]
     assert values["rpcnet_server_batch_size_sum", "predict", "Model"] == 4
     assert [values["rpcnet_server_batch_wait_seconds_bucket", le, "predict", "Model"] for le in ("1", "2.5")] == [1, 4]
