@@ -18,6 +18,7 @@ import tracemalloc
 from collections.abc import Callable, Iterable, Sequence
 from importlib import metadata
 from pathlib import Path
+from typing import Any
 
 import attrs
 
@@ -99,6 +100,11 @@ class Load:
     """The client's process."""
     server: Side
     """The server's process."""
+
+    @classmethod
+    def from_json(cls, data: dict[str, Any]) -> Load:
+        """Return the load that ``attrs.asdict`` turned into this data."""
+        return cls(**{**data, "client": Side(**data["client"]), "server": Side(**data["server"])})
 
     @property
     def rate(self) -> float:

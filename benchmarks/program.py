@@ -7,17 +7,14 @@ import functools
 import json
 import resource
 from collections.abc import Callable
+from pathlib import Path
 
 import attrs
-import cattrs
 from loads import LOADS
 from measure import Load
 from peering import Loop, Peer, Settings
 
 __all__ = ["announce", "arguments", "main", "report"]
-
-_converter = cattrs.Converter()
-"""Knows paths: cattrs writes and reads them as strings."""
 
 
 def arguments(description: str | None) -> tuple[str, Settings]:
@@ -28,7 +25,8 @@ def arguments(description: str | None) -> tuple[str, Settings]:
     options = parser.parse_args()
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    return options.role, _converter.structure(json.loads(options.settings), Settings)
+    settings = json.loads(options.settings)
+    return options.role, Settings(**{**settings, "directory": Path(settings["directory"])})
 
 
 def announce(address: str) -> None:

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import attrs
-import cattrs
 from measure import Load, median_load
 from network import Side
 from peering import Settings
@@ -22,8 +21,6 @@ __all__ = ["PeerFailed", "Result", "Session"]
 HERE = Path(__file__).resolve().parent
 PATIENCE_SECONDS = 240.0
 """A load that takes this much longer than it should has failed."""
-
-_converter = cattrs.Converter()
 
 
 class PeerFailed(Exception):
@@ -115,7 +112,7 @@ class Session:
 def _running(
     side: Side, program: Path, role: str, settings: Settings, environment: dict[str, str]
 ) -> Iterator[subprocess.Popen[str]]:
-    said = json.dumps(_converter.unstructure(attrs.evolve(settings, host=side.address)))
+    said = json.dumps(attrs.asdict(attrs.evolve(settings, host=side.address)), default=str)
     arguments = [*side.prefix, sys.executable, str(program), role, said]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True, env=environment) as process:
         try:
@@ -131,7 +128,7 @@ def _wait(load: subprocess.Popen[str], patience: float) -> Load:
         raise PeerFailed(f"the load was not done after {patience:.0f} s") from None
     if load.returncode or not said:
         raise PeerFailed(f"the load ended with code {load.returncode}")
-    measured = _converter.structure(json.loads(said), Load)
+    measured = Load.from_json(json.loads(said))
     if not measured.count:
         raise PeerFailed(f"nothing was completed within {measured.seconds:.1f} s")
     return measured

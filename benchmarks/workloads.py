@@ -39,7 +39,7 @@ class Program:
 
 NATIVE = "rpcnet native"
 RUST = "Rust crate"
-_RPCNET = ("rpcnet", "trio", "aioquic", "attrs", "cattrs", "cbor2", "cryptography")
+_RPCNET = ("rpcnet", "trio", "aioquic", "attrs", "cbor2", "cryptography")
 PEERS = {
     "rpcnet": Program("rpcnet_peer.py", "client", _RPCNET),
     NATIVE: Program("rpcnet_peer.py", "client", _RPCNET, "native"),

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import attrs
 
 from ._util.checks import between as _between
-from ._util.checks import is_number, is_whole_number
+from ._util.checks import check_whole, is_number
 from .errors import ConfigError
 from .quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
 
@@ -41,8 +41,7 @@ def _is_limits(instance: object, attribute: attrs.Attribute[Any], value: Any) ->
     if not isinstance(value, Mapping):
         raise ConfigError(f"{name} = {value!r}: must be numbers by the name of a service or method, or None")
     for called, most in value.items():
-        if not is_whole_number(most) or not 1 <= most <= 1_000_000:
-            raise ConfigError(f"{name}[{called!r}] = {most!r}: must be a whole number from 1 to 1000000")
+        check_whole(f"{name}[{called!r}]", most, 1, 1_000_000)
 
 
 def _is_queue_timeout(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:

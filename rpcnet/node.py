@@ -45,7 +45,7 @@ if not TYPE_CHECKING:
             "_clients.nursery.ClusterNursery",
             "_net.security.identity.Security",
             "_net.seeds.seeds.SeedSource",
-            "_tasks.subscriptions.EventStream",
+            "_tasks.channels.subscriptions.EventStream",
             "call.ServerCall",
             "client.ClientHost",
             "client.ClusterClient",

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 
 import attrs
 
-from ._util.checks import is_number, is_whole_number
+from ._util.checks import check_number, check_whole
 from .errors import ConfigError
 from .selectors import Selector
 
@@ -54,8 +54,7 @@ class StaticQuorum(QuorumStrategy):
 
     @n.validator
     def _is_count(self, attribute: attrs.Attribute[int], value: object) -> None:
-        if not is_whole_number(value) or value < 1:
-            raise ConfigError(f"StaticQuorum.n = {value!r}: must be a whole number from 1")
+        check_whole("StaticQuorum.n", value, 1)
 
     def __attrs_post_init__(self) -> None:
         """Check the selector."""
@@ -109,8 +108,7 @@ class LeaseQuorum(QuorumStrategy):
     @renew_interval.validator
     @timeout.validator
     def _is_duration(self, attribute: attrs.Attribute[float], value: object) -> None:
-        if not is_number(value) or not 0.01 <= value <= 3600:
-            raise ConfigError(f"LeaseQuorum.{attribute.name} = {value!r}: must be a number from 0.01 to 3600")
+        check_number(f"LeaseQuorum.{attribute.name}", value, 0.01, 3600)
 
     def __attrs_post_init__(self) -> None:
         """Check that the fields are consistent."""

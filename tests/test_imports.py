@@ -53,7 +53,7 @@ def state():
             for key, value in list(vars(module).items()):
                 if callable(value):
                     found[f"{name}.{key}"] = value
-                if isinstance(value, type) and str(value.__module__).startswith(("aioquic", "trio", "cattrs", "cbor2")):
+                if isinstance(value, type) and str(value.__module__).startswith(("aioquic", "trio", "cbor2")):
                     found[f"the methods of {name}.{key}"] = {k: v for k, v in vars(value).items() if callable(v)}
     return found
 
@@ -160,7 +160,7 @@ PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - {
 def test_the_public_types_do_not_import_the_implementation() -> None:
     found = imported_by(WORDS)
     assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & PARTS == set()
-    assert {each for each in ("aioquic", "cattrs", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
+    assert {each for each in ("aioquic", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 
 
 def test_importing_rpcnet_loads_nothing_until_it_is_used() -> None:
@@ -189,7 +189,7 @@ def test_referring_to_a_class_does_not_import_its_implementation(name: str) -> N
     found = imported_by(f"import rpcnet\nrpcnet.{name}")
     assert f"rpcnet.{name.lower()}" in found
     assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & {*PARTS, "client", "call"} == set()
-    assert {each for each in ("aioquic", "cattrs", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
+    assert {each for each in ("aioquic", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 
 
 def test_type_hints_can_be_evaluated_before_the_first_node_or_server_is_created() -> None:
@@ -262,4 +262,4 @@ def test_a_health_check_imports_neither_trio_nor_quic_nor_typer(monkeypatch: pyt
         assert answer is not None
         node.sendto(answer, asker)
         found = asking.result()
-    assert {"trio", "asyncio", "aioquic", "cryptography.x509", "cattrs", "typer", "rich"} & found == set()
+    assert {"trio", "asyncio", "aioquic", "cryptography.x509", "typer", "rich"} & found == set()

@@ -16,6 +16,7 @@ from rpcnet._core.broadcast.user_messages import check_answer, check_event, chec
 from rpcnet._core.signals import Ask, Publish, QueryCancelled, QueryOutcome, Respond
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.snapshots import nodes_of
+from rpcnet._util.checks import is_number
 from rpcnet.config import GossipConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import QueryReceived
@@ -109,7 +110,7 @@ class Broadcaster:
             n_members = sum(node.is_usable for node in nodes_of(self._bus))
             factor = self._config.query_timeout_factor * self._config.gossip_interval
             return min(factor * math.ceil(math.log10(max(n_members, 1) + 1)), most)
-        if isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or not 0 < timeout <= most:
+        if not is_number(timeout) or not 0 < timeout <= most:
             raise ConfigError(f"timeout = {timeout!r}: must be a number above 0 and at most max_query_timeout = {most}")
         return timeout
 

@@ -1,7 +1,8 @@
-"""Validators for settings: errors name the setting, its value and the rule."""
+"""Checks of arguments and settings, for the whole package. An error names the argument, its value and the rule."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Any, TypeGuard, TypeVar
 
@@ -22,16 +23,43 @@ def is_whole_number(value: object) -> TypeGuard[int]:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
+def is_between(value: object, low: float, high: float) -> TypeGuard[float]:
+    """Return whether a value is a number in a range, including its ends; NaN is not."""
+    return is_number(value) and low <= value <= high
+
+
+def check_number(name: str, value: object, low: float, high: float = math.inf) -> None:
+    """Check that a value is a number in a range.
+
+    Raises:
+        ConfigError: it is not.
+    """
+    if not is_between(value, low, high):
+        raise ConfigError(f"{name} = {value!r}: must be a number {_range(low, high)}")
+
+
+def check_whole(name: str, value: object, low: float, high: float = math.inf) -> None:
+    """Check that a value is a whole number in a range.
+
+    Raises:
+        ConfigError: it is not.
+    """
+    if not is_whole_number(value) or not low <= value <= high:
+        raise ConfigError(f"{name} = {value!r}: must be a whole number {_range(low, high)}")
+
+
+def _range(low: float, high: float) -> str:
+    return f"from {low:.16g}" if high == math.inf else f"from {low:.16g} to {high:.16g}"
+
+
 def between(low: float, high: float) -> Any:
     """Return an attrs validator for a number in a range; for a whole number if the field is an ``int``."""
 
-    def check(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
-        is_whole = attribute.type in (int, "int")
-        if not (is_whole_number if is_whole else is_number)(value) or not low <= value <= high:
-            owner, number = type(instance).__name__, "whole number" if is_whole else "number"
-            raise ConfigError(f"{owner}.{attribute.name} = {value!r}: must be a {number} from {low} to {high}")
+    def validate(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+        check = check_whole if attribute.type in (int, "int") else check_number
+        check(f"{type(instance).__name__}.{attribute.name}", value, low, high)
 
-    return check
+    return validate
 
 
 def checked(name: str, value: T, kind: type) -> T:

@@ -14,9 +14,8 @@ from typing import Any, TypeAlias
 
 from rpcnet._net.addresses import is_literal, parse_address
 from rpcnet._net.ports import ServiceRecord
-from rpcnet._simulator.membership.scenario import check_number
-from rpcnet._simulator.net.latency import is_between
 from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._util.checks import is_between
 from rpcnet.errors import ConfigError
 
 from ._nodes import SimulatedNode
@@ -26,8 +25,6 @@ __all__ = [
     "Hosts",
     "check_call",
     "check_node",
-    "check_number",
-    "check_whole",
     "hosts_of",
     "names_of",
     "records_of",
@@ -39,16 +36,6 @@ Hosts: TypeAlias = Host | Sequence[Host] | AbstractSet[Host] | None
 """One host, several, or None for every host."""
 
 _MAX_16_BITS = 65_535
-
-
-def check_whole(value: object, low: int, high: int, what: str) -> None:
-    """Check an integer.
-
-    Raises:
-        ConfigError: it is not an integer, or out of range.
-    """
-    if not isinstance(value, int) or not is_between(value, low, high):
-        raise ConfigError(f"{what} = {value!r}: must be a whole number between {low} and {high}")
 
 
 def check_call(value: object, what: str) -> None:

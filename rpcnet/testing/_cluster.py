@@ -55,12 +55,13 @@ from rpcnet._simulator.membership.scenario import (
 from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._util.checks import check_number, check_whole
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
 from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
 from rpcnet.node import Node
 
-from ._arguments import check_call, check_node, check_number, check_whole
+from ._arguments import check_call, check_node
 from ._host_faults import HostFaults
 from ._killing import ShieldOpener
 from ._network_faults import NetworkFaults
@@ -156,7 +157,7 @@ class SimulatedCluster(HostFaults, NetworkFaults):
             trio.BrokenResourceError: a node was ended before it had started.
         """
         self._check_goes_on()
-        check_whole(count, 0, _MAX_START, "start: count")
+        check_whole("start: count", count, 0, _MAX_START)
         for what, value in (("services", services), ("tags", tags), ("snapshot", snapshot)):
             check_call(value, f"start: {what}")
 
@@ -364,7 +365,7 @@ class SimulatedCluster(HostFaults, NetworkFaults):
             AssertionError: they do not agree within that many virtual seconds; the message shows each differing view.
         """
         self._check_goes_on()
-        check_number(within, 0.0, _MAX_WAIT, "converged: within")
+        check_number("converged: within", within, 0.0, _MAX_WAIT)
         with trio.move_on_after(within):
             seen_last: list[SimulatedNode] = []
             while not self._agree(seen_last):

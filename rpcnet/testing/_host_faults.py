@@ -16,8 +16,9 @@ import trio
 from rpcnet._simulator.net.latency import AnyLatency, as_latency
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._util.checks import check_number
 
-from ._arguments import check_node, check_number
+from ._arguments import check_node
 from ._cluster_state import ClusterState
 from ._nodes import SimulatedNode, simulated_environment
 from ._pausing import LAG, FreezableQueue, lag
@@ -75,7 +76,7 @@ class HostFaults(ClusterState):
         """
         check_node(node, self._network, "set_lag")
         if seconds != 0:
-            check_number(seconds, _MIN_LAG, _MAX_LAG, "set_lag, 0 or seconds")
+            check_number("set_lag, 0 or seconds", seconds, _MIN_LAG, _MAX_LAG)
         self._note_fault(node.name, f"lags by up to {seconds} s" if seconds else "no longer lags")
         node.lag = seconds
         self._end_lag(node)
@@ -130,8 +131,8 @@ class HostFaults(ClusterState):
             ConfigError: a number is out of range.
         """
         check_node(node, self._network, "set_clock_skew")
-        check_number(offset, -_MAX_OFFSET, _MAX_OFFSET, "offset")
-        check_number(drift, -_MAX_SLOW, _MAX_FAST, "drift")
+        check_number("offset", offset, -_MAX_OFFSET, _MAX_OFFSET)
+        check_number("drift", drift, -_MAX_SLOW, _MAX_FAST)
         self._note_fault(node.name, f"clock is off by {offset} s and drifts by {drift}")
         node.environment.offset = offset
         if node.clock.rate != 1.0 + drift:

@@ -37,6 +37,7 @@ from rpcnet._simulator.net.memory import STARTS_AT, MemoryNetwork, SimulatedEnvi
 from rpcnet._simulator.net.memory_threads import no_threads
 from rpcnet._simulator.traces.recorder import MAX_ENTRIES, Recorder
 from rpcnet._simulator.traces.trace import Trace
+from rpcnet._util.checks import check_number, check_whole
 from rpcnet._util.threads import set_portal_runner
 from rpcnet.errors import ConfigError, NodeCrashed
 
@@ -182,8 +183,7 @@ class _Bounds:
             raise ConfigError(f"starts_at = {self.starts_at!r}: must be seconds between 0 and {_MAX_STARTS_AT:g}")
         if not self.limit > 0.0:
             raise ConfigError(f"limit = {self.limit!r}: must be virtual seconds, above 0")
-        if self.max_turns < 1:
-            raise ConfigError(f"max_turns = {self.max_turns!r}: must be 1 at least")
+        check_number("max_turns", self.max_turns, 1)
         if self.stuck_after is not None and not 0.0 < self.stuck_after <= threading.TIMEOUT_MAX:
             raise ConfigError(f"stuck_after = {self.stuck_after!r}: must be seconds, above 0, or None")
 
@@ -193,10 +193,8 @@ def _check(scenario: object, seed: object, max_trace_entries: int) -> None:
         scenario.close()
     if not callable(scenario):
         raise ConfigError(f"scenario: must be an async function of the cluster, not {scenario!r}")
-    if not isinstance(seed, int) or isinstance(seed, bool) or seed < 0:
-        raise ConfigError(f"seed = {seed!r}: must be a whole number, 0 or more")
-    if max_trace_entries < 1:
-        raise ConfigError(f"max_trace_entries = {max_trace_entries!r}: must be 1 at least")
+    check_whole("seed", seed, 0)
+    check_number("max_trace_entries", max_trace_entries, 1)
 
 
 def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: Recorder) -> BaseException | None:

@@ -29,10 +29,9 @@ from rpcnet._simulator.membership.scenario import (
     UpdateTags,
     check_fault,
 )
-from rpcnet._simulator.membership.scenario_json import converter_of, from_json, to_json
+from rpcnet._simulator.membership.scenario_json import from_json, to_json
+from rpcnet._util.checks import check_whole
 from rpcnet.errors import ConfigError
-
-from ._arguments import check_whole
 
 MAX_NODES = 1000
 
@@ -185,7 +184,7 @@ class FaultSchedule:
 
     def __attrs_post_init__(self) -> None:
         """Check the faults against the number of nodes."""
-        check_whole(self.nodes, 1, MAX_NODES, "nodes")
+        check_whole("nodes", self.nodes, 1, MAX_NODES)
         for place, fault in enumerate(self.faults):
             if not isinstance(fault, _KINDS):
                 names = ", ".join(kind.__name__ for kind in _KINDS)
@@ -199,7 +198,7 @@ class FaultSchedule:
 
     def to_json(self) -> str:
         """Return the schedule as JSON; fields with default values are omitted."""
-        return to_json(self, converter_of(ClusterFault))
+        return to_json(self)
 
     @classmethod
     def from_json(cls, text: str | bytes) -> FaultSchedule:
@@ -208,7 +207,7 @@ class FaultSchedule:
         Raises:
             ConfigError: the text is not valid JSON or not a valid schedule; the message says where, in one line.
         """
-        return from_json(text, cls, converter_of(ClusterFault), "schedule")
+        return from_json(text, cls, "schedule")
 
 
 _KINDS: tuple[type[Any], ...] = get_args(ClusterFault)

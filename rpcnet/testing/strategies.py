@@ -39,9 +39,9 @@ from rpcnet._simulator.membership.scenario import (
     Restart,
     UpdateTags,
 )
+from rpcnet._util.checks import check_number, check_whole
 from rpcnet.errors import ConfigError
 
-from ._arguments import check_number, check_whole
 from ._schedules import (
     MAX_NODES,
     Bounce,
@@ -161,8 +161,8 @@ def fault_schedules(
         ("max_faults", max_faults, 0, _MOST_FAULTS),
         ("survivors", survivors, 0, MAX_NODES),
     ):
-        check_whole(value, least, most, f"fault_schedules: {what}")
-    check_number(seconds, 2 * _SHORTEST, MAX_SECONDS, "fault_schedules: seconds")
+        check_whole(f"fault_schedules: {what}", value, least, most)
+    check_number("fault_schedules: seconds", seconds, 2 * _SHORTEST, MAX_SECONDS)
     chosen = [kind for kind in SIMPLEST_FIRST if _is_possible(kind, nodes, survivors)] if kinds is None else _all(kinds)
     for kind in chosen:
         if kind not in _MADE or not _is_possible(kind, nodes, survivors):

@@ -115,10 +115,10 @@ def test_a_limit_below_all_scenarios_is_rejected() -> None:
             "gone-101: there is no such scenario, see 'rpcnet sim list'; a file's name ends in .json",
         ),
         (("run", "nowhere.json"), "nowhere.json: No such file or directory"),
-        (("run", "gone-100", "--loss", "2"), "gone-100: loss = 2.0: must be a number between 0 and 1"),
+        (("run", "gone-100", "--loss", "2"), "gone-100: loss = 2.0: must be a number from 0 to 1"),
         (("run", "gone-100", "--seconds", "5"), "gone-100: seconds = 5.0: must be above settle, which is 5"),
         (("run", "split-100", "--nodes", "1"), "split-100: 2 groups need as many nodes, 1 are too few"),
-        (("run", "gone-100", "--nodes", "0"), "gone-100: nodes = 0: must be a number between 1 and 20000"),
+        (("run", "gone-100", "--nodes", "0"), "gone-100: nodes = 0: must be a number from 1 to 20000"),
     ],
 )
 def test_invalid_arguments_are_rejected_in_one_line(arguments: tuple[str, ...], complaint: str) -> None:
@@ -132,7 +132,7 @@ def test_an_invalid_scenario_file_is_rejected_in_one_line(tmp_path: Path) -> Non
     path.write_text('{"name": "x", "nodes": 0}')
     shown = invoke("run", str(path))
     assert shown.exit_code == 2
-    assert shown.stderr == f"{path}: nodes = 0: must be a number between 1 and 20000\n"
+    assert shown.stderr == f"{path}: nodes = 0: must be a number from 1 to 20000\n"
 
 
 def test_a_picture_that_cannot_be_written_is_an_error(fast: str, tmp_path: Path) -> None:

@@ -303,7 +303,7 @@ def test_a_scenario_survives_json(scenario: Scenario) -> None:
         ("{", "not JSON: "),
         ("[]", "a scenario is a JSON object"),
         ("{}", "name: it is missing"),
-        ('{"name": 3}', "name: 3 is not a text"),
+        ('{"name": 3}', "name: 3 is not a string"),
         ('{"name": ""}', "name = '': must be one line that can be printed"),
         ('{"name": "x", "title": "a\\nb"}', "title = 'a\\nb': must be one line that can be printed"),
         ('{"name": "\\ud800"}', "name = '\\ud800': must be one line that can be printed"),
@@ -312,8 +312,8 @@ def test_a_scenario_survives_json(scenario: Scenario) -> None:
         ('{"name": "x", "nodes": true}', "nodes: True is not a number"),
         ('{"name": "x", "nodes": Infinity}', "nodes: inf is not a whole number"),
         ('{"name": "x", "nods": 3}', "there is no field nods; there are name, title, nodes, "),
-        ('{"name": "x", "loss": 2}', "loss = 2.0: must be a number between 0 and 1"),
-        ('{"name": "x", "seconds": NaN}', "seconds = nan: must be a number between 0.001 and 1e+06"),
+        ('{"name": "x", "loss": 2}', "loss = 2.0: must be a number from 0 to 1"),
+        ('{"name": "x", "seconds": NaN}', "seconds = nan: must be a number from 0.001 to 1000000"),
         ('{"name": "x", "seconds": 5}', "seconds = 5.0: must be above settle, which is 5"),
         ('{"name": "x", "profile": "moon"}', "profile: 'moon' is not one of local, lan, wan"),
         ('{"name": "x", "latency": 5}', "latency: 5 is not an object"),
@@ -337,7 +337,7 @@ def test_a_scenario_survives_json(scenario: Scenario) -> None:
         ),
         (
             '{"name": "x", "faults": [{"kind": "Leave", "at": 1, "node": 1}]}',
-            "faults[0]: Leave.at = 1.0: must be a number between 5 and 60",
+            "faults[0]: Leave.at = 1.0: must be a number from 5 to 60",
         ),
         (
             '{"name": "x", "faults": [{"kind": "Partition", "at": 6, "groups": [1], "seconds": 5}]}',

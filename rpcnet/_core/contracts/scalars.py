@@ -12,8 +12,7 @@ The rules of this file:
   be ``bytes`` are copied to become that.
 * Error messages contain the type that arrived, but no value, except where one of a list of names was expected, such as
   the members of an enum.
-* Packing functions take ``(value)`` and unpacking functions ``(value, type)``, like those of cattrs. The second
-  argument is ignored.
+* Packing functions take ``(value)`` and unpacking functions ``(value, type)``. The second argument is ignored.
 """
 
 from __future__ import annotations

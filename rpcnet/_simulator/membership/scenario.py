@@ -16,7 +16,8 @@ from typing import Any, Literal, get_args
 
 import attrs
 
-from rpcnet._simulator.net.latency import Latency, is_between
+from rpcnet._simulator.net.latency import Latency
+from rpcnet._util.checks import check_number, is_between
 from rpcnet.errors import ConfigError
 
 from .figures import MEASURES, STATISTICS, is_figure
@@ -37,7 +38,6 @@ __all__ = [
     "Scenario",
     "UpdateTags",
     "check_fault",
-    "check_number",
     "resized",
 ]
 
@@ -169,16 +169,6 @@ class Requirement:
         return " and ".join([*bounds, *([f"<= {self.at_most:g}"] if self.at_most < math.inf else [])])
 
 
-def check_number(value: object, low: float, high: float, what: str) -> None:
-    """Check a number.
-
-    Raises:
-        ConfigError: it is not a number, or out of range.
-    """
-    if not is_between(value, low, high):
-        raise ConfigError(f"{what} = {value!r}: must be a number between {low:g} and {high:g}")
-
-
 _RANGES = {
     **dict.fromkeys(("at", "seconds", "down", "within", "hold", "rest"), (0.0, MAX_SECONDS)),
     **dict.fromkeys(("latency", "by"), (0.0, 60.0)),
@@ -203,7 +193,7 @@ def check_fault(what: str, fault: Any, nodes: int) -> None:
     for field in attrs.fields(type(fault)):
         value, where = getattr(fault, field.name), f"{what}.{field.name}"
         if field.name in _RANGES:
-            check_number(value, *_RANGES[field.name], where)
+            check_number(where, value, *_RANGES[field.name])
         elif field.name in ("node", "source", "destination"):
             if not isinstance(value, int) or not is_between(value, 0, nodes - 1):
                 raise ConfigError(f"{where} = {value!r}: must be the number of a node, 0 to {nodes - 1}")
@@ -255,20 +245,20 @@ class Scenario:
         for what, text in (("name", self.name), ("title", self.title or "-")):
             if not text or not text.isprintable():
                 raise ConfigError(f"{what} = {text!r}: must be one line that can be printed")
-        check_number(self.nodes, 1, MAX_NODES, "nodes")
-        check_number(self.seconds, 0.001, MAX_SECONDS, "seconds")
-        check_number(self.settle, 0.0, MAX_SECONDS, "settle")
+        check_number("nodes", self.nodes, 1, MAX_NODES)
+        check_number("seconds", self.seconds, 0.001, MAX_SECONDS)
+        check_number("settle", self.settle, 0.0, MAX_SECONDS)
         if self.settle >= self.seconds:
             raise ConfigError(f"seconds = {self.seconds!r}: must be above settle, which is {self.settle:g}")
-        check_number(self.loss, 0.0, 1.0, "loss")
-        check_number(self.duplication, 0.0, 1.0, "duplication")
-        check_number(self.latency.median, 0.0, 60.0, "latency.median")
-        check_number(self.latency.spread, 0.0, 10.0 if self.latency.shape == "lognormal" else 1.0, "latency.spread")
-        check_number(self.zones, 1, self.nodes, "zones")
+        check_number("loss", self.loss, 0.0, 1.0)
+        check_number("duplication", self.duplication, 0.0, 1.0)
+        check_number("latency.median", self.latency.median, 0.0, 60.0)
+        check_number("latency.spread", self.latency.spread, 0.0, 10.0 if self.latency.shape == "lognormal" else 1.0)
+        check_number("zones", self.zones, 1, self.nodes)
         for place, fault in enumerate(self.faults):
             what = f"faults[{place}]: {type(fault).__name__}"
             check_fault(what, fault, self.nodes)
-            check_number(fault.at, self.settle, self.seconds, f"{what}.at")
+            check_number(f"{what}.at", fault.at, self.settle, self.seconds)
         self._check_partitions()
 
     def _check_partitions(self) -> None:
@@ -284,7 +274,7 @@ def resized(scenario: Scenario, nodes: int) -> Scenario:
     Raises:
         ConfigError: there are too few nodes for it, or too many.
     """
-    check_number(nodes, 1, MAX_NODES, "nodes")
+    check_number("nodes", nodes, 1, MAX_NODES)
     faults = tuple(_moved(fault, scenario.nodes, nodes) for fault in scenario.faults)
     return attrs.evolve(scenario, nodes=nodes, faults=faults, zones=min(scenario.zones, nodes))
 

@@ -15,16 +15,12 @@ from typing import Any, Literal, TypeVar
 
 import attrs
 
+from rpcnet._util.checks import check_number, is_between
 from rpcnet.errors import ConfigError
 
 T = TypeVar("T")
 _MOST = 1e300
 MAX_LATENCY = 3600.0
-
-
-def is_between(value: object, low: float, high: float) -> bool:
-    """Return whether a value of any type is a number within a range."""
-    return isinstance(value, int | float) and not isinstance(value, bool) and low <= value <= high
 
 
 @attrs.frozen
@@ -73,8 +69,7 @@ class Latency:
             raise ConfigError(f"Latency.shape = {self.shape!r}: must be 'uniform' or 'lognormal'")
         most = 1.0 if self.shape == "uniform" else 10.0
         for field, value, limit in (("median", self.median, MAX_LATENCY), ("spread", self.spread, most)):
-            if not is_between(value, 0.0, limit):
-                raise ConfigError(f"Latency.{field} = {value!r}: must be a number between 0 and {limit:g}")
+            check_number(f"Latency.{field}", value, 0.0, limit)
 
 
 def _as_parts(parts: Sequence[Latency | float]) -> tuple[Latency | float, ...]:
@@ -148,7 +143,7 @@ def as_latency(value: object, what: str, kinds: Any = AnyLatency) -> AnyLatency:
         return value  # type: ignore[no-any-return]
     if not is_between(value, 0.0, MAX_LATENCY):
         raise ConfigError(f"{what}: {value!r} must be a latency, or a number of seconds up to {MAX_LATENCY:g}")
-    return Latency(float(value), 0.0)  # type: ignore[arg-type]
+    return Latency(float(value), 0.0)
 
 
 def _are_weights(weights: Sequence[float], count: int) -> bool:

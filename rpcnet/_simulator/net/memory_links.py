@@ -18,9 +18,10 @@ import attrs
 
 from rpcnet._net.addresses import Address
 from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
+from rpcnet._util.checks import check_number, check_whole, is_between
 from rpcnet.errors import ConfigError
 
-from .latency import MAX_LATENCY, AnyLatency, Latency, is_between
+from .latency import MAX_LATENCY, AnyLatency, Latency
 
 T = TypeVar("T")
 DatagramKind = Literal["sent", "held", "delivered", "lost", "blocked", "refused"]
@@ -65,11 +66,9 @@ class LinkSettings:
             value = getattr(self, field)
             if not is_between(value, 0.0, 1.0):
                 raise ConfigError(f"{field} = {value!r}: must be a probability, between 0 and 1")
-        if not is_between(self.reordered_by, 0.0, MAX_LATENCY):
-            raise ConfigError(f"reordered_by = {self.reordered_by!r}: must be a number between 0 and {MAX_LATENCY:g}")
+        check_number("reordered_by", self.reordered_by, 0.0, MAX_LATENCY)
         mtu: object = self.mtu
-        if not isinstance(mtu, int) or not is_between(mtu, 1, _MAX_BYTES):
-            raise ConfigError(f"mtu = {self.mtu!r}: must be a whole number between 1 and {_MAX_BYTES}")
+        check_whole("mtu", mtu, 1, _MAX_BYTES)
 
 
 @attrs.frozen
