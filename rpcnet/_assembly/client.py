@@ -92,7 +92,7 @@ class ClientAssembly:
             ports.keep_only(winner.endpoint)
 
         async with serving(ports, dial, self.name):
-            yield OnePeerCaller(ports.endpoint, peer, self._retry, child(self._rng), self._middleware, is_patient=True)
+            yield OnePeerCaller(ports.endpoint, peer, self._retry, child(self._rng), self._middleware, waits=True)
 
     @asynccontextmanager
     async def connect_cluster(self, seeds: list[Seed], **policies: Any) -> AsyncGenerator[ClusterClient, None]:

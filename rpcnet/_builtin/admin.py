@@ -152,7 +152,7 @@ class AdminService(Admin):
 
         Calls of built-in services do not count while they wait, because watching a node is no load.
         """
-        return self._endpoint().calls.in_hand - 1
+        return self._endpoint().calls.in_progress - 1
 
     def _age(self, node: NodeInfo) -> float:
         now = trio.current_time()

@@ -152,7 +152,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
     def view_of(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> WorkerView:
         """Return what a balancing strategy may know about these nodes."""
         host = self._host
-        loads = host.endpoint.board.loads(self._registry.crowded, trio.current_time())
+        loads = host.endpoint.load_estimator.loads(self._registry.crowded, trio.current_time())
         return WorkerView(nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads)
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:

@@ -47,7 +47,7 @@ class OnePeerCaller(Caller[OnePeer]):
         retry: when a failed attempt is retried.
         rng: for the pauses between attempts.
         middleware: runs around every call, the outermost first.
-        is_patient: whether calls wait for a connection, for up to ``connect_timeout``.
+        waits: whether calls wait for a connection, for up to ``connect_timeout``.
     """
 
     def __init__(
@@ -58,11 +58,11 @@ class OnePeerCaller(Caller[OnePeer]):
         rng: Random,
         middleware: Iterable[Middleware[Any]] = (),
         *,
-        is_patient: bool = False,
+        waits: bool = False,
     ) -> None:
         super().__init__(endpoint, retry, rng, middleware)
         self._peer = peer
-        self._is_patient = is_patient
+        self._waits = waits
         self._key = (peer.address, peer.name)
         self.active: int = 0
         """Attempts in flight."""
@@ -81,7 +81,7 @@ class OnePeerCaller(Caller[OnePeer]):
 
     async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:
         """Wait for a usable connection; built-in services may also use that of a draining server."""
-        if self._is_patient:
+        if self._waits:
             await self._endpoint.connect(
                 *self._key, pause=Pause.AGAIN, even_draining=target.is_builtin, is_early=is_early
             )

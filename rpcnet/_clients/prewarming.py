@@ -96,14 +96,14 @@ class WarmBlock:
                 with trio.move_on_after(_GATHER):
                     while await anext(events, None) is not None:
                         pass
-                self._look(nursery, limiter)
+                self._open_session(nursery, limiter)
 
     async def _begin(self, ready: trio.Event, limiter: trio.CapacityLimiter) -> None:
         async with trio.open_nursery() as nursery:
-            self._look(nursery, limiter)
+            self._open_session(nursery, limiter)
         ready.set()
 
-    def _look(self, nursery: trio.Nursery, limiter: trio.CapacityLimiter) -> None:
+    def _open_session(self, nursery: trio.Nursery, limiter: trio.CapacityLimiter) -> None:
         """Keep the open connections alive, and open the missing ones."""
         endpoint = self.prewarmer.endpoint
         for node in self.chosen():

@@ -22,7 +22,7 @@ import logging
 import os
 import random
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 
 import attrs
 import trio
@@ -215,7 +215,7 @@ class Dispatcher:
     def suspend(self, handler: Handler) -> None:
         """Count a suspended handler; built-in services have their own limit and do not count as load."""
         if handler.is_builtin:
-            self.queue.in_hand -= 1
+            self.queue.in_progress -= 1
             self.queue.suspended_builtin += 1
         else:
             self._running += 1
@@ -223,7 +223,7 @@ class Dispatcher:
     def resume(self, handler: Handler) -> None:
         """Count the end of a suspended handler."""
         if handler.is_builtin:
-            self.queue.in_hand += 1
+            self.queue.in_progress += 1
             self.queue.suspended_builtin -= 1
         else:
             self._running -= 1
@@ -284,11 +284,6 @@ class Dispatcher:
             worker.end()
 
     # --- one call
-
-    @property
-    def unguarded(self) -> Mapping[int, Handler]:
-        """The handlers that may run plain calls without :meth:`admit`, by method number; none while draining."""
-        return {} if self._draining.is_set() else self._table.unguarded
 
     def _is_builtin(self, call: IncomingCall) -> bool:
         handler = self._table.get(call.number)
@@ -436,7 +431,7 @@ class _Worker:
 
     async def _run_first(self) -> None:
         first, self._first = self._first, None
-        if first is not None and (suspended := self._start(first, {})) is not None:
+        if first is not None and (suspended := self._start(first)) is not None:
             await self._finish(suspended)
 
     async def _rest(self) -> bool:
@@ -446,23 +441,23 @@ class _Worker:
         self._leads = True
         return True
 
-    async def _lead(self) -> None:  # noqa: PLR0912 - a function call more would slow down every plain call
+    async def _lead(self) -> None:  # noqa: PLR0912 - a function call more would slow down every call
         pool = self._pool
         watch, clock = pool.watch, pool.watch.clock
         waiting = pool.queue.waiting
         budget = _SLICE
         while self._leads:
             pool.pump.busy = True
-            begun, unguarded = clock(), pool.unguarded
-            if waiting and (begun < watch.armed_until or not waiting[0].is_plain):
-                suspended = self._run_measured(unguarded)
+            begun = clock()
+            if waiting and (begun < watch.armed_until or waiting[0].deadline != _NEVER):
+                suspended = self._run_measured()
                 if suspended is not None or waiting or clock() - begun > _SLICE_SECONDS:
                     await (self._pause() if suspended is None else self._finish(suspended))
                     return
             for count in range(budget):
                 if not waiting:
                     break
-                suspended = self._start(call := waiting.popleft(), unguarded)
+                suspended = self._start(call := waiting.popleft())
                 if suspended is not None:
                     if clock() - begun > watch.limit:
                         watch.on_burst(count + 1, pool.name_of(call), begun)
@@ -485,24 +480,18 @@ class _Worker:
                 self._leads = False
                 pool.give_up_lead()
 
-    def _start(self, call: IncomingCall, unguarded: Mapping[int, Handler]) -> Suspended | None:
+    def _start(self, call: IncomingCall) -> Suspended | None:
         """Run a call until its handler ends or first suspends; :meth:`_finish` runs the rest of a suspended one.
 
         Nothing else runs in the meantime, so the call need not be registered: only a suspended call can be cancelled.
-
-        Args:
-            call: the call.
-            unguarded: the handlers that need no check, from :attr:`Dispatcher.unguarded`.
         """
         pool = self._pool
-        handler = unguarded.get(call.number)
+        if call.is_cancelled:
+            self._has_run = False
+            pool.drop(call)
+            return None
         try:
-            if handler is None or not call.is_plain:
-                if call.is_cancelled:
-                    self._has_run = False
-                    pool.drop(call)
-                    return None
-                handler = pool.admit(call)
+            handler = pool.admit(call)
             if handler.is_forwarded:
                 arguments: list[object] = []
             elif len(call.body) > BULKY_BYTES and is_bulky(call.body):
@@ -530,7 +519,7 @@ class _Worker:
             return Suspended(call, handler, coroutine, context, trap)
         return None
 
-    def _run_measured(self, unguarded: Mapping[int, Handler]) -> Suspended | None:
+    def _run_measured(self) -> Suspended | None:
         """Start calls and measure each, until none waits, one suspends, or the leader has to pause."""
         pool = self._pool
         watch, waiting, shedder = pool.watch, pool.queue.waiting, pool.shedder
@@ -542,7 +531,7 @@ class _Worker:
             if not waiting or begun > pause_at or suspended is not None:
                 break
             call, self._has_run = waiting.popleft(), True
-            suspended = self._start(call, unguarded)
+            suspended = self._start(call)
             ended = watch.clock()
             if ended - begun > watch.limit:
                 watch.on_step(pool.name_of(call), begun)

@@ -83,8 +83,6 @@ class HandlerTable:
         self._handlers: dict[int, Handler] = {}
         self.get: Callable[[int], Handler | None] = self._handlers.get
         """Returns the handler for a method number; None if there is none."""
-        self.unguarded: dict[int, Handler] = {}
-        """Those without a guard and limits of their own, by method number."""
         self._entries: list[ServiceEntry] = []
         self._definitions: list[ServiceDefinition] = []
         self._config = config
@@ -173,10 +171,7 @@ class HandlerTable:
 
     def _serve(self, handler: Handler) -> None:
         """Give a handler the next number."""
-        number = len(self._handlers)
-        self._handlers[number] = handler
-        if handler.guard is None and not handler.limits:
-            self.unguarded[number] = handler
+        self._handlers[len(self._handlers)] = handler
 
     def _handler(
         self, service: object, method: MethodDefinition, codec: MethodCodec, middleware: Sequence[Middleware[Any]]

@@ -14,7 +14,7 @@ from __future__ import annotations
 import enum
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from random import Random
 
 import trio
@@ -50,7 +50,7 @@ from .pump import PortPump
 __all__ = ["CallQueue", "Endpoint", "Pause", "Role"]
 
 log = logging.getLogger("rpcnet.membership")
-_SIGNS_WANTED = 4
+_LIVENESS_CHECKS = 4
 _KEY_BYTES = 32
 _MAX_NAMED = 4096
 
@@ -74,7 +74,7 @@ class CallQueue:
         """Oldest first."""
         self.shed = 0
         """Calls that were rejected because the node was full."""
-        self.in_hand: int = 0
+        self.in_progress: int = 0
         """Active calls, without those of built-in services that wait for something, perhaps indefinitely."""
         self.suspended_builtin: int = 0
         """The number of those of built-in services."""
@@ -87,11 +87,11 @@ class CallQueue:
     @property
     def active(self) -> int:
         """Calls that have arrived and not ended."""
-        return self.in_hand + self.suspended_builtin
+        return self.in_progress + self.suspended_builtin
 
     def accept(self, calls: Sequence[IncomingCall]) -> None:
         """Queue calls."""
-        self.in_hand += len(calls)
+        self.in_progress += len(calls)
         self.was_called = True
         if self.meter is not None:
             for call in calls:
@@ -102,7 +102,7 @@ class CallQueue:
         """Record that a call has ended, and its status."""
         if self.meter is not None and call.arrived_at is not None:
             self.meter.end(call.number, trio.current_time() - call.arrived_at, status)
-        self.in_hand -= 1
+        self.in_progress -= 1
         if self._idle is not None and not self.active:
             self._idle.set()
             self._idle = None
@@ -121,7 +121,7 @@ class _DrainingSession(ServerSession):
     def on_hello(self, hello: Hello) -> None:
         """Answer HELLO, and send GOAWAY at once."""
         super().on_hello(hello)
-        self.say_goaway()
+        self.send_goaway()
 
 
 def _sealer(security: Security, environment: Environment, *, is_node: bool) -> Sealer:
@@ -245,11 +245,6 @@ class Endpoint:
         return f"{environment.hostname()} {outward}"
 
     @property
-    def sessions_in_use(self) -> Mapping[tuple[str, str | None], ClientSession]:
-        """The sessions that calls use, by address and name; some may be closed or draining."""
-        return self._dialler.current
-
-    @property
     def address(self) -> str:
         """The address that the port is bound to."""
         return self._port.local_address
@@ -259,9 +254,9 @@ class Endpoint:
         return self._dialler.is_closed
 
     @property
-    def board(self) -> LoadEstimator:
+    def load_estimator(self) -> LoadEstimator:
         """How busy and how fast the other nodes are, as measured on connections."""
-        return self._dialler.board
+        return self._dialler.load_estimator
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
@@ -270,7 +265,7 @@ class Endpoint:
             nursery.start_soon(self._names.run, name="rpcnet host names")
             await nursery.start(self._dialler.run)
             if self._role is not Role.SERVER:
-                nursery.start_soon(self._look_for_life, name="rpcnet signs of life")
+                nursery.start_soon(self._check_liveness, name="rpcnet liveness checks")
             task_status.started()
 
     @property
@@ -335,7 +330,7 @@ class Endpoint:
             calls=self.calls,
             states=lambda request: self._answer_state(request, session),
             on_end=self._forget,
-            on_two_way=self._dialler.take_in if hello.two_way else None,
+            on_two_way=self._dialler.register if hello.two_way else None,
         )
         self._accepted[session] = None
         self._unused.unpark_all()
@@ -355,7 +350,7 @@ class Endpoint:
         session = self._serve(ServerSession)
         session.serve_back(dialled, hello)
         if self.draining.is_set():
-            session.say_goaway()
+            session.send_goaway()
         return session
 
     def _accept(self, link: QuicLink) -> ServerSession:
@@ -409,7 +404,7 @@ class Endpoint:
             self.draining.set()
             self._owed = [session for session in self._accepted if session.calls_in_flight or session.has_unsent]
             for session in list(self._accepted):
-                session.say_goaway()
+                session.send_goaway()
             for dialled in self._dialler.sessions():
                 if dialled.is_two_way and isinstance(dialled.link.handler, TwoWay):
                     dialled.link.handler.open_back()  # if there was none, this says GOAWAY
@@ -451,7 +446,7 @@ class Endpoint:
         """End connections to a closed port, and tell membership, under the address that it last used for it."""
         for session in self._dialler.sessions():
             is_meant = session.far_end == address and session.was_open and not session.is_closed
-            if is_meant and session.signs.is_refused(session, at):
+            if is_meant and session.liveness.is_refused(session, at):
                 session.close(CLOSE_PEER_FAILED, "no process listens at its address any more")
         if self._role is Role.NODE:
             self.membership.deliver_refused(self._named.get(address, address), at)
@@ -480,7 +475,7 @@ class Endpoint:
         while True:
             await trio.sleep(interval)
             self._check_sessions(interval)
-            self._dialler.look_again()
+            self._dialler.review_sessions()
             if self._keys is not None:
                 self._keys.look()
             self._report_refused()
@@ -501,16 +496,16 @@ class Endpoint:
             session.expect_progress()
 
     @enable_ki_protection
-    async def _look_for_life(self) -> None:
+    async def _check_liveness(self) -> None:
         timeout = self._config.silence_timeout
         while True:
             await self.wait_used()
-            await trio.sleep_until(self.wake_ups.after(timeout / _SIGNS_WANTED, trio.current_time()))
+            await trio.sleep_until(self.wake_ups.after(timeout / _LIVENESS_CHECKS, trio.current_time()))
             self._close_silent_sessions(timeout)
 
     def _close_silent_sessions(self, timeout: float) -> None:
         for session in self._dialler.sessions():
-            if session.was_open and not session.is_closed and session.signs.look(session) >= _SIGNS_WANTED - 1:
+            if session.was_open and not session.is_closed and session.liveness.check(session) >= _LIVENESS_CHECKS - 1:
                 session.close(CLOSE_PEER_FAILED, f"no sign of life for {timeout:g} s")
 
     def _report_refused(self) -> None:

@@ -118,13 +118,13 @@ class RpcServerTask:
         meter = LoadMeter(trio.current_time(), 0 if last is None else last.load)
         report_at = self._next_report()
         while True:
-            is_busy = calls.in_hand or meter.load
+            is_busy = calls.in_progress or meter.load
             due = min(trio.current_time() + _BUSY_INTERVAL, report_at) if is_busy else report_at
             await trio.sleep_until(due)
             now = trio.current_time()
             dispatcher.watch.on_late_timer(due)
             was_called, calls.was_called = calls.was_called, False
-            if meter.observe(calls.in_hand, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
+            if meter.observe(calls.in_progress, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)
                 self._bus.post(last)
                 self._bus.publish(last)

@@ -24,7 +24,6 @@ ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and a limiter or None as a keyword argument."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
 _modules = sys.modules
-_NEVER = float("inf")
 
 
 class Portal(Protocol):
@@ -128,35 +127,6 @@ def check_run(thread: int) -> None:
     """
     if get_ident() != thread or ("asyncio" in _modules and in_asyncio_task()):
         raise _misplaced(thread)
-
-
-def task_and_deadline(thread: int) -> tuple[trio.lowlevel.Task, float]:
-    """Return the current task, after :func:`check_run`, and its effective deadline.
-
-    Every call needs this, and ``trio.current_effective_deadline`` alone takes twice as long.
-    """
-    if get_ident() != thread or "trio_asyncio" in _modules:
-        check_run(thread)
-    try:
-        task = trio.lowlevel.current_task()
-    except RuntimeError:
-        check_run(thread)
-        raise
-    try:
-        status: Any = task._cancel_status  # noqa: SLF001 - the public function is slow
-        if status.effectively_cancelled:
-            return task, -_NEVER
-        deadline = _NEVER
-        while status is not None:
-            scope = status._scope  # noqa: SLF001 - as above
-            if scope._deadline < deadline:  # noqa: SLF001, PLR1730 - as above, and min() takes twice as long
-                deadline = scope._deadline  # noqa: SLF001 - as above
-            if scope._shield:  # noqa: SLF001 - as above
-                break
-            status = status._parent  # noqa: SLF001 - as above
-    except AttributeError:  # another version of Trio
-        return task, trio.current_effective_deadline()
-    return task, deadline
 
 
 def check_thread(thread: int) -> None:

@@ -431,7 +431,7 @@ async def against_a_client(program: bytes) -> None:
         assert len(done) == 6
         assert session.calls_in_flight == 0
         assert not session._slots
-        assert session._room_for_requests._taken == 0
+        assert session._request_bytes._taken == 0
         kinds = [stream.kind for stream in session._streams.values() if stream.call_id is not None]
         assert kinds == []
 

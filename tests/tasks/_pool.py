@@ -108,8 +108,6 @@ class Pool:
             calls.append(IncomingCall(self.session, 0, self.count, number, body))  # type: ignore[arg-type]
             if timeout_ms:
                 calls[-1].deadline = trio.current_time() + timeout_ms / 1000
-            else:
-                calls[-1].is_plain = True
         self.queue.accept(calls)
         self.dispatcher.on_calls()
         return calls

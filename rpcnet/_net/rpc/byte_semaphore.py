@@ -41,7 +41,7 @@ class ByteSemaphore:
         self._taken -= amount
         self._serve()
 
-    def open_up(self) -> None:
+    def lift_limit(self) -> None:
         """Grant every request from now on, because there is nothing left to protect."""
         self._is_open = False
         self._serve()

@@ -74,11 +74,11 @@ class CallStream:
         "_accepted",
         "_credit",
         "_ended",
+        "_has_received",
         "_host",
         "_link",
         "_receiver",
         "_sender",
-        "_was_heard",
         "_watermark",
         "_window",
         "call_id",
@@ -105,7 +105,7 @@ class CallStream:
         self._sender: Task | None = None
         self._accepted = False
         self._ended = False
-        self._was_heard = False
+        self._has_received = False
         self.may_send: bool = True
         """Whether values can be sent; others are dropped."""
         self.requests_failed: bool = False
@@ -131,7 +131,7 @@ class CallStream:
             sends: whether this end sends values; then it is the other's turn after the last value, or when credit is
                 used up.
         """
-        return not (self._was_heard or self._ended) and (not sends or not self.may_send or self._credit.is_spent)
+        return not (self._has_received or self._ended) and (not sends or not self.may_send or self._credit.is_spent)
 
     @property
     def unread_bytes(self) -> int:
@@ -273,7 +273,7 @@ class CallStream:
         return frames[len(bodies) :]
 
     def put(self, *bodies: bytes) -> None:
-        self._was_heard = True
+        self._has_received = True
         self._window.put(*bodies)
         if self.is_over:
             self._window.clear()

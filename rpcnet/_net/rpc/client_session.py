@@ -98,14 +98,14 @@ class ClientSession(Session):
         self._lane, self._max_calls = -1, 0
         self._turns: Iterator[int] = iter(())
         self._slots: deque[trio.Event] = deque()
-        self._room_for_requests = ByteSemaphore(config.max_request_bytes)
+        self._request_bytes = ByteSemaphore(config.max_request_bytes)
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
         self._lane_limit = config.lane_limit_bytes
         self.is_open: bool = False
         """Whether calls can be sent immediately, without another check."""
         self.was_open: bool = False
         """Whether both sides have sent HELLO."""
-        self.signs: LivenessCheck = LivenessCheck()
+        self.liveness: LivenessCheck = LivenessCheck()
         """Checks whether the server still answers."""
         self.is_two_way: bool = False
         """Whether the other side may also call on this connection."""
@@ -113,10 +113,10 @@ class ClientSession(Session):
         """Which calls the server accepts, by method and contract."""
         self.is_draining: bool = False
         """Whether the server has said that it accepts no new calls."""
-        self.board: LoadEstimator | None = None
+        self.load_estimator: LoadEstimator | None = None
         """Records how busy and how fast the server is."""
         self._measured: PendingCall | None = None
-        self._measured_since, self._said_load = 0.0, 0
+        self._measured_since, self._reported_load = 0.0, 0
         self._in_a_row = self._left_out = self._half = 0
 
     @property
@@ -216,30 +216,30 @@ class ClientSession(Session):
         """Measure the duration of a call, one at a time; of many calls in a short time, only a few."""
         if self._left_out:
             self._left_out -= 1
-        elif self.board is not None and self.peer_hello is not None:
+        elif self.load_estimator is not None and self.peer_hello is not None:
             now = trio.current_time()
             self._in_a_row = min(self._in_a_row + 1, _MAX_LEFT_OUT) if now < self._measured_since + _SOON else 0
             self._left_out = self._in_a_row
             self._measured, self._measured_since = waiter, now
-            self.board.sent(self.peer_hello.node_id, now)
+            self.load_estimator.sent(self.peer_hello.node_id, now)
 
     def _end_measuring(self, *, has_result: bool) -> None:
         self._measured = None
-        if self.board is None or self.peer_hello is None:
+        if self.load_estimator is None or self.peer_hello is None:
             return
         if has_result:
-            self.board.answered(self.peer_hello.node_id, self.heard_at - self._measured_since, self.heard_at)
+            self.load_estimator.answered(self.peer_hello.node_id, self.heard_at - self._measured_since, self.heard_at)
         else:
-            self.board.gave_up(self.peer_hello.node_id)
+            self.load_estimator.gave_up(self.peer_hello.node_id)
 
     async def _call_on_stream(self, kind: FrameKind, number: int, body: bytes, timeout_ms: int) -> bytes:
         check_request(body, self.message_limit, self.peer_name)
-        await self._room_for_requests.take(len(body))
+        await self._request_bytes.take(len(body))
         try:
             await self._wait_to_send(len(body))
             return await self._request(StreamKind.CALL, kind, number, timeout_ms, body)
         finally:
-            self._room_for_requests.give_back(len(body))
+            self._request_bytes.give_back(len(body))
 
     async def _wait_to_send(self, size: int) -> None:
         """Wait until the connection has room for a request, and the server accepts another call."""
@@ -401,22 +401,22 @@ class ClientSession(Session):
             self.close(CLOSE_PROTOCOL_ERROR, "the server accepts no streams")
             return
         self.expect(self._control, StreamKind.CONTROL)
-        self.say_hello(self._control, bytes([StreamKind.CONTROL]))
+        self.send_hello(self._control, bytes([StreamKind.CONTROL]))
 
     def on_hello(self, hello: Hello) -> None:
         """Store the server's description, and wake the waiting callers."""
         self.learn(hello)
         self.open_lanes(hello)
-        self.let_go()
+        self.set_open()
 
     def learn(self, hello: Hello) -> None:
         """Store the server's methods and limits."""
         self.message_limit: int = min(self._config.max_message_bytes, hello.max_message_bytes)
-        self._room_for_requests = ByteSemaphore(hello.max_request_bytes)
+        self._request_bytes = ByteSemaphore(hello.max_request_bytes)
         self._lane_limit = min(self._lane_limit, self.message_limit)
         self.methods = methods_of(hello.services)
 
-    def let_go(self) -> None:
+    def set_open(self) -> None:
         """Wake the callers that wait for the connection."""
         self.is_open = self.was_open = True
         self._opened.set()
@@ -454,9 +454,9 @@ class ClientSession(Session):
                 super().link_data(link, stream_id, data, end)
         else:
             super().link_data(link, stream_id, data, end)
-        if self._said_load and self.board is not None and self.peer_hello is not None:
-            self.board.said(self.peer_hello.node_id, self._said_load - 1 - len(self._calls), self.heard_at)
-            self._said_load = 0
+        if self._reported_load and self.load_estimator is not None and self.peer_hello is not None:
+            self.load_estimator.said(self.peer_hello.node_id, self._reported_load - 1 - len(self._calls), self.heard_at)
+            self._reported_load = 0
 
     def _take_results(self, lane: int, data: bytes) -> bytes:
         """Wake the callers whose results come first in the data of a lane, and return the rest of the data.
@@ -477,7 +477,7 @@ class ClientSession(Session):
             if waiter is self._measured:
                 self._end_measuring(has_result=True)
             del calls[call_id]
-            self._said_load = load
+            self._reported_load = load
             waiter.succeed(data[start:end])
             offset = end
         woken = before - len(calls)
@@ -511,7 +511,7 @@ class ClientSession(Session):
         if waiter is self._measured:
             self._end_measuring(has_result=error is None)
         if error is None:
-            self._said_load = frame.a
+            self._reported_load = frame.a
             waiter.succeed(frame.body)
         else:
             waiter.fail(error)
@@ -573,7 +573,7 @@ class ClientSession(Session):
         self.is_open = False
         self._on_end()
         self._opened.set()
-        self._room_for_requests.open_up()
+        self._request_bytes.lift_limit()
         if self._measured is not None:
             self._end_measuring(has_result=False)
         self._cancelled.end_all()
@@ -627,7 +627,7 @@ class LivenessCheck:
         self._last: tuple[float, int] | None = None
         self._refused: tuple[float, tuple[float, int]] | None = None
 
-    def look(self, session: ClientSession) -> int:
+    def check(self, session: ClientSession) -> int:
         """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
         if not session.calls_in_flight:
             self._silent_ticks, self._last = 0, None

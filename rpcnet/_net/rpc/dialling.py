@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import contextvars
 import enum
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from random import Random
 
 import trio
@@ -103,7 +103,7 @@ class DialledSession(EarlyClientSession):
         if hello.two_way and self._hello.two_way and not self.is_two_way:
             self._on_known(self, hello)
 
-    def say_two_way(self) -> None:
+    def send_two_way(self) -> None:
         """Tell the server that it may call."""
         self.is_two_way = True
         self.write(self._control, encode_frame(FrameKind.TWO_WAY, 0))
@@ -170,13 +170,11 @@ class Dialler:
         self._owner = owner
         self._knows_members = knows_members
         self._current: dict[DialKey, ClientSession] = {}
-        self.current: Mapping[DialKey, ClientSession] = self._current
-        """The sessions that calls use, by address and name; some may be closed or draining."""
         self._sessions: dict[ClientSession, None] = {}
         self._nursery: trio.Nursery | None = None
         self._redialled: dict[DialKey, None] = {}
         self._routed_until: BoundedDict[str, float] = BoundedDict(_MAX_ROUTES)
-        self.board = LoadEstimator()
+        self.load_estimator = LoadEstimator()
         """How busy and how fast the other nodes are, as measured on connections."""
         self.redialling = Redialling(config.reconnect_min, config.reconnect_max, rng)
         """The addresses whose last dial failed."""
@@ -202,10 +200,10 @@ class Dialler:
         """Return the open connection to an address if its server accepts calls, or None."""
         session = self._current.get((address, name))
         if session is None or not session.is_open:
-            session = self._look((address, name))
+            session = self._open_session((address, name))
         return session if session is not None and not session.is_draining else None
 
-    def _look(self, key: DialKey) -> ClientSession | None:
+    def _open_session(self, key: DialKey) -> ClientSession | None:
         """Return the open connection to an address, even if the other side has dialled it."""
         session = self._current.get(key)
         if session is not None and session.is_open:
@@ -225,10 +223,10 @@ class Dialler:
     def _wake(self, session: ClientSession, now: float) -> bool:
         """Return whether calls may still start on a two-way connection, and schedule the next check."""
         patience = session.link.patience(now)
-        session.is_open = patience > self._config.idle_timeout / 3  # until the next :meth:`look_again`
+        session.is_open = patience > self._config.idle_timeout / 3  # until the next :meth:`review_sessions`
         return patience > 0
 
-    def look_again(self) -> None:
+    def review_sessions(self) -> None:
         """Find connections that may end soon, and duplicates; to be called three times per idle timeout."""
         now = trio.current_time()
         for session in self._sessions:
@@ -251,7 +249,7 @@ class Dialler:
         if found is not None:
             self._current[key] = found
 
-    def take_in(self, session: ClientSession | ServerSession) -> None:
+    def register(self, session: ClientSession | ServerSession) -> None:
         """Register a connection with another node after both sides have sent HELLO."""
         key = None if self._shared is None else self._shared.add(session)
         if key is not None:
@@ -264,7 +262,7 @@ class Dialler:
         if session is None:
             session = ReverseClientSession(server, self._pump, self._config, self._hello(), on_end=self._forget)
             server.reverse = session
-            session.board = self.board
+            session.load_estimator = self.load_estimator
             self._sessions[session] = None
             self._wake(session, now)
         return session
@@ -319,7 +317,7 @@ class Dialler:
         raise self._out_of_time(key)
 
     def _find(self, key: DialKey, *, even_draining: bool) -> ClientSession | None:
-        session = self._look(key)
+        session = self._open_session(key)
         return session if session is not None and (even_draining or not session.is_draining) else None
 
     def _out_of_time(self, key: DialKey) -> RpcNetError:
@@ -339,7 +337,7 @@ class Dialler:
     async def _try(self, key: DialKey, pause: Pause, *, even_draining: bool, is_early: bool) -> ClientSession:
         """Return the connection, after one dial if there is none."""
         self._give_up(key)
-        session = self._look(key) or self._current.get(key)
+        session = self._open_session(key) or self._current.get(key)
         if session is None or (session.is_draining and not even_draining):
             left = self.redialling.pause(key, trio.current_time())
             if left and pause is not Pause.IGNORE:
@@ -370,7 +368,7 @@ class Dialler:
             resolved = await self._resolve(key)
         finally:
             self._on_dial()
-        before = self._look(key) or self._current.get(key)
+        before = self._open_session(key) or self._current.get(key)
         if before is not None:
             if even_draining or not before.is_draining:
                 return before  # another task has dialled meanwhile
@@ -385,7 +383,7 @@ class Dialler:
             on_end=self._ended,
         )
         self._sessions[dialled] = None
-        dialled.board = self.board
+        dialled.load_estimator = self.load_estimator
         dialled.is_to_member = self._knows_members and bool(key[1])
         # Send no early data after trouble with a server: it may be draining, and would reject call after call.
         dialled.may_assume = before is None and key not in self.redialling.unreachable
@@ -406,19 +404,19 @@ class Dialler:
 
     def _let_call_back(self, dialled: DialledSession, hello: Hello) -> None:
         if self._shared is not None and self._shared.is_with_other(dialled.link, hello):
-            dialled.say_two_way()
+            dialled.send_two_way()
             self._on_two_way(dialled, hello)
 
     def _opened(self, dialled: DialledSession) -> None:
         self.redialling.succeeded(dialled.key)
-        self.take_in(dialled)
+        self.register(dialled)
 
     def _ended(self, dialled: DialledSession) -> None:
         self._forget(dialled)
         key = dialled.key
         if self._current.get(key) is dialled:
             del self._current[key]
-        if not dialled.was_open and not dialled.has_failed and self._look(key) is None:
+        if not dialled.was_open and not dialled.has_failed and self._open_session(key) is None:
             self.redialling.failed(key, dialled.end, trio.current_time())
 
     async def _resolve(self, key: DialKey) -> Address:

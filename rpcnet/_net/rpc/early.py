@@ -96,13 +96,13 @@ class EarlyClientSession(ClientSession):
         if self._assumed is None:
             super().on_hello(hello)
         elif _promises(hello) == _promises(self._assumed):
-            self.let_go()
+            self.set_open()
         else:
             raise ProtocolError("HELLO frame: it says something else than on an earlier connection")
 
-    def let_go(self) -> None:
+    def set_open(self) -> None:
         """Wake the callers that wait for the connection."""
-        super().let_go()
+        super().set_open()
         self._decided.set()
 
     def on_closed(self, reason: LinkClosed) -> None:

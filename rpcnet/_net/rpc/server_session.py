@@ -67,8 +67,8 @@ _CONTROL_STREAM = 0
 _MAX_OVERTAKING = 64 << 10
 _MAX_LANES = 64
 _MAX_STATES = 4
-_MOST_IN_HAND = 0xFFFF
-_GIVEN_UP = encode_error(CallCancelled("given up by the caller"))
+_MAX_LOAD = 0xFFFF
+_CANCELLED = encode_error(CallCancelled("given up by the caller"))
 _BACK = (1, 2)
 """The last two bits of a stream's number (RFC 9000, 2.1), if it belongs to a call of the side that was dialled."""
 
@@ -92,8 +92,6 @@ class IncomingCall:
     deadline: float = _NEVER
     scope: trio.CancelScope | None = None
     is_cancelled: bool = False
-    is_plain: bool = False
-    """Whether it has nothing to check before its handler starts: no deadline, no metadata, and no cancellation."""
     is_early: bool = False
     """Whether it arrived before the handshake was complete."""
     channel: CallStream | None = None
@@ -114,7 +112,7 @@ class IncomingCall:
 
     def cancel(self) -> None:
         """Cancel the handler, or prevent it from starting."""
-        self.is_cancelled, self.is_plain = True, False
+        self.is_cancelled = True
         if self.scope is not None:
             self.scope.cancel()
 
@@ -140,7 +138,7 @@ class StateRequest:
 class CallSink(Protocol):
     """Runs handlers."""
 
-    in_hand: int
+    in_progress: int
     """The number of calls that the node is processing, including the one that is being answered."""
     waiting: deque[IncomingCall]
     """Calls that have arrived and not started."""
@@ -225,7 +223,7 @@ class ServerSession(Session):
             return self.reverse.has_called
         return self._lane_count > 0 and self.link.is_client
 
-    def say_goaway(self) -> None:
+    def send_goaway(self) -> None:
         """Tell the client that no new calls are accepted."""
         if self.peer_hello is not None and not self.is_closed:
             self.write(self._control, encode_frame(FrameKind.GOAWAY, 0))
@@ -236,10 +234,10 @@ class ServerSession(Session):
         """Send the result of a call; a result above the client's limit becomes ``ResourceExhausted``."""
         size, call_id = len(body), call.call_id
         is_short = size <= self._short and self._closed is None
-        if is_short and (call.is_plain or not (call.own_stream or call.is_cancelled)):  # as most answers
+        if is_short and not (call.own_stream or call.is_cancelled):  # as most answers
             del self._incoming[call_id]
-            load = self._sink.in_hand
-            frame = pack_head(size, RESULT, call_id, min(_MOST_IN_HAND, load), 0) + body
+            load = self._sink.in_progress
+            frame = pack_head(size, RESULT, call_id, min(_MAX_LOAD, load), 0) + body
             parts = self._output.get(call.stream_id)
             if parts is not None:
                 parts.append(frame)
@@ -252,7 +250,7 @@ class ServerSession(Session):
         if size > self.message_limit:
             self.refuse(call, size_error("result", size, self.message_limit, self.peer_name))
             return
-        load = min(self._sink.in_hand, _MOST_IN_HAND)
+        load = min(self._sink.in_progress, _MAX_LOAD)
         self._send(call, encode_head(RESULT, call.call_id, load, 0, size), body)
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
@@ -269,7 +267,7 @@ class ServerSession(Session):
         if call.own_stream:
             self.link.reset(call.stream_id, STREAM_CANCELLED)
         elif call.is_cancelled:
-            self.write(call.stream_id, encode_frame(FrameKind.ERROR, call.call_id, Status.CANCELLED, 0, _GIVEN_UP))
+            self.write(call.stream_id, encode_frame(FrameKind.ERROR, call.call_id, Status.CANCELLED, 0, _CANCELLED))
 
     def open_channel(self, call: IncomingCall, window: int) -> CallStream:
         credit = 0 if self.peer_hello is None else self.peer_hello.stream_window_bytes
@@ -369,7 +367,7 @@ class ServerSession(Session):
         incoming, limit = self._incoming, self._lane_limit
         calls: list[IncomingCall] = []
         room = incoming.limit - len(incoming)
-        offset, size = 0, len(data)
+        offset, size, now = 0, len(data), trio.current_time()
         while size - offset >= HEADER_BYTES:
             length, kind, call_id, number, timeout_ms = unpack_head(data, offset)
             start = offset + HEADER_BYTES
@@ -381,9 +379,7 @@ class ServerSession(Session):
                 break
             room -= 1
             if timeout_ms:
-                call.deadline = trio.current_time() + timeout_ms / 1000
-            else:
-                call.is_plain = True
+                call.deadline = now + timeout_ms / 1000
             calls.append(call)
             offset = end
         if calls:
@@ -396,7 +392,7 @@ class ServerSession(Session):
     def on_hello(self, hello: Hello) -> None:
         """Answer with this side's HELLO."""
         self._short = min(self._config.lane_limit_bytes, self.message_limit)
-        self.say_hello(self._control)
+        self.send_hello(self._control)
 
     def serve_back(self, client: Session, hello: Hello) -> None:
         """Accept calls on a connection that this side has dialled."""
@@ -665,7 +661,7 @@ class ReverseClientSession(ClientSession):
             self.learn(self.peer_hello)
         self.is_two_way = True
         self.is_draining = server.is_client_draining
-        self.let_go()
+        self.set_open()
         handler = self.link.handler = TwoWay(server, lambda: self)
         handler.open_back()
 

@@ -47,7 +47,7 @@ CLOSE_NORMAL, CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH, CLOSE_GOING_AWAY, CL
 STREAM_CANCELLED, STREAM_DONE = 0x110, 0x111
 MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
-_MAX_GIVEN_UP = 1024
+_MAX_CANCELLED = 1024
 _MAX_STALLS = 3
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
 _LASTING = (_CONTROL, StreamKind.LANE)
@@ -464,7 +464,7 @@ class Session(ABC):
         self.link.reset(stream_id, STREAM_CANCELLED)
         self.link.stop(stream_id, STREAM_CANCELLED)
         self._given_up[stream_id] = None
-        if len(self._given_up) > _MAX_GIVEN_UP:
+        if len(self._given_up) > _MAX_CANCELLED:
             del self._given_up[next(iter(self._given_up))]
         self.on_stream_reset(stream_id, stream)
 
@@ -494,7 +494,7 @@ class Session(ABC):
         check_versions(self._hello, hello)
         self.on_hello(hello)
 
-    def say_hello(self, stream_id: int, prefix: bytes = b"") -> None:
+    def send_hello(self, stream_id: int, prefix: bytes = b"") -> None:
         self.write(stream_id, prefix + encode_frame(FrameKind.HELLO, 0, body=encode_hello(self._hello)))
 
     # --- implemented by each side
