@@ -62,7 +62,7 @@ def test_connections_are_watched_only_while_there_are_any() -> None:
         await one.node._running.endpoint.connect(other.node.address)
         assert await watching() == watchers
 
-    watchers = {"rpcnet peers and load", "rpcnet signs of life"}
+    watchers = {"rpcnet peers and load", "rpcnet liveness checks"}
     run(scenario, seed=1)
 
 

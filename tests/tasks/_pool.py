@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from random import Random
 from typing import Any, cast
@@ -63,6 +64,7 @@ class Pump:
     def __init__(self) -> None:
         self.busy = False
         self.finished = 0
+        self.thread = threading.get_ident()
 
     def finish(self) -> None:
         self.busy = False
