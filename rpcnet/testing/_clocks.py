@@ -11,27 +11,22 @@ The rules of this file:
 * Nodes may send each other timestamps, which the receiver must treat with caution, as between machines. Deadlines must
   not cross clocks: a task outside the node that works on the node's objects reads true time.
 * Trio is not patched unless a clock drifts.
-* This relies on private parts of Trio: the deadlines of a run, the tasks of a scope, and the clock's method. A test
-  fails when they change.
 """
-
-# ruff: noqa: SLF001 - private names of Trio, see above
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections.abc import Callable
 from typing import Any
 
 import attrs
 import trio
-from trio._core._run import GLOBAL_RUN_CONTEXT, CancelReason, Deadlines
 from trio.lowlevel import Task
+
+from rpcnet._util.trio_internals import ConvertedDeadlines, encloses, task_inside
 
 from ._pausing import ancestry
 
-_MAX_STALE = 1000
 _INFINITY = math.inf
 
 
@@ -70,7 +65,7 @@ class NodeClocks:
         self._true: Callable[[], float] = clock.current_time
         self._clock: Any = clock
         self._clocks: dict[Task, NodeClock] = {}
-        self._deadlines: _Deadlines | None = None
+        self._deadlines: ConvertedDeadlines | None = None
 
     def true_time(self) -> float:
         """Return the time of the run, in any task."""
@@ -95,16 +90,14 @@ class NodeClocks:
 
     def _adjust(self) -> None:
         if self._deadlines is None:
-            runner: Any = GLOBAL_RUN_CONTEXT.runner
-            runner.deadlines = self._deadlines = _Deadlines(self, runner.deadlines)
+            self._deadlines = ConvertedDeadlines(self._true_deadline)
             self._clock.current_time = self._current_time
         self._deadlines.map_again()
 
     def _current_time(self) -> float:
         """Replace the clock's method. The run loop, which is not in a task, reads true time."""
         now = self._true()
-        task = getattr(GLOBAL_RUN_CONTEXT, "task", None)
-        clock = None if task is None else self.clock_of(task)
+        clock = self.clock_of(trio.lowlevel.current_task()) if trio.lowlevel.in_trio_task() else None
         return now if clock is None else clock.local(now)
 
     def clock_of(self, task: Task) -> NodeClock | None:
@@ -112,94 +105,10 @@ class NodeClocks:
         clocks = self._clocks
         return next((clocks[above] for above in ancestry(task) if above in clocks), None)
 
-    def clock_of_scope(self, scope: Any) -> NodeClock | None:
-        """Return the clock of the node in which a scope was entered."""
-        status = scope._cancel_status
-        task = None if status is None else _some_task(status)
+    def _true_deadline(self, scope: trio.CancelScope, deadline: float) -> float:
+        """Convert a deadline with the clock of the node in which its scope was entered."""
+        task = task_inside(scope)  # in a node's scope, all tasks belong to the node
         root = None if task is None else next((above for above in ancestry(task) if above in self._clocks), None)
-        if root is None or root.parent_nursery is None:
-            return None
-        outside: Any = root.parent_nursery._cancel_status
-        while outside is not None:
-            if outside is status:  # the scope encloses the whole node
-                return None
-            outside = outside._parent
-        return self._clocks[root]
-
-
-def _some_task(status: Any) -> Task | None:
-    """Return any task inside a scope: in a node's scope, all tasks belong to the node."""
-    todo = [status]
-    while todo:
-        current = todo.pop()
-        for task in current._tasks:
-            found: Task = task
-            return found
-        todo.extend(current._children)
-    return None
-
-
-class _Deadlines(Deadlines):
-    """The deadlines of a run, ordered by true time.
-
-    Args:
-        clocks: convert deadlines to true time.
-        before: the deadlines that this object replaces.
-    """
-
-    def __init__(self, clocks: NodeClocks, before: Deadlines) -> None:
-        super().__init__()
-        self._clocks = clocks
-        self._scopes: dict[Any, float] = {}
-        """The true time of each scope's deadline. Heap entries with another time are stale."""
-        self._order: list[tuple[float, int, Any]] = []
-        self._count = 0
-        for local, _, scope in sorted(before._heap, key=lambda entry: entry[0]):
-            if local == scope._registered_deadline and scope not in self._scopes:
-                self.add(local, scope)
-
-    def add(self, deadline: float, cancel_scope: Any) -> None:
-        """Add a scope with its local deadline."""
-        clock = self._clocks.clock_of_scope(cancel_scope)
-        true = deadline if clock is None else clock.true(deadline)
-        self._scopes[cancel_scope] = true
-        self._count += 1
-        heapq.heappush(self._order, (true, self._count, cancel_scope))
-
-    def remove(self, deadline: float, cancel_scope: Any) -> None:
-        del self._scopes[cancel_scope]
-
-    def next_deadline(self) -> float:
-        """Return the earliest deadline, in true time."""
-        order = self._order
-        while order:
-            true, _, scope = order[0]
-            if self._scopes.get(scope) == true:
-                return true
-            heapq.heappop(order)
-        return _INFINITY
-
-    def expire(self, now: float) -> bool:
-        """Cancel the scopes whose deadline has passed; return whether there were any."""
-        did_something = False
-        while self.next_deadline() <= now:
-            did_something = True
-            _, _, scope = heapq.heappop(self._order)
-            scope._cancel(CancelReason(source="deadline"))
-        if len(self._order) > 2 * len(self._scopes) + _MAX_STALE:
-            self._sort()
-        return did_something
-
-    def map_again(self) -> None:
-        """Recompute all deadlines after a clock has changed."""
-        for scope in self._scopes:
-            clock = self._clocks.clock_of_scope(scope)
-            deadline = scope._registered_deadline
-            self._scopes[scope] = deadline if clock is None else clock.true(deadline)
-        self._sort()
-
-    def _sort(self) -> None:
-        self._order = []
-        for scope, true in self._scopes.items():
-            self._count += 1
-            heapq.heappush(self._order, (true, self._count, scope))
+        if root is None or root.parent_nursery is None or encloses(scope, root.parent_nursery):
+            return deadline
+        return self._clocks[root].true(deadline)

@@ -8,30 +8,23 @@ The rules of this file:
 * After each step of such a task, the shields that it has created are opened.
 * The task of a node's block, and the one below it that holds all servers, keep their shields: they wait only for the
   other tasks, and report their errors.
-* This relies on private parts of Trio: how tasks know their shields. Tests of the callers fail when it changes.
 """
-
-# ruff: noqa: SLF001 - see above
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import trio
 from trio.lowlevel import Task
+
+from rpcnet._util.trio_internals import remove_shields
 
 from ._pausing import ancestry
 
 
 def open_shields(task: trio.lowlevel.Task) -> None:
     """Open the shields inside a task's parent nursery, for the task and its descendants."""
-    status: Any = task._cancel_status
-    parent = task.parent_nursery
-    outermost: Any = None if parent is None else parent._cancel_status
-    while status is not None and status is not outermost:
-        status._scope.shield = False
-        status = status._parent
+    remove_shields(task, task.parent_nursery)
     for nursery in task.child_nurseries:
         for child in nursery.child_tasks:
             open_shields(child)
@@ -66,14 +59,8 @@ class ShieldOpener(trio.abc.Instrument):
         above = tuple(ancestry(task))
         if self._root not in above or task is self._root:
             return
-        parent: Any = task.parent_nursery
-        if above[1] is self._root and parent is not self._jobs:
-            return
-        status: Any = task._cancel_status
-        while status is not None and status is not parent._cancel_status:
-            if status._scope.shield:
-                status._scope.shield = False
-            status = status._parent
+        if above[1] is not self._root or task.parent_nursery is self._jobs:
+            remove_shields(task, task.parent_nursery)
 
 
 def _below(task: Task) -> Iterator[Task]:

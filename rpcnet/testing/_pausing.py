@@ -9,7 +9,6 @@ The rules of this file:
 * A node may be paused for several reasons at once. It resumes when none is left.
 * A lagging node is paused repeatedly. Between two pauses, the tasks that became runnable during the first one run one
   step each, as in an event loop whose every turn takes that long.
-* The queue is a private name of Trio; a test fails when it changes.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from random import Random
-from typing import Any
 
 import attrs
 import trio
-from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.lowlevel import Task
+
+from rpcnet._util.trio_internals import replace_run_queue
 
 LAG = "lag"
 """The reason for the pauses of a lagging node."""
@@ -44,10 +43,8 @@ class FreezableQueue(deque[Task]):
     @classmethod
     def install(cls) -> FreezableQueue:
         """Replace the queue of the current run, until the run ends."""
-        runner: Any = GLOBAL_RUN_CONTEXT.runner
         queue = cls()
-        queue.extend(runner.runq)
-        runner.runq = queue
+        replace_run_queue(queue)
         return queue
 
     def freeze(self, root: Task, reason: str = "") -> None:

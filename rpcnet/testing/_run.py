@@ -2,16 +2,12 @@
 
 The rules of this file:
 
-* Trio runs each batch of runnable tasks in random order. During a run, the seed determines this order: the batch is
-  sorted by age and shuffled by Trio's own generator, which is seeded here and restored afterwards. Both are private
-  names of Trio; a test fails when they change.
+* Trio runs each batch of runnable tasks in random order. During a run, the seed determines this order.
 * A scenario that waits for something that never happens is ended after ``limit`` virtual seconds, with an error that
   says so. A scenario that keeps time from advancing, or does not return to Trio, is ended by the watchdog.
 * Errors are raised without an exception group, with a note on how to reproduce the run and where its trace is.
 * A check of determinism also records messages. This does not change the trace that the scenario and its caller see.
 """
-
-# ruff: noqa: SLF001 - private names of Trio, see above
 
 from __future__ import annotations
 
@@ -20,15 +16,13 @@ import os
 import re
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import attrs
 import trio
-import trio._core._run as trio_scheduler
 from trio.testing import MockClock
 
 from rpcnet._net.environment import set_environment
@@ -39,6 +33,7 @@ from rpcnet._simulator.traces.recorder import MAX_ENTRIES, Recorder
 from rpcnet._simulator.traces.trace import Trace
 from rpcnet._util.checks import check_number, check_whole
 from rpcnet._util.threads import set_portal_runner
+from rpcnet._util.trio_internals import seeded_scheduler
 from rpcnet.errors import ConfigError, NodeCrashed
 
 from ._cluster import SimulatedCluster
@@ -202,7 +197,7 @@ def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: 
     clock = MockClock(autojump_threshold=0)
     watchdog = Watchdog(clock, max_turns=bounds.max_turns, stuck_after=bounds.stuck_after)
     try:
-        with watchdog, _deterministic_scheduling(seed), no_threads(thread_seconds):
+        with watchdog, seeded_scheduler(seed), no_threads(thread_seconds):
             error = trio.run(_live, scenario, seed, bounds, recorder, watchdog, clock=clock, instruments=[watchdog])
     except BaseException as other:
         if watchdog.error is None and not isinstance(other, Exception):
@@ -262,16 +257,3 @@ def _most_telling(group: ExceptionGroup[Exception], error: BaseException | None)
         if other is not None and other is not found:
             found.add_note("And this:\n" + "".join(traceback.format_exception(other)).rstrip())
     return found
-
-
-@contextmanager
-def _deterministic_scheduling(seed: int) -> Iterator[None]:
-    scheduler: Any = trio_scheduler
-    before, state = scheduler._ALLOW_DETERMINISTIC_SCHEDULING, scheduler._r.getstate()
-    scheduler._ALLOW_DETERMINISTIC_SCHEDULING = True
-    scheduler._r.seed(seed)
-    try:
-        yield
-    finally:
-        scheduler._ALLOW_DETERMINISTIC_SCHEDULING = before
-        scheduler._r.setstate(state)

@@ -19,8 +19,8 @@ from _world import World, stub
 from trio.testing import MockClock
 
 import rpcnet
+from rpcnet._util.trio_internals import seeded_scheduler
 from rpcnet.testing import SimulatedCluster, TraceEntry, run
-from rpcnet.testing._run import _deterministic_scheduling
 
 HERE = Path(__file__).parent
 
@@ -174,7 +174,7 @@ def test_trio_orders_tasks_by_its_random_generator_when_told_to() -> None:
     """Fails when the names exist but mean something else: the order must follow from the seed, and change with it."""
     orders = []
     for seed in (1, 1, 2):
-        with _deterministic_scheduling(seed):
+        with seeded_scheduler(seed):
             orders.append(order_of_tasks())
     assert orders[0] == orders[1]
     assert orders[0] != orders[2]

@@ -15,8 +15,6 @@ The rules of this file:
 * A function passed to ``trio.to_thread`` belongs to the calling task: its delay is measured by the clock of that node,
   it pauses with the node, and it does not run if the node is killed. An abandoned function still runs, and the nursery
   of the task waits for its delay.
-* Trio's data for ``from_thread``, and the way in which it starts threads, have private names; a test fails when they
-  change.
 """
 
 from __future__ import annotations
@@ -29,11 +27,10 @@ from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
 import trio
-import trio._threads as trio_threads
 from outcome import Error, Outcome, Value, acapture, capture
-from trio._threads import PARENT_TASK_DATA
 
 from rpcnet._util.threads import Portal
+from rpcnet._util.trio_internals import set_worker_state, threads_started_by, worker_state
 
 T = TypeVar("T")
 _WHY = (
@@ -50,22 +47,17 @@ def no_threads(seconds: Callable[[], float | None]) -> Iterator[None]:
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
             and a thread is started.
     """
-    module: Any = trio_threads
-    start_thread = module.start_thread_soon
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
         needed = seconds()
         nursery = trio.lowlevel.current_task().parent_nursery
         if needed is None or nursery is None:
-            start_thread(function, deliver, name)
+            trio.lowlevel.start_thread_soon(function, deliver, name)
         else:
             nursery.start_soon(_run_later, needed, function, deliver, name=name)
 
-    module.start_thread_soon = start
-    try:
+    with threads_started_by(start):
         yield
-    finally:
-        module.start_thread_soon = start_thread
 
 
 async def _run_later(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
@@ -104,7 +96,7 @@ async def run_inline(
     try:
         with trio.CancelScope(shield=True):
             await trio.sleep(seconds)
-        with _as_in_thread(await _pending()):
+        with _as_in_thread(await _cancellation_check()):
             return contextvars.copy_context().run(_called, function, *args)
     finally:
         limiter.release_on_behalf_of(place)
@@ -134,9 +126,8 @@ async def run_in_turns(
                     await trio.sleep(seconds())
             except trio.Cancelled as killed:  # its node has crashed
                 answer = Error(killed)
-            with _as_in_thread(await _pending()):
-                portal.answers.put(({**vars(PARENT_TASK_DATA), "token": _NoToken()}, answer))
-                asked = portal.asked.get()  # the turn of the thread: meanwhile, the event loop stands still
+            portal.answers.put((worker_state(await _cancellation_check(), _NoToken()), answer))
+            asked = portal.asked.get()  # the turn of the thread: meanwhile, the event loop stands still
             if isinstance(asked, Outcome):
                 result: T = asked.unwrap()
                 return result
@@ -166,7 +157,7 @@ class _TurnPortal:
             self._wait()
             return function()
         finally:
-            vars(PARENT_TASK_DATA).clear()
+            set_worker_state({})
 
     def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         async def asked() -> T:
@@ -184,37 +175,35 @@ class _TurnPortal:
 
     def _wait(self) -> Any:
         data, answer = self.answers.get()
-        vars(PARENT_TASK_DATA).update(data)
+        set_worker_state(data)
         return answer.unwrap()
 
 
-async def _pending() -> trio.Cancelled | None:
-    """Return the exception that a checkpoint would raise; the next checkpoint raises it again."""
+async def _cancellation_check() -> Callable[[], None]:
+    """Return a function that raises what a checkpoint would raise now; the next checkpoint raises it again."""
+    pending = None
     try:
         await trio.lowlevel.checkpoint_if_cancelled()
     except trio.Cancelled as cancelled:
-        return cancelled
-    return None
+        pending = cancelled
+
+    def check() -> None:
+        if pending is not None:
+            raise pending
+
+    return check
 
 
 @contextmanager
-def _as_in_thread(cancelled: trio.Cancelled | None) -> Iterator[None]:
-    def raise_pending() -> None:
-        if cancelled is not None:
-            raise cancelled
-
-    data: Any = PARENT_TASK_DATA
-    data.token = trio.lowlevel.current_trio_token()
-    data.abandon_on_cancel = False
-    data.cancel_register = [raise_pending]
-    data.task_register = [trio.lowlevel.current_task()]
+def _as_in_thread(check_cancelled: Callable[[], None]) -> Iterator[None]:
+    set_worker_state(worker_state(check_cancelled, trio.lowlevel.current_trio_token()))
     try:
         yield
     except RuntimeError as error:
         _explain(error)
         raise
     finally:
-        del data.token, data.abandon_on_cancel, data.cancel_register, data.task_register
+        set_worker_state({})
 
 
 def _called(function: Callable[..., T], *args: Any) -> T:

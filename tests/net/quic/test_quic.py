@@ -20,8 +20,8 @@ from rpcnet._net.quic.endpoint import (
 )
 from rpcnet._net.quic.engines import open_endpoint
 from rpcnet._simulator.net.memory import MemoryNetwork, MemoryPort
+from rpcnet._util.trio_internals import seeded_scheduler
 from rpcnet.config import RpcConfig
-from rpcnet.testing._run import _deterministic_scheduling
 
 pytestmark = pytest.mark.quick
 
@@ -565,7 +565,7 @@ def simulated_run() -> tuple[list[tuple[float, int]], list[tuple[float, int]], b
             await trio.sleep(5)
             nursery.cancel_scope.cancel()
 
-    with _deterministic_scheduling(1):
+    with seeded_scheduler(1):
         trio.run(main, clock=MockClock(autojump_threshold=0))
     return *traces, b"".join(server.received.values())
 

@@ -1,0 +1,262 @@
+"""Everything that rpcnet knows about the private parts of Trio.
+
+The rules of this file:
+
+* A private name is used only for what Trio's public API cannot do, never for speed. There are two reasons: a server
+  must be able to end handlers that ignore cancellation, and the simulated cluster kills, pauses and skews nodes that
+  share one run of Trio.
+* Names are looked up when they are used, so that a change in Trio breaks only the feature that needs the name.
+* Every function has a test in ``tests/util/test_trio_internals.py``, which fails if Trio changes.
+"""
+
+# ruff: noqa: SLF001 - see above
+
+from __future__ import annotations
+
+import ctypes
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import pairwise
+from types import FrameType, SimpleNamespace
+from typing import Any, NoReturn
+
+import trio
+import trio._core._run
+import trio._threads
+from outcome import Outcome, Value, capture
+from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, wait_task_rescheduled
+
+_run: Any = trio._core._run
+_threads: Any = trio._threads
+_MAX_STALE = 1000
+
+# --- cancel scopes
+
+
+def remove_shields(task: Task, inside: trio.Nursery | None) -> None:
+    """Remove the shields between a task and a nursery above it, or all of them for None."""
+    outermost = None if inside is None else inside._cancel_status
+    status: Any = task._cancel_status
+    while status is not None and status is not outermost:
+        if status._scope.shield:
+            status._scope.shield = False
+        status = status._parent
+
+
+def task_inside(scope: trio.CancelScope) -> Task | None:
+    """Return any task that runs inside a scope; None if the scope is not entered."""
+    todo = [] if scope._cancel_status is None else [scope._cancel_status]
+    while todo:
+        status = todo.pop()
+        for task in status._tasks:
+            return task
+        todo.extend(status._children)
+    return None
+
+
+def encloses(scope: trio.CancelScope, nursery: trio.Nursery) -> bool:
+    """Return whether all tasks of a nursery run inside a scope."""
+    status: Any = nursery._cancel_status
+    while status is not None and status is not scope._cancel_status:
+        status = status._parent
+    return status is not None
+
+
+# --- tasks
+
+
+def waiting_frame(task: Task) -> FrameType | None:
+    """Return the frame in which a task awaits ``wait_task_rescheduled``; None if the task is about to run."""
+    if task._next_send_fn is None:
+        for outer, inner in pairwise(_frames(task)):
+            if inner.f_code.co_name == "wait_task_rescheduled":
+                return outer
+    return None
+
+
+def _frames(task: Task) -> Iterator[FrameType]:
+    """Iterate over the frames of a task, including those of the handler that it drives."""
+    coroutine: Any = task.coro
+    while coroutine is not None:
+        frame = None
+        for frame, _ in Task.iter_await_frames(SimpleNamespace(coro=coroutine)):  # type: ignore[arg-type]
+            yield frame
+        coroutine = None if frame is None else frame.f_locals.get("driven")
+
+
+class _Ended:
+    """Replaces a coroutine that has returned."""
+
+    def send(self, _: object) -> NoReturn:
+        raise StopIteration
+
+    throw = send
+
+
+def keep_forever(coroutine: object) -> None:
+    """Keep a coroutine until the process ends, because Python would resume it once more to close it."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(coroutine))
+
+
+def stop_resuming(task: Task) -> None:
+    """End a task at its next step."""
+    keep_forever(task.coro)
+    task.coro = _Ended()  # type: ignore[assignment]
+    task._child_nurseries.clear()  # their tasks end too
+
+
+# --- threads
+
+
+def is_held_by_thread(task: Task) -> bool:
+    """Return whether a task is cancelled, but still waits for a function in ``trio.to_thread.run_sync``."""
+    return _thread_wait(task) is not None
+
+
+def _thread_wait(task: Task) -> Mapping[str, Any] | None:
+    frame = waiting_frame(task)
+    if frame is None or frame.f_code.co_name != "to_thread_run_sync" or not frame.f_locals["cancel_register"][0]:
+        return None
+    return frame.f_locals
+
+
+async def take_over_thread(task: Task) -> None:
+    """Resume a task that is held by a thread, with its cancellation, and wait for the thread in its place.
+
+    What the thread runs through ``trio.from_thread`` from now on is cancelled at its first checkpoint.
+    """
+    wait = _thread_wait(task)
+    if wait is None:
+        return
+    register = wait["task_register"]
+    register[0] = current_task()
+    reschedule(task, Value(capture(wait["cancel_register"][0])))
+
+    def abort(_: RaiseCancelT) -> Abort:  # called when the run ends
+        register[0] = None
+        return Abort.SUCCEEDED
+
+    while not isinstance(message := await wait_task_rescheduled(abort), Outcome):
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            request = message.run() if hasattr(message, "afn") else message.run_sync()
+            if request is not None:
+                await request
+
+
+@contextmanager
+def threads_started_by(start: Callable[..., None]) -> Iterator[None]:
+    """Make ``trio.to_thread`` call this instead of ``trio.lowlevel.start_thread_soon`` inside the block."""
+    before, _threads.start_thread_soon = _threads.start_thread_soon, start
+    try:
+        yield
+    finally:
+        _threads.start_thread_soon = before
+
+
+def worker_state(check_cancelled: Callable[[], None], token: object) -> dict[str, Any]:
+    """Return what ``trio.from_thread`` needs in a thread that works for the current task.
+
+    Args:
+        check_cancelled: raises ``trio.Cancelled`` if the task is cancelled.
+        token: the Trio token, or an object with its method ``run_sync_soon``.
+    """
+    registers = {"cancel_register": [check_cancelled], "task_register": [current_task()]}
+    return {"token": token, "abandon_on_cancel": False, **registers}
+
+
+def set_worker_state(state: Mapping[str, Any]) -> None:
+    """Make the current thread a worker with a state from :func:`worker_state`; an empty state undoes this."""
+    data = vars(_threads.PARENT_TASK_DATA)
+    data.clear()
+    data.update(state)
+
+
+# --- the scheduler
+
+
+@contextmanager
+def seeded_scheduler(seed: int) -> Iterator[None]:
+    """Let a seed determine the order in which Trio runs each batch of runnable tasks, inside the block."""
+    before, state = _run._ALLOW_DETERMINISTIC_SCHEDULING, _run._r.getstate()
+    _run._ALLOW_DETERMINISTIC_SCHEDULING = True
+    _run._r.seed(seed)
+    try:
+        yield
+    finally:
+        _run._ALLOW_DETERMINISTIC_SCHEDULING = before
+        _run._r.setstate(state)
+
+
+def replace_run_queue(queue: deque[Task]) -> None:
+    """Make the current run keep its runnable tasks in this queue; Trio calls ``append`` for each of them."""
+    runner = _run.GLOBAL_RUN_CONTEXT.runner
+    queue.extend(runner.runq)
+    runner.runq = queue
+
+
+class ConvertedDeadlines:
+    """Replaces the deadlines of the current run with ones that expire at a converted time, until the run ends.
+
+    Args:
+        convert: returns the *true* time, on the clock of the run, for a scope and its *local* deadline.
+    """
+
+    def __init__(self, convert: Callable[[trio.CancelScope, float], float]) -> None:
+        runner = _run.GLOBAL_RUN_CONTEXT.runner
+        before, runner.deadlines = runner.deadlines, self
+        self._convert = convert
+        self._scopes: dict[Any, float] = {}
+        """The true time of each scope's deadline. Heap entries with another time are stale."""
+        self._order: list[tuple[float, int, Any]] = []
+        self._count = 0
+        for local, _, scope in sorted(before._heap, key=lambda entry: entry[0]):
+            if local == scope._registered_deadline and scope not in self._scopes:
+                self.add(local, scope)
+
+    def add(self, deadline: float, cancel_scope: Any) -> None:
+        """Add a scope with its local deadline."""
+        true = self._convert(cancel_scope, deadline)
+        self._scopes[cancel_scope] = true
+        self._count += 1
+        heapq.heappush(self._order, (true, self._count, cancel_scope))
+
+    def remove(self, deadline: float, cancel_scope: Any) -> None:
+        """Remove a scope."""
+        del self._scopes[cancel_scope]
+
+    def next_deadline(self) -> float:
+        """Return the earliest deadline, in true time."""
+        order = self._order
+        while order:
+            true, _, scope = order[0]
+            if self._scopes.get(scope) == true:
+                return true
+            heapq.heappop(order)
+        return math.inf
+
+    def expire(self, now: float) -> bool:
+        """Cancel the scopes whose deadline has passed; return whether there were any."""
+        did_something = False
+        while self.next_deadline() <= now:
+            did_something = True
+            _, _, scope = heapq.heappop(self._order)
+            scope._cancel(_run.CancelReason(source="deadline"))
+        if len(self._order) > 2 * len(self._scopes) + _MAX_STALE:
+            self._sort()
+        return did_something
+
+    def map_again(self) -> None:
+        """Recompute all deadlines after a clock has changed."""
+        for scope in self._scopes:
+            self._scopes[scope] = self._convert(scope, scope._registered_deadline)
+        self._sort()
+
+    def _sort(self) -> None:
+        self._order = []
+        for scope, true in self._scopes.items():
+            self._count += 1
+            heapq.heappush(self._order, (true, self._count, scope))
