@@ -125,6 +125,7 @@ class ClusterClient:
             shed=0 if caller.limiter is None else caller.limiter.shed,
             cold=caller.cold,
             warm=self._prewarmer.kept(),
+            waiting_calls=dict(caller.waiting),
         )
 
     def stub(

@@ -65,6 +65,8 @@ class ServerStatistics:
     """Calls rejected because the server was full."""
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished calls, by method; empty until :meth:`Server.measure_calls`."""
+    waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     processes: tuple[ProcessStatistics, ...] = ()

@@ -60,6 +60,8 @@ class ClientStatistics:
     """Attempts that first had to wait for a connection."""
     warm: int = 0
     """Open connections that ``keep_warm`` maintains."""
+    waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    """Calls that wait for a worker to appear or to have a free slot, by service; services without any are missing."""
 
 
 @attrs.frozen(kw_only=True)
@@ -96,6 +98,8 @@ class NodeStatistics:
     """Incoming calls that were rejected because this node was full."""
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished incoming calls, by method; empty until :meth:`Node.measure_calls`."""
+    waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     client: ClientStatistics

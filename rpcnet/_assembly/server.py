@@ -361,6 +361,7 @@ class ServerAssembly:
             "sealing": endpoint.sealing_statistics(),
             "active_calls": endpoint.calls.active,
             "shed_calls": endpoint.calls.shed,
+            "waiting_calls": self.table.waiting_calls(endpoint.calls.waiting),
             "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
             "processes": () if self._workers is None else self._workers.statistics(),
             "served": self.table.metered(endpoint.calls.meter),

@@ -12,6 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
 from random import Random
@@ -99,6 +100,8 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         self._has_policies = breaker is not None or limit is not None
         self._active: dict[str, int] = {}
         self._counts: dict[str, _Counts] = {}
+        self.waiting = Counter[str]()
+        """The calls that wait for a worker, by service."""
 
     def counts_by_node(self) -> dict[str, tuple[int, int, int]]:
         """Return the numbers of active, successful and failed attempts, by node id."""
@@ -209,6 +212,16 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         return self.breakers.candidates(nodes, trio.current_time())
 
     async def _wait_for_peer(self, target: Target, body: bytes) -> NodeInfo:
+        service = target.name[0]
+        self.waiting[service] += 1
+        try:
+            return await self._wait_for_free_worker(target, body)
+        finally:
+            self.waiting[service] -= 1
+            if not self.waiting[service]:
+                del self.waiting[service]
+
+    async def _wait_for_free_worker(self, target: Target, body: bytes) -> NodeInfo:
         until = trio.current_time() + target.wait_for_worker
         node = None
         while node is None:

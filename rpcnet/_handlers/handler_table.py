@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import types
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
@@ -249,6 +250,16 @@ class HandlerTable:
     def entries(self) -> tuple[ServiceEntry, ...]:
         """The table as sent in HELLO."""
         return tuple(self._entries)
+
+    def waiting_calls(self, queued: Iterable[IncomingCall]) -> dict[str, int]:
+        """Return how many calls wait for each service that is not built in, given those in the port's queue."""
+        found = Counter[str]()
+        for number in (*(call.number for call in queued), *self.threads.waiting_numbers()):
+            if (handler := self.get(number)) is not None:
+                found[handler.definition.service_name] += 1
+        for name, batcher in self.batchers.items():
+            found[name.rpartition(".")[0]] += batcher.statistics().waiting
+        return {service: found[service] for service in self.service_names}
 
     def new_meter(self) -> CallMeter[int]:
         """Return a new meter for calls of these methods."""

@@ -63,6 +63,10 @@ class ThreadPool:
         """The number of calls that wait for a thread."""
         return len(self._waiting)
 
+    def waiting_numbers(self) -> list[int]:
+        """Return the method number of each call that waits for a thread."""
+        return [use.number for use in self._waiting]
+
     def methods_since(self, at: float) -> list[str]:
         """Return the sorted names of the methods that have had a thread at some moment since a time."""
         ended = {method for method, end in self._last_ended.items() if end >= at}

@@ -19,6 +19,7 @@ import typer
 import yaml
 
 from rpcnet.cli.app import app
+from rpcnet.ext.prometheus._metrics import COMMON, NODE
 
 pytestmark = pytest.mark.quick
 
@@ -32,10 +33,23 @@ WORKLOADS = [found for found in MANIFESTS.values() if found["kind"] in ("Statefu
 COMPOSED = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))["services"]["node"]
 
 
-@pytest.mark.parametrize("name", MANIFESTS)
+@pytest.mark.parametrize("name", [name for name in MANIFESTS if name != "autoscaling ScaledObject"])  # KEDA's own
 @pytest.mark.parametrize("version", ["1.30", "1.37"])
 def test_a_manifest_fits_the_schemas_of_kubernetes(name: str, version: str) -> None:
     kubernetes_validate.validate(MANIFESTS[name], version, strict=True)
+
+
+def test_the_autoscaler_names_the_deployment_and_metrics_that_exist(tmp_path: Path) -> None:
+    scaled = MANIFESTS["autoscaling ScaledObject"]["spec"]
+    queries = [trigger["metadata"]["query"] for trigger in scaled["triggers"]]
+    assert scaled["scaleTargetRef"]["name"] == MANIFESTS["deployment Deployment"]["metadata"]["name"]
+    labels = {metric.name: set(metric.labels) for metric in (*COMMON, *NODE)}
+    used = re.findall(r"(rpcnet_\w+)\{(.*?)\}", " ".join(queries))
+    assert [set(re.findall(r"(\w+)=", matchers)) <= labels[name] for name, matchers in used] == [True] * 3
+    if shutil.which("promtool"):
+        rules = [{"record": f"query{number}", "expr": query} for number, query in enumerate(queries)]
+        (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "scaling", "rules": rules}]}))
+        subprocess.run(["promtool", "check", "rules", tmp_path / "rules.yml"], check=True)
 
 
 def drain_timeout(arguments: list[str]) -> float:

@@ -15,6 +15,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import rpcnet
+from rpcnet._simulator.net.memory_threads import run_inline
+from rpcnet._util.threads import set_thread_runner
 from rpcnet.ext.prometheus import ClientCalls, Exporter, serve_metrics
 from rpcnet.testing import SimulatedCluster, run
 
@@ -206,3 +208,36 @@ def test_the_sizes_of_batches_and_the_waits_for_them_are_histograms() -> None:
     assert [values["rpcnet_server_batch_size_bucket", size, "predict", "Model"] for size in "124"] == [1, 1, 2]
     assert values["rpcnet_server_batch_size_sum", "predict", "Model"] == 4
     assert [values["rpcnet_server_batch_wait_seconds_bucket", le, "predict", "Model"] for le in ("1", "2.5")] == [1, 4]
+
+
+@rpcnet.service
+class Scanner:
+    @rpcnet.rpc
+    def scan(self) -> None: ...
+
+
+def test_waiting_calls_are_counted_by_service_on_both_sides() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        set_thread_runner(functools.partial(run_inline, seconds=5))
+        config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=1))
+        async with rpcnet.Node("a", services=[Model(), Scanner()], config=config) as node:
+
+            def waiting() -> dict[tuple[str, ...], float]:
+                return {key: value for key, value in parsed(scraped(Exporter(node))).items() if "waiting" in key[0]}
+
+            async with trio.open_nursery() as nursery:
+                for number in range(3):
+                    nursery.start_soon(node.stub(Model).predict, number)
+                    nursery.start_soon(node.stub(Scanner).scan)
+                    nursery.start_soon(node.stub(Till, wait_for_worker=60).pay, 1)
+                    await trio.sleep(0.1)
+                assert waiting() == {
+                    ("rpcnet_server_calls_waiting", "Model"): 2,
+                    ("rpcnet_server_calls_waiting", "Scanner"): 2,
+                    ("rpcnet_client_calls_waiting", "shop"): 3,
+                }
+                nursery.cancel_scope.cancel()
+            await trio.sleep(10)
+            assert waiting() == {("rpcnet_server_calls_waiting", name): 0 for name in ("Model", "Scanner")}
+
+    run(scenario)

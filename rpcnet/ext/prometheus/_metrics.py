@@ -173,6 +173,12 @@ COMMON: tuple[Metric[Statistics], ...] = (
     ),
     Metric("rpcnet_server_calls_in_flight", "Calls that are waiting or running here.", _one(lambda s: s.active_calls)),
     Metric(
+        "rpcnet_server_calls_waiting",
+        "Calls that wait here for the event loop, a handler slot, a thread or a batch.",
+        _each(lambda s: s.waiting_calls),
+        ("service",),
+    ),
+    Metric(
         "rpcnet_server_calls_shed_total",
         "Calls refused because the node was full.",
         _one(lambda s: s.shed_calls),
@@ -319,6 +325,12 @@ NODE: tuple[Metric[NodeSeen], ...] = (
         "rpcnet_client_attempts_in_flight",
         "Attempts in flight from the node's own client.",
         _one(lambda n: sum(each.active for each in n.statistics.client.per_node.values())),
+    ),
+    Metric(
+        "rpcnet_client_calls_waiting",
+        "Calls of the node's own client that wait for a worker to appear or to have a free slot.",
+        _each(lambda n: n.statistics.client.waiting_calls),
+        ("service",),
     ),
     Metric(
         "rpcnet_client_calls_begun_total",
