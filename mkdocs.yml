@@ -22,6 +22,7 @@ nav:
       - values.md
       - errors.md
       - streaming.md
+      - batching.md
       - nursery.md
       - balancing.md
       - resilience.md
