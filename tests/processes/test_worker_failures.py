@@ -1,0 +1,223 @@
+"""Workers that crash, hang, cannot start or are reloaded."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+import trio
+from _pools import PATIENCE, config, gil_held, is_running, needs_workers, pids, pool_of, serving, sign, states, until
+from _worker_apps import Work
+
+import rpcnet
+from rpcnet._handlers.processes import supervisor
+
+pytestmark = [needs_workers, pytest.mark.slow]
+
+
+def restarts(node):
+    return sum(process.restarts for process in node.statistics().processes)
+
+
+@pytest.mark.parametrize("method", ["block", "block_in_thread"])
+async def test_a_handler_that_holds_the_gil_delays_only_its_own_call(signs, method):
+    async with serving(pool_of(2)) as (node, work), trio.open_nursery() as nursery:
+        with gil_held():
+            nursery.start_soon(getattr(work, method), "held")
+            await sign("held")
+            for number in range(6):  # so many that the blocked worker is the less busy one
+                nursery.start_soon(work.wait, f"call {number}")
+            for number in range(6):
+                await sign(f"call {number}")
+            by_state = {process.state: process.calls for process in node.statistics().processes}
+            assert by_state == {"stalled": 1, "ready": 6}
+        await until(lambda: states(node) == ["ready", "ready"])
+        (signs / "go").touch()
+        assert restarts(node) == 0
+
+
+async def test_a_crash_fails_only_the_calls_of_its_worker(signs, caplog):
+    async with serving(pool_of(2)) as (node, work), trio.open_nursery() as nursery:
+        nursery.start_soon(work.wait, "bystander")
+        await sign("bystander")
+        with pytest.raises(rpcnet.Unavailable, match=r"of _worker_apps:Work \(pid \d+\) exited with code 3") as failure:
+            await work.crash(3)
+        assert not failure.value.never_ran
+        await until(lambda: states(node) == ["ready", "ready"])
+        await work.crash_once()
+        (signs / "go").touch()
+        await until(lambda: restarts(node) == 2)
+    assert "was killed by SIGKILL" in caplog.text
+
+
+async def test_calls_that_a_dead_worker_has_not_started_wait_for_the_next_one():
+    answers = []
+
+    async def blocked():
+        with pytest.raises(rpcnet.Unavailable, match="was killed by SIGKILL"):
+            await work.block("held")
+
+    async def behind():
+        answers.append(await once.who())
+
+    async with serving(pool_of(1)) as (node, work):
+        once = rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=1)).stub(Work)
+        [pid], helper = pids(node), await work.start_helper()
+        with gil_held():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(blocked)
+                await sign("held")
+                nursery.start_soon(behind)
+                await until(lambda: node.statistics().processes[0].calls == 2)
+                os.kill(pid, signal.SIGKILL)
+                await until(lambda: not node.health.status("Work").ready)
+        assert answers == [(0, *pids(node))]
+        assert node.health.status("Work").ready
+        await until(lambda: not is_running(helper))
+
+
+async def test_a_worker_whose_cancelled_handler_goes_on_is_replaced_after_its_other_calls(signs, caplog):
+    async with serving(pool_of(1, kill_after=0.1)) as (node, work):
+        [old] = pids(node)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work.wait, "other")
+            await sign("other")
+            async with trio.open_nursery() as stuck:
+                stuck.start_soon(work.never_return, "stuck")
+                await sign("stuck")
+                stuck.cancel_scope.cancel()
+            await until(lambda: states(node) == ["stopping", "ready"])
+            assert (await work.who())[1] != old
+            (signs / "go").touch()
+        await until(lambda: states(node) == ["ready"])
+        assert restarts(node) == 1
+    assert "was killed, because a cancelled handler did not end within 0.1 s" in caplog.text
+
+
+async def test_a_cancelled_call_that_has_not_started_does_not_cost_the_call_before_it():
+    async with serving(pool_of(1, kill_after=0.1)) as (node, work), trio.open_nursery() as nursery:
+        with gil_held():
+            nursery.start_soon(work.block, "held")
+            await sign("held")
+            async with trio.open_nursery() as waiting:
+                waiting.start_soon(work.who)
+                await until(lambda: node.statistics().processes[0].calls == 2)
+                waiting.cancel_scope.cancel()
+            await until(lambda: node.statistics().processes[0].calls == 1)
+        await work.who()
+        assert restarts(node) == 0
+
+
+async def test_the_end_of_a_node_does_not_wait_for_a_blocked_worker():
+    async def blocked(work):
+        with pytest.raises(rpcnet.Unavailable):
+            await work.block("held")
+
+    with gil_held():
+        async with trio.open_nursery() as nursery, serving(pool_of(1), config=config(0.2)) as (node, work):
+            [pid] = pids(node)
+            nursery.start_soon(blocked, work)
+            await sign("held")
+        assert not is_running(pid)
+
+
+async def test_a_reload_replaces_every_worker_without_a_failed_call(signs):
+    pool, seen = pool_of(2), set()
+
+    async def traffic():
+        while True:
+            seen.add((await once.who())[1])
+
+    async with serving(pool, config=config(0.5)) as (node, work), trio.open_nursery() as nursery:
+        once = rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=1)).stub(Work)
+        old = set(pids(node))
+        nursery.start_soon(traffic)
+        async with trio.open_nursery() as long_calls, work.until_draining() as values:
+            await anext(values)
+            long_calls.start_soon(once.wait, "long")
+            await sign("long")
+            pool.reload()
+            assert [value async for value in values] == []
+            await until(lambda: states(node).count("ready") == 2 and len(set(pids(node)) - old) == 2)
+            await until(lambda: sorted(states(node)) == ["ready", "ready", "stopping"])
+            await trio.sleep(0.6)  # longer than drain_timeout
+            (signs / "go").touch()
+        await until(lambda: states(node) == ["ready", "ready"] and len(seen - old) == 2)
+        assert restarts(node) == 0
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("cause", "message"), [("broken", "RuntimeError: no model"), ("changed", "another contract")])
+async def test_a_reload_that_fails_leaves_the_workers_running(signs, caplog, cause, message):
+    pool = pool_of(1, "changing")
+    async with serving(pool) as (node, work):
+        old = pids(node)
+        (signs / cause).touch()
+        pool.reload()
+        await until(lambda: "has stopped; the remaining workers keep running" in caplog.text)
+        assert message in caplog.text
+        assert pids(node) == old == [(await work.who())[1]]
+
+
+async def test_a_service_that_cannot_start_is_raised_with_its_traceback(signs):
+    (signs / "broken").touch()
+    with pytest.raises(rpcnet.NodeCrashed, match=r"(?s)has failed:\nTraceback.*in __enter__.*RuntimeError: no model"):
+        await rpcnet.Node(services=[pool_of(1)]).__aenter__()
+
+
+@pytest.mark.parametrize(
+    ("services", "limits", "message"),
+    [
+        (lambda: [pool_of(1, "Nothing")], None, "has no attribute 'Nothing'"),
+        (lambda: [pool_of(1), Work()], None, "two services are named 'Work'"),
+        (lambda: [pool_of(1)], {"Work.nothing": 1}, "'Work.nothing' is not served here"),
+    ],
+)
+async def test_a_wrong_setting_is_raised_when_the_workers_have_started(services, limits, message):
+    with pytest.raises(rpcnet.ConfigError, match=message):
+        await rpcnet.Node(services=services(), config=config(method_limits=limits)).__aenter__()
+
+
+async def test_a_node_runs_with_the_workers_that_can_start(signs, caplog):
+    (signs / "broken 1").touch()
+    async with rpcnet.Node(services=[pool_of(2)], config=config()) as node:
+        assert (await node.stub(Work).who())[0] == 0
+        await until(lambda: "no model" in caplog.text)
+        (signs / "broken 1").unlink()
+        await until(lambda: states(node) == ["ready", "ready"])
+
+
+async def test_a_node_crashes_when_no_worker_can_start_any_more(signs, monkeypatch):
+    monkeypatch.setattr(supervisor, "_MAX_FAILED_STARTS", 2)
+
+    async def run():
+        async with serving(pool_of(1), config=config(0.2)) as (node, _):
+            (signs / "broken").touch()
+            os.kill(*pids(node), signal.SIGKILL)
+            await trio.sleep(PATIENCE)
+
+    with pytest.raises(rpcnet.NodeCrashed, match="RuntimeError: no model"):
+        await run()
+
+
+async def test_a_call_waits_for_a_worker_only_until_the_queue_timeout(signs):
+    async with serving(pool_of(1), config=config(queue_timeout=0.05)) as (node, work):
+        (signs / "slow").touch()
+        os.kill(*pids(node), signal.SIGKILL)
+        await until(lambda: states(node) == ["starting"])
+        with pytest.raises(rpcnet.Unavailable, match="no worker process of _worker_apps:Work is running") as failure:
+            await work.who()
+        assert failure.value.never_ran
+
+
+async def test_a_node_is_live_while_its_workers_start_and_can_be_cancelled(signs):
+    (signs / "slow").touch()
+    node = rpcnet.Node(services=[pool_of(1)])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.__aenter__)
+        await until(lambda: node.health.is_starting and node._assembly.counters()["processes"][0].pid)
+        assert node.health.status() == rpcnet.HealthStatus(live=True, ready=False, draining=False)
+        pid = node._assembly.counters()["processes"][0].pid
+        nursery.cancel_scope.cancel()
+    assert not is_running(pid)
