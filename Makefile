@@ -12,7 +12,7 @@ INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CON
 PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
-.PHONY: help demo quick test test-all check format engine wheels docs site bench bench-stable campaign mutations fuzz \
+.PHONY: help demo quick test test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
 	test-net test-aioquic test-newest test-lowest test-windows test-pythons clean prepare python
 
 # --- Everyday targets
@@ -50,6 +50,14 @@ ifdef COVERAGE
 else
 	$(PYTEST) $(ARGS)
 endif
+
+# The build of torch on PyPI needs gigabytes of CUDA. The other packages come from .venv, so Python's version must match.
+test-torch: prepare ## Test tensors, with the CPU build of torch from conda-forge
+	@command -v micromamba >/dev/null || { echo "skipped: micromamba is not installed"; exit 0; }; set -e; \
+	version=$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_python_version())'); \
+	[ -d $(VENV)/torch ] || micromamba create -q -y -p $(CURDIR)/$(VENV)/torch -c conda-forge python=$$version pytorch-cpu; \
+	$(VENV)/torch/bin/python -c 'import torch'; \
+	PYTHONPATH=.:$(VENV)/lib/python$$version/site-packages $(VENV)/torch/bin/python -m pytest tests/ext/test_torch_tensors.py $(ARGS)
 
 # The Rust tests link to the library of the Python in .venv.
 LIBPYTHON = $(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("LIBDIR"))')

@@ -23,6 +23,8 @@ MODULES = [
     for file in FILES
     if file.name != "__main__.py"  # which is for running
     and (file.name != "native_endpoint.py" or find_spec("rpcnet._net.quic._native"))  # which is optional
+    and (file.name != "torch.py" or find_spec("torch"))  # as are these
+    and (file.parent.name != "arrow" or find_spec("pyarrow"))
 ]
 
 PROBE = """

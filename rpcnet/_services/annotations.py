@@ -35,6 +35,7 @@ from rpcnet.errors import ConfigError
 from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
 from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
+from .custom_types import CUSTOM_TYPES
 from .fields import Field, Unsupported, read_fields, type_hints
 from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from .text_types import text_type
@@ -83,6 +84,8 @@ class Form(enum.Enum):
     LITERAL = "literal"
     CLASS = "class"
     """An attrs class, a dataclass, or one of the classes in ``_services/models.py``."""
+    CUSTOM = "custom"
+    """A class from ``register_type``. Its one argument is the annotation that it is sent as."""
     LIST = "list"
     """A list, or any sequence that is sent as one."""
     SET = "set"
@@ -138,6 +141,8 @@ _FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, 
 
 _INSTEAD = {
     "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
+    "torch.Tensor": "import it from rpcnet.ext.torch",
+    "pyarrow.lib.Table": "import it from rpcnet.ext.arrow",
     "pydantic.types.Secret": "write SecretStr or SecretBytes",
 }
 """What to write for classes that FastAPI accepts."""
@@ -203,7 +208,7 @@ def stream_item(annotation: Any, where: str) -> Any:
     return arguments[0]
 
 
-def describe(annotation: Any) -> Description:
+def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
     """Describe one level of an annotation.
 
     Raises:
@@ -221,6 +226,8 @@ def describe(annotation: Any) -> Description:
         return _describe_tuple(annotation)
     if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
         return _describe_container(origin or annotation, typing.get_args(annotation))
+    if isinstance(origin or annotation, type) and (custom := CUSTOM_TYPES.get(origin or annotation)):
+        return Description(Form.CUSTOM, origin or annotation, (custom.sent_as,))
     array = read_array_type(annotation)
     if array is not None:
         return Description(Form.ARRAY, array[0], array[1:])
@@ -256,7 +263,7 @@ def _describe_class(cls: type) -> Description:
         return Description(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
-        "msgspec structs, pydantic models, paths, IP addresses, URLs and arrays" + _instead(cls)
+        "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays and those of register_type" + _instead(cls)
     )
 
 
@@ -428,7 +435,7 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
             return tuple({type(member.value): None for member in described.type.__members__.values()})
         case Form.LITERAL:
             return tuple({type(sent_literal(value)): None for value in described.arguments})
-        case Form.CLASS if is_root_model(described.type):
+        case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
             root = strip(root_of(described))
             is_open = root is Any or typing.get_origin(root) in (typing.Union, types.UnionType)
             return (*PLAIN_TYPES, list, dict, TypedArray) if is_open else wire_types(root)
@@ -439,7 +446,9 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
 
 
 def root_of(described: Description) -> Any:
-    """Return the annotation of the value that a pydantic ``RootModel`` is sent as."""
+    """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
+    if described.form is Form.CUSTOM:
+        return described.arguments[0]
     return class_fields(described.type)["root"].annotation
 
 
@@ -601,10 +610,14 @@ def _walk(where: str, annotation: Any, seen: dict[Any, None]) -> Iterator[tuple[
 
 def _check_key(where: str, key: Any) -> None:
     try:
-        form = describe(key).form
+        described = describe(key)
     except Unsupported:
         return  # the walk reaches it next and reports the reason
-    if form not in _KEY_FORMS or strip(key) is type(None):
+    while (
+        described.form is Form.CUSTOM and described.type.__hash__ is not None and strip(root_of(described)) is not Any
+    ):
+        described = describe(root_of(described))
+    if described.form not in _KEY_FORMS or described.type is type(None):
         raise ConfigError(f"{where}: {show(key)} is not supported: a dict's key must be a scalar")
 
 

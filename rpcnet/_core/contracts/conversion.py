@@ -38,6 +38,7 @@ from rpcnet._services.fields import UNSET_KEY
 from rpcnet._services.models import same_classes
 
 from .classes import class_conversion
+from .custom import custom_conversion
 from .scalars import (
     ANY_SCALAR,
     NONE,
@@ -98,7 +99,7 @@ class Conversions:
 
         return Conversion(frozenset(), pack, unpack)
 
-    def _make(self, described: Description) -> Conversion:
+    def _make(self, described: Description) -> Conversion:  # noqa: PLR0912 - a table
         match described.form:
             case Form.ANY:
                 return any_conversion(self._max_depth, self.sizer)
@@ -112,6 +113,8 @@ class Conversions:
                 return literal_conversion(described)
             case Form.CLASS:
                 return class_conversion(described.type, fields_of(described), self.of, lists_unset=self.lists_unset)
+            case Form.CUSTOM:
+                return custom_conversion(described.type, self.of(described.arguments[0]))
             case Form.LIST:
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)

@@ -5,6 +5,7 @@ The rules of this file:
 * An object consists of the fields that are sent. Its own ``__eq__``, ``__copy__`` and ``__setattr__`` are not used:
   they may skip fields or change them.
 * Containers that are sent alike count as equal if their elements are, such as a list and a tuple.
+* An object of a registered class consists of the value that it is sent as, so its conversion does run.
 * Keys and the elements of sets are hashable, and count as immutable.
 * Values are restored in place, so references between the objects inside them stay valid.
 """
@@ -25,6 +26,7 @@ import attrs
 
 from rpcnet._services.annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, class_fields
 from rpcnet._services.arrays import is_array, pack_array
+from rpcnet._services.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._services.fields import Unsupported, empty_object
 from rpcnet._services.models import is_model
 
@@ -91,7 +93,11 @@ class _Layout:
 @functools.lru_cache(maxsize=1024)
 def _layout(cls: type) -> _Layout | None:
     """Return the layout of a class; None if its objects are not sent as their fields."""
-    if issubclass(cls, tuple) or not (attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)):
+    if (
+        cls in CUSTOM_TYPES
+        or issubclass(cls, tuple)
+        or not (attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls))
+    ):
         return None
     try:
         names = tuple(class_fields(cls))
@@ -118,6 +124,8 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     made: Any
     if (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
         made = layout.copy(value, lambda inner: copied(inner, originals))
+    elif (custom := custom_type_of(value)) is not None:
+        return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
         made = list(value) if _are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
@@ -180,7 +188,7 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
         saved: the result of :func:`copied`.
         originals: the dict that it filled.
     """
-    if isinstance(saved, tuple):
+    if isinstance(saved, tuple) and custom_type_of(saved) is None:
         return tuple.__new__(type(saved), [restored(inner, originals) for inner in saved])
     value = originals.get(id(saved), saved)
     if value is saved:
@@ -207,6 +215,8 @@ def difference(one: Any, other: Any) -> str | None:
         layout = _layout(type(one))  # type: ignore[arg-type]
         if layout is not None and type(one) is type(other):
             return _field_difference(layout, one, other)
+        if (custom := custom_type_of(one)) is not None and custom is custom_type_of(other):
+            return None if difference(custom.encode(one), custom.encode(other)) is None else ""
         if isinstance(one, _SEQUENCES) and isinstance(other, _SEQUENCES):
             return _sequence_difference(one, other)
         if isinstance(one, Mapping) and isinstance(other, Mapping):

@@ -326,7 +326,7 @@ class _Describer:
                 return TypeDescription("bytes")
             case Form.ARRAY:
                 return _describe_array(described.arguments[0])
-            case Form.CLASS if is_root_model(described.type):
+            case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
                 return inner(root_of(described))
             case Form.ENUM | Form.CLASS:
                 return TypeDescription(described.form.value, name=self._named(described))

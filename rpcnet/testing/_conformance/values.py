@@ -36,6 +36,7 @@ from rpcnet._services.annotations import (
 )
 from rpcnet._services.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
 from rpcnet._services.constraints import Constraint, constraints_of
+from rpcnet._services.custom_types import CUSTOM_TYPES
 from rpcnet._services.models import read_model
 from rpcnet._services.text_types import TextType, text_type
 from rpcnet.errors import ConfigError
@@ -166,6 +167,8 @@ class Maker:
                 return st.sampled_from(arguments)
             case Form.CLASS:
                 return self.fields(described.type, depth, arguments)
+            case Form.CUSTOM:
+                return self.of(arguments[0], depth).map(functools.partial(_decoded, described.type))
             case Form.TUPLE:
                 return st.tuples(*(self.of(argument, depth) for argument in arguments))
             case Form.UNION:
@@ -301,6 +304,15 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
     return made
 
 
+def _decoded(cls: type, sent: Any) -> Any:
+    from hypothesis import reject  # noqa: PLC0415 - an extra
+
+    try:
+        return CUSTOM_TYPES[cls].decode(sent)
+    except Exception:  # noqa: BLE001 - raised by the user's function
+        return reject()
+
+
 # --- comparing
 
 
@@ -311,6 +323,9 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
     match described.form:
         case Form.CLASS:
             return _class_difference(described, sent, read, place)
+        case Form.CUSTOM if _are(sent, read, described.type):
+            encode = CUSTOM_TYPES[described.type].encode
+            return difference(arguments[0], encode(sent), encode(read), place)
         case Form.LIST | Form.RUN if _are(sent, read, list, tuple, deque):
             return _each_difference([arguments[0]] * len(sent), sent, read, place)
         case Form.TUPLE if _are(sent, read, tuple):
@@ -387,6 +402,6 @@ def _union_difference(members: Sequence[Any], sent: Any, read: Any, place: str) 
         if type(sent) in runtime_types(member):
             return difference(member, sent, read, place)
     for member in members:
-        if describe(member).form is Form.CLASS and isinstance(sent, describe(member).type):
+        if describe(member).form in (Form.CLASS, Form.CUSTOM) and isinstance(sent, describe(member).type):
             return difference(member, sent, read, place)
     return "" if sent == read else _told(place, sent, read)

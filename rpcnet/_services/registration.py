@@ -1,0 +1,65 @@
+"""Lets services use classes that rpcnet does not know.
+
+The rules of this file:
+
+* Only an annotation selects a conversion. The name of the class is not sent, except as the tag of a union's member, and
+  ``Any`` never uses a conversion.
+* A class that can already be sent cannot be registered, so a registration never changes an existing contract.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import attrs
+
+from rpcnet.errors import ConfigError
+
+from .annotations import check_annotation, is_stream
+from .constraints import with_constraints
+from .custom_types import CUSTOM_TYPES, CustomType
+
+T = TypeVar("T")
+
+
+def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
+    """Allow a class in the annotations of services, by converting its objects to a supported type and back.
+
+    ``register_type(complex, sent_as=tuple[float, float], encode=lambda z: (z.real, z.imag), decode=lambda p:
+    complex(*p))``. Call it once in each program, before the services that use the class are declared. Contracts and
+    schemas only show ``sent_as``.
+
+    If one of the functions raises, the value is rejected like one of a wrong type, with the message of the exception.
+    They may run in any thread, and several times for one value.
+
+    Args:
+        cls: the class. ``encode`` also gets the objects of its subclasses.
+        sent_as: any annotation that a service can use, except a stream.
+        encode: returns the value to send for an object.
+        decode: returns the object for a value that matches ``sent_as``. The value comes from a peer, so check it.
+
+    Raises:
+        ConfigError: an argument is wrong, the class is registered already, or it can be sent without a conversion.
+    """
+    given: object = cls
+    if not isinstance(given, type) or is_stream(cls):
+        raise ConfigError(f"register_type: {cls!r:.100} is not a class of values")
+    where = f"register_type({cls.__name__})"
+    if not all(map(callable, (encode, decode))):
+        raise ConfigError(f"{where}: encode and decode must be functions")
+    if cls in CUSTOM_TYPES:
+        raise ConfigError(f"{where}: the class is registered already")
+    if _is_supported(cls):
+        raise ConfigError(f"{where}: the class can be sent without a conversion")
+    check_annotation(sent_as, f"{where}: sent_as")
+    checked = with_constraints(sent_as, where, converts=False, default=attrs.NOTHING)
+    CUSTOM_TYPES[cls] = CustomType(sent_as if checked is None else checked, encode, decode)
+
+
+def _is_supported(cls: type) -> bool:
+    try:
+        check_annotation(cls, "")
+    except ConfigError:
+        return False
+    return True
