@@ -19,6 +19,7 @@ from typing import Any, Self
 import trio
 from outcome import Error, Outcome
 
+from rpcnet._net.host_loop import host_loop
 from rpcnet._util.context import current_bridge
 from rpcnet.errors import NodeCrashed
 
@@ -114,6 +115,7 @@ class Guest(Bridge):
             )
         except RuntimeError as error:
             raise RuntimeError(f"rpcnet.ext.asyncio cannot start in this thread: {_why_trio_is_running()}") from error
+        host_loop.set(self.loop)
         if signal.getsignal(signal.SIGINT) is not handler:
             signal.signal(signal.SIGINT, handler)
 

@@ -10,8 +10,10 @@ The rules of this file:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, nullcontext
+from contextvars import copy_context
 from typing import Any
 
 from rpcnet._asyncio.bridge import Bridge
@@ -27,7 +29,33 @@ from rpcnet._util.middleware import Call, Proceed
 from rpcnet.errors import Unavailable
 from rpcnet.service import MethodDefinition, Shape
 
-from .handlers import Invoke, direct, streaming
+from .handlers import Handler, Invoke, direct, streaming
+from .loop_watch import LoopWatch
+from .suspended import Suspended, drive
+from .turns import LONG_STEP, Turns, pause
+
+
+class AsyncioTurns(Turns):
+    """The queue of the asyncio handlers that are about to compute; asyncio, too, runs all ready tasks before it reads.
+
+    Args:
+        loop: their loop.
+    """
+
+    def __init__(self, loop: AsyncioLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        self._queue = asyncio.Lock()
+
+    async def wait(self) -> None:
+        """Wait until a handler may take its next step."""
+        if not self._needs_pause and not self._queue.locked():
+            self.methods.clear()
+            return
+        async with self._queue:
+            if self._needs_pause:
+                await self._loop.bridge.run(lambda _: pause())
+                self._needs_pause = False
 
 
 class AsyncioLoop:
@@ -38,6 +66,10 @@ class AsyncioLoop:
     """
 
     def __init__(self, user: str) -> None:
+        self.turns = AsyncioTurns(self)
+        """The queue of the handlers that are about to compute."""
+        self.watch = LoopWatch(limit=float("inf"))
+        """Detects handlers that block the loop; the dispatcher replaces it."""
         self._user = user
         self._outer: Bridge | None = current_bridge.get()
         self._bridge: Bridge | None = None
@@ -85,14 +117,33 @@ class AsyncioLoop:
         else:
             run = streaming(method, codec, function, window, wrap_requests=self._view, send=send_results)
 
+        handler = Handler(method, codec, None, run)
+
         async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-            return await run_in_host(self.bridge, lambda: run(call, arguments))
+            return await self.run(self._run_measured, handler, call, arguments)
 
         return invoke
 
     async def run(self, function: Callable[..., Any], *arguments: object) -> object:
         """Run an async function in an asyncio task, for a Trio task, and return its result."""
         return await run_in_host(self.bridge, lambda: function(*arguments))
+
+    async def _run_measured(self, handler: Handler, call: IncomingCall, arguments: list[object]) -> object:
+        """Run a handler in the current asyncio task; its long steps are logged, and take turns."""
+        turns, watch = self.turns, self.watch
+        first_steps = ~call.number  # apart from later steps, so that a call does not queue twice for one computation
+        if first_steps in turns.methods:
+            await turns.wait()
+        context, coroutine, begun = copy_context(), handler.invoke(call, arguments), watch.clock()
+        try:
+            trap = context.run(coroutine.send, None)
+        except StopIteration as stop:
+            return stop.value
+        finally:
+            if watch.clock() - begun > LONG_STEP:
+                turns.on_long_step(first_steps)
+            watch.on_step(handler.definition.full_name, begun)
+        return await drive(Suspended(call, handler, coroutine, context, trap, turns=turns), watch)
 
     async def provide(self, _: Call, proceed: Proceed) -> Any:
         """Make this the loop of the middleware after this one."""

@@ -23,6 +23,7 @@ import os
 import random
 import traceback
 from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
 
 import attrs
 import trio
@@ -52,14 +53,15 @@ from .handlers import ArgumentsRefused, Handler, answer_to, decoding_in_thread, 
 from .loop_watch import LoopWatch
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
 from .suspended import Suspended, drive, drive_measured
+from .turns import SLICE_SECONDS, pause
+
+if TYPE_CHECKING:
+    from .asyncio_dispatch import AsyncioDispatcher
 
 log = logging.getLogger("rpcnet.rpc")
 _NEVER = float("inf")
 _MAX_IDLE = 64
 _SLICE = 256
-_SLICE_SECONDS = 0.01
-_PAUSE_TURNS = 4
-"""Turns of the scheduler that it takes to read a probe and answer it."""
 _set_served_call = served_call.set
 
 
@@ -158,6 +160,15 @@ class Dispatcher:
         self.base.run(call_maker.set, table.call_of)
         token = trio.lowlevel.current_trio_token()
         self.base.run(serving_run.set, ServingRun(token, self.now, pump.thread, os.getpid(), has_real_threads()))
+        self.asyncio = self._asyncio_dispatcher()
+        """Leads instead of a worker while the queue begins with its calls; None without asyncio handlers."""
+
+    def _asyncio_dispatcher(self) -> AsyncioDispatcher | None:
+        if self._table.asyncio is None:
+            return None
+        from .asyncio_dispatch import AsyncioDispatcher  # noqa: PLC0415 - Trio programs do not import asyncio
+
+        return AsyncioDispatcher(self._nursery, self, self._table, self._table.asyncio)
 
     def statistics(self) -> DispatcherStatistics:
         """Return the counters."""
@@ -168,6 +179,8 @@ class Dispatcher:
     def on_calls(self) -> None:
         """Let a worker lead if calls are waiting. The pump's reader calls this, and hands over the reading role."""
         if self.queue.waiting and not self._has_leader:
+            if self.asyncio is not None and self.asyncio.lead():
+                return
             if self._wake_leader():
                 self.reads = self.pump.take_reading()
             else:
@@ -210,7 +223,9 @@ class Dispatcher:
             self.pump.busy = True
 
     def _suspended_calls(self) -> Iterator[tuple[int, float]]:
-        return (worker.slot for worker in self._tasks.values() if worker.slot is not None)
+        yield from (worker.slot for worker in self._tasks.values() if worker.slot is not None)
+        if self.asyncio is not None:
+            yield from self.asyncio.slots()
 
     def suspend(self, handler: Handler) -> None:
         """Count a suspended handler; built-in services have their own limit and do not count as load."""
@@ -447,11 +462,16 @@ class _Worker:
         waiting = pool.queue.waiting
         budget = _SLICE
         while self._leads:
+            if pool.asyncio is not None and waiting and pool.asyncio.takes(waiting[0]):
+                self._leads = False
+                pool.give_up_lead()
+                pool.on_calls()
+                return
             pool.pump.busy = True
             begun = clock()
             if waiting and (begun < watch.armed_until or waiting[0].deadline != _NEVER):
                 suspended = self._run_measured()
-                if suspended is not None or waiting or clock() - begun > _SLICE_SECONDS:
+                if suspended is not None or waiting or clock() - begun > SLICE_SECONDS:
                     await (self._pause() if suspended is None else self._finish(suspended))
                     return
             for count in range(budget):
@@ -526,7 +546,7 @@ class _Worker:
         if shedder.is_behind:
             pool.review()
         now, begun, suspended = pool.now(), watch.clock(), None
-        pause_at = begun + _SLICE_SECONDS
+        pause_at = begun + SLICE_SECONDS
         for _ in range(_SLICE):
             if not waiting or begun > pause_at or suspended is not None:
                 break
@@ -550,8 +570,7 @@ class _Worker:
         """Let the port and the other tasks of the node run."""
         pool = self._pool
         pool.release_port()
-        for _ in range(_PAUSE_TURNS):
-            await trio.lowlevel.checkpoint()
+        await pause()
         if not pool.queue.waiting:
             pool.shedder.on_empty(pool.now())
 

@@ -198,6 +198,9 @@ class HandlerTable:
         if method.shape.streams_results:
             handler = attrs.evolve(handler, encode=end_of_results)
         handler = self._with_middleware(handler, middleware)
+        is_direct = handler.invoke is invoke and method.shape is Shape.UNARY and not codec.returns_buffers
+        if method.kind is Kind.ASYNCIO and is_direct:
+            handler = attrs.evolve(handler, in_asyncio=function)
         if codec.returns_buffers and not method.shape.streams_results:
             handler = sending_own_memory(handler)
         elif codec.returns_containers and not method.shape.streams_results:

@@ -118,6 +118,8 @@ class Handler:
         default=attrs.Factory(lambda handler: handler.codec.encode_result, takes_self=True)
     )
     """Turns what it returns into bytes."""
+    in_asyncio: Callable[..., Awaitable[object]] | None = None
+    """The bound method, if an asyncio task can simply call it with the arguments."""
     without_unset: Handler | None = None
     """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
     is_forwarded: bool = False

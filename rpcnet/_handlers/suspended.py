@@ -10,13 +10,13 @@ from typing import Any, cast
 import attrs
 import trio
 
-from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.server_session import HandlerScope, IncomingCall
 from rpcnet.service import Kind, Shape
 
 from .handlers import Handler
 from .loop_watch import LoopWatch
 from .shedding import Shedder
-from .turns import LONG_STEP
+from .turns import LONG_STEP, Turns
 
 _NEARLY_ALL = 0.9
 """A caller's cancellation can arrive just before the deadline; after this share of the time, it counts as a timeout."""
@@ -31,28 +31,30 @@ class Suspended:
     coroutine: Coroutine[Any, Any, object]
     context: contextvars.Context
     trap: object
-    """The value that the handler yielded to Trio."""
+    """The value that the handler yielded to Trio or asyncio."""
     loop_seconds: float = 0.0
     """For how long the handler has occupied the event loop."""
     longest_wait: float = 0.0
+    turns: Turns | None = None
+    """The queue of the asyncio handlers, if the coroutine runs in an asyncio task."""
 
 
 @types.coroutine
 def drive(suspended: Suspended, watch: LoopWatch) -> Generator[Any, Any, object]:
     """Run a suspended coroutine to its end, in its context and inside the current task, starting with its trap."""
     run, clock, limit, trap = suspended.context.run, watch.clock, watch.limit, suspended.trap
-    call, turns, ended = suspended.call, watch.turns, clock()
+    call, turns, ended = suspended.call, suspended.turns or watch.turns, clock()
     driven = cast("Generator[Any, Any, object]", suspended.coroutine)  # `abandoning` looks for this variable by name
     while True:
         try:
             resumed = yield trap
+            if call.number in turns.methods and not (call.scope is not None and call.scope.cancel_called):
+                yield from turns.wait().__await__()
         except BaseException as error:  # noqa: BLE001 - any exception belongs to the handler
             step: Callable[[Any], Any] = driven.throw
             argument: Any = error
         else:
             step, argument = driven.send, resumed
-            if call.number in turns.methods and not (call.scope is not None and call.scope.cancel_called):
-                yield from turns.wait().__await__()
         begun = clock()
         if begun - ended > suspended.longest_wait:  # noqa: PLR1730 - max() takes twice as long
             suspended.longest_wait = begun - ended
@@ -69,7 +71,7 @@ def drive(suspended: Suspended, watch: LoopWatch) -> Generator[Any, Any, object]
                 watch.on_step(suspended.handler.definition.full_name, begun)
 
 
-async def drive_measured(suspended: Suspended, watch: LoopWatch, shedder: Shedder, scope: trio.CancelScope) -> object:
+async def drive_measured(suspended: Suspended, watch: LoopWatch, shedder: Shedder, scope: HandlerScope) -> object:
     """Run a suspended call to its end in its cancel scope, and record what it has cost."""
     call, begun = suspended.call, trio.current_time()
     limit, ahead, first_step = shedder.limits.get(call.number), 0, suspended.loop_seconds
@@ -88,5 +90,6 @@ async def drive_measured(suspended: Suspended, watch: LoopWatch, shedder: Shedde
         if limit is not None:
             limit.running -= 1
             if is_late or not scope.cancel_called:
-                wait = 0.0 if method.kind is Kind.ASYNCIO else suspended.longest_wait  # asyncio hides its waits
+                hides_waits = method.kind is Kind.ASYNCIO and suspended.turns is None  # Trio only waits for its task
+                wait = 0.0 if hides_waits else suspended.longest_wait
                 limit.record(ahead, now - begun, now, work=now - begun - wait, is_late=is_late)

@@ -14,8 +14,15 @@ import trio
 
 LONG_STEP = 0.002
 """Seconds above which a step is long. Reading the port costs little beside that."""
-PAUSE_TURNS = 4
-"""Turns of the scheduler that it takes to read a probe and answer it."""
+SLICE_SECONDS = 0.01
+"""Seconds after which the code that starts handlers pauses."""
+_PAUSE_TURNS = 4
+
+
+async def pause() -> None:
+    """Wait for as many turns of the scheduler as it takes to read a probe and answer it."""
+    for _ in range(_PAUSE_TURNS):
+        await trio.lowlevel.checkpoint()
 
 
 class Turns:
@@ -40,6 +47,5 @@ class Turns:
         with trio.CancelScope(shield=True):  # the handler has a value to receive, or a cancellation of its own
             async with self._lock:
                 if self._needs_pause:
-                    for _ in range(PAUSE_TURNS):
-                        await trio.lowlevel.checkpoint()
+                    await pause()
                     self._needs_pause = False

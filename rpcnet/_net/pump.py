@@ -11,6 +11,7 @@ The rules of this file:
 * Membership datagrams are delivered before QUIC processes its own, so that an ack never waits for a handler.
 * While more datagrams wait than one turn reads, those from unknown sources are limited (``udp/unknown_sources.py``).
   Dropped datagrams do not use up a turn, so that a flood of them does not cost many turns of the scheduler.
+* If Trio is the guest of an asyncio loop, that loop reads, flushes and runs the timer instead (``host_loop.py``).
 * One timer serves all connections; nothing polls.
 * Ctrl-C interrupts the application's code, never the pump: a node's tasks are protected, so that it can say goodbye.
 """
@@ -33,6 +34,7 @@ from rpcnet._net.security.sealing import Sealer
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet._net.udp.unknown_sources import UnknownSourceLimiter
 
+from .host_loop import HostedPort, WatchablePort, host_loop
 from .ports import Address, DatagramPort
 
 DatagramSink = Callable[[bytes, Address, float], None]
@@ -117,7 +119,8 @@ class PortPump:
         self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None
         self._expects_writers = self._is_patient = False
-        self._timer = DeadlineTimer(quic.next_timer, self._on_timer)
+        self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
+        self._hosted: HostedPort | None = None
         self.thread: int = get_ident()
         """The thread of the Trio run that the port belongs to."""
         self._clock = trio.lowlevel.current_clock()  # as trio.current_time(), in a third of the time
@@ -142,13 +145,38 @@ class PortPump:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve the port until cancelled."""
         _keep_freed_memory()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._read_by_default, name="rpcnet port reader")
-            nursery.start_soon(self._flush_on_request, name="rpcnet port flusher")
-            nursery.start_soon(self._timer.run, name="rpcnet port timer")
-            if self._before_start:
-                self._deliver_kept()
-            task_status.started()
+        self._hosted = hosted = self._start_in_host()
+        try:
+            async with trio.open_nursery() as nursery:
+                if hosted is None:
+                    nursery.start_soon(self._read_by_default, name="rpcnet port reader")
+                    nursery.start_soon(self._flush_on_request, name="rpcnet port flusher")
+                else:
+                    self._timer = hosted
+                nursery.start_soon(self._timer.run, name="rpcnet port timer")
+                if self._before_start:
+                    self._deliver_kept()
+                task_status.started()
+        finally:
+            if hosted is not None:
+                hosted.stop()
+
+    def _start_in_host(self) -> HostedPort | None:
+        """Let the asyncio loop around Trio serve the port; return None if there is none, or it cannot."""
+        loop, port = host_loop.get(), self._port
+        if loop is None or not isinstance(port, WatchablePort):
+            return None
+        hosted = HostedPort(
+            loop, port, read=self._read_in_host, flush=self._flush_any, due=self._quic.next_timer, fire=self._on_timer
+        )
+        return hosted if hosted.start() else None
+
+    def _read_in_host(self) -> None:
+        self.busy = True
+        self.read_burst()
+        if self.on_calls is not None:
+            self.on_calls()  # first, so that the handlers run before the flusher
+        self.finish()
 
     async def answer_health_checks(self) -> None:
         """Answer only health checks, until cancelled; the latest QUIC datagrams are kept for :meth:`run`."""
@@ -351,6 +379,12 @@ class PortPump:
         if self._parked_flusher is not None:
             task, self._parked_flusher = self._parked_flusher, None
             reschedule(task)
+        elif self._hosted is not None:
+            self._hosted.flush_soon()
+
+    def _flush_any(self) -> None:
+        if self.has_output:
+            self.flush()
 
     @enable_ki_protection
     async def _flush_on_request(self) -> None:
@@ -363,8 +397,7 @@ class PortPump:
                 self._is_patient = False
                 if self.has_output:  # otherwise, a writer has flushed already
                     await trio.lowlevel.checkpoint()
-            if self.has_output:
-                self.flush()
+            self._flush_any()
 
     def _abort_flusher(self, _: RaiseCancelT) -> Abort:
         self._parked_flusher = None
@@ -373,5 +406,4 @@ class PortPump:
     def _on_timer(self, now: float) -> None:
         self.now = now
         self._quic.on_timer(now)
-        if self.has_output:
-            self.flush()
+        self._flush_any()

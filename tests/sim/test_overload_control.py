@@ -344,37 +344,75 @@ def test_another_node_answers_the_calls_that_a_slow_one_refuses(method: str) -> 
     run(scenario)
 
 
-@needs_trio_asyncio
-@pytest.mark.slow
-def test_asyncio_handlers_are_limited_at_a_pool_but_not_while_they_poll() -> None:
-    @rpcnet.service
-    class Database:
-        def __init__(self) -> None:
-            self.pool = asyncio.Semaphore(4)
+# --- asyncio handlers
 
-        @rpcnet.rpc(asyncio=True)
-        async def query(self, seconds: float) -> None:
-            async with self.pool:
-                await asyncio.sleep(seconds)
 
-        @rpcnet.rpc(asyncio=True)
-        async def poll(self, seconds: float) -> None:
+@rpcnet.service(asyncio=True)
+class AsyncioWork(Work):
+    def __init__(self) -> None:
+        self.pool, self.begun = asyncio.Semaphore(4), 0
+
+    async def wait_and_compute(self, seconds: float) -> None:
+        self.begun += 1
+        await asyncio.sleep(0.01)
+        compute(seconds)
+
+    async def use_pool(self, seconds: float) -> None:
+        self.begun += 1
+        async with self.pool:
             await asyncio.sleep(seconds)
 
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds / 2)
+        await asyncio.sleep(seconds / 2)
+
+    async def next_job(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+
+async def pass_on(_: rpcnet.Call, proceed: rpcnet.Proceed) -> Any:
+    return await proceed()
+
+
+@pytest.fixture(params=["started-directly", "through-middleware"])
+def in_asyncio(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the tests above use asyncio handlers."""
+    original, middleware = serving, [pass_on] if request.param == "through-middleware" else []
+    monkeypatch.setitem(globals(), "Work", AsyncioWork)
+    monkeypatch.setitem(globals(), "serving", lambda cluster, **settings: original(cluster, *middleware, **settings))
+
+
+@needs_trio_asyncio
+@pytest.mark.slow
+@pytest.mark.usefixtures("in_asyncio")
+@pytest.mark.parametrize("method", ["compute", "wait_and_compute", "use_pool"])
+def test_asyncio_handlers_are_protected_in_the_same_way(method: str) -> None:
+    test_at_three_times_its_capacity_a_node_answers_in_time_and_refuses_the_rest_early(method)
+    test_bursts_that_can_be_served_in_time_are_not_refused(method)
+
+
+@needs_trio_asyncio
+@pytest.mark.slow
+@pytest.mark.usefixtures("in_asyncio")
+def test_asyncio_handlers_are_limited_by_their_number_but_not_while_they_poll() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        async with (
-            rpcnet.Server([Database()], security=cluster.security) as server,
-            rpcnet.connect(server.address, security=cluster.security, retry=rpcnet.RetryPolicy(max_attempts=1)) as link,
-        ):
-            stub, queries, polls, begun = link.stub(Database), Outcomes(), Outcomes(), trio.current_time()
-            await queries.offer(stub.query, 0.2, 3 * CAPACITY, 600)
-            assert len(queries.answered) >= 0.85 * CAPACITY * (trio.current_time() - begun)
-            assert queries.late < 0.05 * 600
+        async with serving(cluster) as (_, _, stub):
+            polls = Outcomes()
             for seconds in (0.05, 1.9, 2.1):
-                await polls.offer(stub.poll, seconds, 20, 60)
+                await polls.offer(stub.next_job, seconds, 20, 60)
             assert (len(polls.answered), polls.late) == (120, 60)
 
     run(scenario)
+    test_calls_that_wait_for_max_running_handlers_are_refused_in_time()
+
+
+@needs_trio_asyncio
+@pytest.mark.slow
+@pytest.mark.usefixtures("in_asyncio")
+@pytest.mark.parametrize("in_asyncio", ["started-directly"], indirect=True)
+def test_calls_of_asyncio_handlers_that_compute_wait_in_the_queue_of_the_node() -> None:
+    test_a_burst_that_is_too_large_is_served_as_far_as_time_allows("compute")
+    test_under_lasting_overload_the_answered_calls_hardly_wait("compute")
 
 
 # --- a full thread pool

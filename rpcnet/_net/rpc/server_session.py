@@ -73,6 +73,14 @@ _BACK = (1, 2)
 """The last two bits of a stream's number (RFC 9000, 2.1), if it belongs to a call of the side that was dialled."""
 
 
+class HandlerScope(Protocol):
+    """Cancels a suspended handler, like ``trio.CancelScope``."""
+
+    @property
+    def cancel_called(self) -> bool: ...
+    def cancel(self) -> None: ...
+
+
 class IncomingCall:
     """A peer's call, with the methods that answer it. Belongs to the task that took it from the sink.
 
@@ -90,7 +98,7 @@ class IncomingCall:
     """The bytes that it counts for, if it has its own stream."""
     metadata: bytes = b""
     deadline: float = _NEVER
-    scope: trio.CancelScope | None = None
+    scope: HandlerScope | None = None
     is_cancelled: bool = False
     is_early: bool = False
     """Whether it arrived before the handshake was complete."""

@@ -107,6 +107,8 @@ class UdpPort:
         )
         self._user: SocketUser | None = None
         self._lent_traffic: SocketTraffic | None = None
+        self.on_close: Callable[[], object] = bool
+        """Called before the socket is closed."""
 
     @property
     def local_address(self) -> str:
@@ -155,6 +157,10 @@ class UdpPort:
             return self._local_addresses.receive(_READ_BYTES)
         data, source = self._socket.recvfrom(_READ_BYTES)
         return (data, source) if self._is_ipv4 else (data, from_socket(source))
+
+    def on_woken(self) -> None:
+        """Record that the socket is readable; for a loop that watches it instead of :meth:`wait_readable`."""
+        self._received_when_woken = self._received
 
     def wait_readable(self) -> Coroutine[Any, Any, None]:
         """Wait until :meth:`receive` may return something. A checkpoint.
@@ -234,6 +240,7 @@ class UdpPort:
 
     def close(self) -> None:
         if not self._closed:
+            self.on_close()
             self._count_overflowed()  # for statistics that are read later
             self._closed = True
             if self._user is not None:

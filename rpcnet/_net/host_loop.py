@@ -1,0 +1,147 @@
+"""Serve a port in the callbacks of an asyncio loop, if Trio is its guest.
+
+The rules of this file:
+
+* A guest waits for sockets and timers in a thread. So the loop itself reads the port, flushes and runs the timer of
+  QUIC: a call from asyncio to an asyncio handler then needs neither that thread nor a turn of Trio.
+* A loop that cannot watch a socket, like the default one on Windows, leaves all of this to Trio.
+* An error in a callback is raised in the task of the pump, as it would be without a host.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol, runtime_checkable
+
+import trio
+
+_NEVER = float("inf")
+_RESOLUTION = 0.001
+"""Seconds that loops can tell apart; uvloop does not wait at all for less."""
+
+
+class Handle(Protocol):
+    """A callback that a loop will run."""
+
+    def cancel(self) -> None: ...
+
+
+class HostLoop(Protocol):
+    """The part of an asyncio loop that a port needs."""
+
+    def add_reader(self, descriptor: int, callback: Callable[..., object], /, *args: Any) -> None: ...
+    def remove_reader(self, descriptor: int, /) -> bool: ...
+    def call_soon(self, callback: Callable[..., object], /, *args: Any) -> Handle: ...
+    def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any) -> Handle: ...
+
+
+@runtime_checkable
+class WatchablePort(Protocol):
+    """A port with a socket of the operating system."""
+
+    on_close: Callable[[], object]
+    """Called before the socket is closed."""
+
+    def fileno(self) -> int: ...
+    def on_woken(self) -> None:
+        """Record that the socket has become readable."""
+
+
+host_loop: trio.lowlevel.RunVar[HostLoop | None] = trio.lowlevel.RunVar("rpcnet host loop", None)
+"""The loop whose guest this run of Trio is."""
+
+
+class HostedPort:
+    """The reader, the flusher and the timer of a port, as callbacks of a loop.
+
+    Args:
+        loop: the loop.
+        port: the port.
+        read: reads and delivers a burst.
+        flush: sends what was written, if anything.
+        due: returns when to call ``fire``, in Trio time; None for never.
+        fire: runs the timers that are due, given the time.
+    """
+
+    def __init__(
+        self,
+        loop: HostLoop,
+        port: WatchablePort,
+        *,
+        read: Callable[[], None],
+        flush: Callable[[], None],
+        due: Callable[[], float | None],
+        fire: Callable[[float], None],
+    ) -> None:
+        self._loop, self._port = loop, port
+        self._read, self._flush, self._due, self._fire = read, flush, due, fire
+        self._now = trio.lowlevel.current_clock().current_time
+        self._timer: Handle | None = None
+        self._is_serving = self._will_flush = False
+        self._failed = trio.Event()
+        self._error: Exception | None = None
+        self.at: float = _NEVER
+        """When the timer will fire, in Trio time."""
+
+    def start(self) -> bool:
+        """Start to serve the port; return False if the loop cannot."""
+        try:
+            self._loop.add_reader(self._port.fileno(), self._guarded, self._on_readable)
+        except NotImplementedError:
+            return False
+        self._is_serving, self._port.on_close = True, self.stop
+        self.rearm()
+        self.flush_soon()
+        return True
+
+    def stop(self) -> None:
+        """Stop serving; does nothing the second time."""
+        if self._is_serving:
+            self._is_serving = False
+            self._loop.remove_reader(self._port.fileno())
+            if self._timer is not None:
+                self._timer.cancel()
+
+    async def run(self) -> None:
+        """Wait until cancelled, or raise the error of a callback."""
+        await self._failed.wait()
+        if self._error is not None:
+            raise self._error
+
+    def flush_soon(self) -> None:
+        """Flush after the callbacks and tasks that are ready now."""
+        if self._is_serving and not self._will_flush:
+            self._will_flush = True
+            self._loop.call_soon(self._guarded, self._on_flush)
+
+    def rearm(self) -> None:
+        """Read the due time again, and move the timer if that is earlier."""
+        at = self._due()
+        if at is not None and at < self.at - _RESOLUTION / 2 and self._is_serving:
+            if self._timer is not None:
+                self._timer.cancel()
+            self.at, delay = at, at - self._now()
+            delay = max(delay, _RESOLUTION) if delay > 0 else 0
+            self._timer = self._loop.call_later(delay, self._guarded, self._on_timer)
+
+    def _guarded(self, callback: Callable[[], None]) -> None:
+        if self._is_serving:
+            try:
+                callback()
+            except Exception as error:  # noqa: BLE001 - raised by run()
+                self.stop()
+                self._error = error
+                self._failed.set()
+
+    def _on_readable(self) -> None:
+        self._port.on_woken()
+        self._read()
+
+    def _on_flush(self) -> None:
+        self._will_flush = False
+        self._flush()
+
+    def _on_timer(self) -> None:
+        self.at, self._timer = _NEVER, None
+        self._fire(self._now())
+        self.rearm()
