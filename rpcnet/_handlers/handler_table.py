@@ -16,6 +16,7 @@ from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
 from rpcnet._core.contracts.contracts import contract_of
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.batched import batching_of
 from rpcnet._services.binding import by_position
@@ -39,6 +40,7 @@ from .batcher import Batcher, check_limits_for_batches
 from .handlers import (
     Handler,
     Host,
+    Invoke,
     RunLimit,
     direct,
     encoding_bulky_results,
@@ -127,7 +129,7 @@ class HandlerTable:
         """
         self._check_name(definition)
         methods: list[MethodEntry] = []
-        codecs = contract_of(definition).codecs(self._config.max_depth, self._config.max_message_bytes)
+        codecs = contract_of(definition).codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
             methods.append(MethodEntry(name, len(self._handlers), method.idempotent, method.shape, hashes[name]))
             handler = makers[name](codecs[name], self._with_middleware)
@@ -155,7 +157,7 @@ class HandlerTable:
             self._asyncio_loop(definition.name)
         methods: list[MethodEntry] = []
         contract = contract_of(definition)
-        codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes)
+        codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
             methods.append(
                 MethodEntry(name, len(self._handlers), method.idempotent, method.shape, contract.hashes[name])
@@ -180,6 +182,7 @@ class HandlerTable:
         function = implementation_of(service, method)
         plain: Callable[..., Any] | None = None
         window = self._config.stream_window_bytes
+        invoke: Invoke
         if (batcher := self._batcher(service, method)) is not None:
             method, invoke = attrs.evolve(method, kind=Kind.ASYNC), batcher.invoke  # its calls wait in Trio
         elif method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
