@@ -8,6 +8,8 @@ The rules of this file:
 * A nursery may have any number of waiting children, which may share a huge array. So it copies within a budget.
 * Arguments beyond the budget, and those that cannot be copied, are not: the call fails if they have changed when it
   starts.
+* Bulky arguments are left to a thread wherever the application waits for it: in ``scatter`` and ``nursery.start``.
+  ``start_soon`` cannot wait, and the application may change any part of its arguments next, so it converts them itself.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ from typing import Any, TypeAlias, cast
 
 import attrs
 
+from rpcnet._core.bulky import Bulky
+from rpcnet._core.contracts.copies import OuterCopy
 from rpcnet._core.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
@@ -59,6 +63,15 @@ def snapshot(
     return partial(_if_unchanged, remote, arguments, _checksum(_encode(remote, arguments)))
 
 
+def has_bulky_arguments(remote: RemoteMethod, arguments: Arguments) -> bool:
+    """Return whether arguments have too many objects to be copied in the event loop."""
+    try:
+        _encode(remote, arguments, may_block=False)
+    except Exception as error:  # noqa: BLE001 - the call reports other errors, and middleware sees them
+        return isinstance(error, Bulky)
+    return False
+
+
 def _copy(value: object) -> object:
     if type(value) is memoryview and value.itemsize == 1:
         return memoryview(value.tobytes())
@@ -81,18 +94,29 @@ class ArgumentCopies:
     def __init__(self) -> None:
         self._size = 0
 
-    def capture(self, remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object]) -> CapturedCall:
+    def capture(self, remote: RemoteMethod, arguments: Arguments, *, caller_waits: bool = False) -> CapturedCall:
         """Check arguments, and return a call with them as they are now. Pass it to :meth:`run`.
+
+        Args:
+            remote: the method.
+            arguments: the positional and keyword arguments.
+            caller_waits: whether the application waits until the call has started. Bulky arguments are then treated
+                as in an ordinary call: only their outer parts are copied now, and the call checks them in a thread.
 
         Raises:
             InvalidArgument: they do not fit the annotations of the method.
             ResourceExhausted: they are too large to send.
         """
-        body = _encode(remote, (args, kwargs))
+        try:
+            body = _encode(remote, arguments, may_block=not caller_waits)
+        except Bulky:
+            args, kwargs = OuterCopy().of(arguments)
+            return CapturedCall(partial(remote.call, *args, **kwargs))
+        args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
             return CapturedCall(partial(remote.call, *args, **kwargs))
         if self._size + len(body) > MAX_COPIED_BYTES:
-            unchanged = partial(_if_unchanged, remote, (args, kwargs), _checksum(body))
+            unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))
             return CapturedCall(partial(call_with, remote.call, unchanged))
         self._size += len(body)
         if not remote.has_layers:
@@ -123,9 +147,9 @@ def _if_unchanged(remote: RemoteMethod, arguments: Arguments, checksum: int) -> 
     return arguments
 
 
-def _encode(remote: RemoteMethod, arguments: Arguments) -> bytes:
+def _encode(remote: RemoteMethod, arguments: Arguments, *, may_block: bool = True) -> bytes:
     args, kwargs, _ = remote.target.codec.split_requests(*arguments)
-    return remote.target.codec.encode_arguments(args, kwargs)
+    return remote.target.codec.encode_arguments(args, kwargs, may_block)
 
 
 def _checksum(body: bytes | Parts) -> int:

@@ -231,7 +231,7 @@ class ClusterNursery:
         remote = self._remote(method)
         if remote.target.shape.streams_results:
             raise ConfigError(f"{remote.name} returns a stream: use `await nursery.start(...)`, or enter it yourself")
-        call = self._copies.capture(remote, args, kwargs)
+        call = self._copies.capture(remote, (args, kwargs))
         task: RemoteTask[Any] = RemoteTask(remote.name)
         self._nursery.start_soon(self._copies.run, task._run, call, self._settings, name=remote.name)  # noqa: SLF001 - one component
         return task
@@ -275,7 +275,7 @@ class ClusterNursery:
             raise ConfigError(
                 f"{remote.name} cannot report that it has started: only an async generator can, by yielding a value"
             )
-        call = self._copies.capture(remote, args, kwargs)
+        call = self._copies.capture(remote, (args, kwargs), caller_waits=True)
         starting = StartingChild(remote.name)
         self._nursery.start_soon(self._copies.run, starting.run, call, self._settings, name=remote.name)
         return await starting.wait()

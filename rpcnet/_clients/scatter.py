@@ -47,7 +47,7 @@ from rpcnet.errors import RpcNetError
 from rpcnet.selectors import Selector
 
 from .attempt import Attempt
-from .captured import Arguments, call_with, detached, snapshot
+from .captured import Arguments, call_with, detached, has_bulky_arguments, snapshot
 from .nursery import check_concurrency
 from .remote_methods import RemoteMethod, remote_method
 from .stubs import MADE_OF, caller_of
@@ -216,12 +216,14 @@ class ManyCalls:
 
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
         """Return the slot of an item, with what its call needs; raise ``Bulky`` if that needs a thread."""
-        slot = Slot(item)
+        slot, needs_copy = Slot(item), self._has_layers and self._items_may_change
+        if needs_copy and not may_block and has_bulky_arguments(self.remote, ((*self._args, item), self._kwargs)):
+            raise Bulky
         try:
             if not self._has_layers:
                 body = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block)
                 slot.request = detached(body) if self._items_may_change else body
-            elif self._items_may_change:
+            elif needs_copy:
                 slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))
         except Bulky:
             raise

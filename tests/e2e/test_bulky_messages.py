@@ -96,6 +96,10 @@ class Tables:
         yield Table([], TABLE.stamp)
 
     @rpcnet.rpc
+    async def serve(self, table: Table) -> AsyncIterator[int]:
+        yield len(table.numbers)
+
+    @rpcnet.rpc
     async def anything(self, value: Any) -> Any:
         return value
 
@@ -149,6 +153,44 @@ async def test_the_event_loop_converts_no_bulky_value(call: Any, watch: Watch) -
     async with connected(Tables()) as connection:
         assert await call(connection.stub(Tables)) == TABLE
     assert len(watch.threads) >= 4
+    assert threading.get_ident() not in watch.threads
+
+
+async def test_scatter_copies_a_bulky_item_for_middleware_in_a_thread(watch: Watch) -> None:
+    async def after_the_change(_: rpcnet.ClientCall, proceed: Any) -> object:
+        await changed.wait()
+        return await proceed()
+
+    async def items() -> AsyncIterator[Table]:
+        table = Table(NUMBERS.copy(), TABLE.stamp)
+        yield table
+        await empty(table)
+        changed.set()
+
+    changed = trio.Event()
+    with trio.fail_after(PATIENCE):
+        async with (
+            rpcnet.Server([Tables()], bind="127.0.0.1:0") as server,
+            rpcnet.connect(server.address, middleware=[after_the_change]) as connection,
+            rpcnet.scatter(connection.stub(Tables).swap, items()) as tables,
+        ):
+            assert [table async for table in tables] == [TABLE]
+    assert threading.get_ident() not in watch.threads
+
+
+async def test_start_converts_bulky_arguments_in_a_thread_and_sends_them_as_they_were(watch: Watch) -> None:
+    table = Table(NUMBERS.copy(), TABLE.stamp)
+    with trio.fail_after(PATIENCE):
+        async with (
+            rpcnet.Node("only", bind="127.0.0.1:0", services=[Tables()]) as node,
+            node.open_nursery() as nursery,
+            trio.open_nursery() as others,
+        ):
+            others.start_soon(empty, table)
+            assert await nursery.start(Tables.serve, table) == len(NUMBERS)
+            with pytest.raises(rpcnet.InvalidArgument, match=r"table\.marks"):
+                await nursery.start(Tables.serve, Table(NUMBERS, TABLE.stamp, ["text"]))  # type: ignore[list-item]
+    assert watch.threads
     assert threading.get_ident() not in watch.threads
 
 
