@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 /// BBR's own constants: it uses the highest rate of ten round trips, and keeps twice their bytes in flight.
 const SAMPLES: usize = 10;
-const MOST_GAIN: f64 = 2.0;
+const MAX_GAIN: f64 = 2.0;
 /// Enough to find out whether the path has become faster.
-const LEAST_GAIN: f64 = 1.2;
+const MIN_GAIN: f64 = 1.2;
 /// A round trip that loses more than this share lowers the gain by a factor; any other raises it by a step.
 const HEAVY_LOSS: f64 = 0.05;
 const GAIN_FACTOR: f64 = 0.8;
 const GAIN_STEP: f64 = 0.01;
 /// On shorter paths, the event loops at both ends take longer than the network.
-const LEAST_ROUND: Duration = Duration::from_millis(5);
+const MIN_ROUND: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
 pub struct Delivery {
@@ -37,7 +37,7 @@ impl Delivery {
             began: now,
             bytes: 0,
             lost_bytes: 0,
-            gain: MOST_GAIN,
+            gain: MAX_GAIN,
             is_app_limited: false,
             max_window: 0,
         }
@@ -49,7 +49,7 @@ impl Delivery {
     }
 
     pub fn on_ack(&mut self, now: Instant, bytes: u64, is_app_limited: bool, min_rtt: Duration) {
-        let (round, elapsed) = (min_rtt.max(LEAST_ROUND), now - self.began);
+        let (round, elapsed) = (min_rtt.max(MIN_ROUND), now - self.began);
         if elapsed >= round {
             let rate = self.bytes as f64 / elapsed.as_secs_f64();
             if !self.is_app_limited || rate > self.highest() {
@@ -57,9 +57,9 @@ impl Delivery {
                 self.rates[0] = rate;
             }
             self.gain = if self.lost_bytes as f64 > HEAVY_LOSS * (self.bytes + self.lost_bytes) as f64 {
-                (self.gain * GAIN_FACTOR).max(LEAST_GAIN)
+                (self.gain * GAIN_FACTOR).max(MIN_GAIN)
             } else {
-                (self.gain + GAIN_STEP).min(MOST_GAIN)
+                (self.gain + GAIN_STEP).min(MAX_GAIN)
             };
             self.max_window = (self.gain * self.highest() * round.as_secs_f64()) as u64;
             (self.began, self.bytes, self.lost_bytes, self.is_app_limited) = (now, 0, 0, false);

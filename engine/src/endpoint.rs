@@ -1,7 +1,7 @@
 //! All connections of one UDP port: finds the connection of each datagram, and opens new ones.
 
 #[cfg(target_os = "linux")]
-mod socket_input;
+pub mod socket_input;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -20,16 +20,17 @@ use ring::{hkdf, hmac};
 
 #[cfg(target_os = "linux")]
 use self::socket_input::SocketInput;
+use crate::allowance::Allowance;
 use crate::clock::Clock;
-use crate::connection::{caught, engine_error, Link};
-use crate::ids::Ids;
+use crate::ids::IdGenerator;
+use crate::link::{Link, Source};
+use crate::panics::{catch_panic, Panic};
+use crate::signatures::{PythonKey, PythonVerifier};
 #[cfg(target_os = "linux")]
-use crate::socket::{Local, Socket, Traffic};
+use crate::socket::{LocalAddress, Socket, Traffic};
 use crate::tls::{Handshake, Ticket, Tls};
 use crate::transport::{Settings, Transport, SAFE_BYTES};
 
-/// Streams that a peer may open per direction before it is verified.
-pub const FIRST_STREAMS: u32 = 128;
 const MAX_UDP_PAYLOAD: u16 = 65527;
 /// Hosts whose datagram size is remembered.
 const MAX_SIZES: usize = 4096;
@@ -46,7 +47,7 @@ pub struct Endpoint {
     quic: quinn_proto::Endpoint,
     pub clock: Clock,
     pub tls: Tls,
-    ids: Ids,
+    ids: IdGenerator,
     token_key: Arc<hkdf::Prk>,
     pub links: HashMap<LinkId, Link>,
     by_handle: HashMap<ConnectionHandle, LinkId>,
@@ -59,7 +60,7 @@ pub struct Endpoint {
     pub socket: Option<Socket>,
 }
 
-/// The first packet of a connection that another node opens, until Python has decided about it.
+/// The first packet of a connection that another node opens, until Python accepts or rejects it.
 #[pyclass(frozen)]
 pub struct Incoming {
     quic: Mutex<Option<quinn_proto::Incoming>>,
@@ -74,8 +75,38 @@ pub struct Incoming {
 impl Incoming {
     fn take(&self) -> PyResult<quinn_proto::Incoming> {
         let taken = self.quic.lock().unwrap_or_else(PoisonError::into_inner).take();
-        taken.ok_or_else(|| PyRuntimeError::new_err("this connection was already decided about"))
+        taken.ok_or_else(|| PyRuntimeError::new_err("this connection was already accepted or rejected"))
     }
+}
+
+/// A datagram that was dropped because its sender is not verified and has used up its allowance.
+#[pyclass(frozen)]
+pub struct OverAllowance;
+
+/// What became of a datagram. Python gets the content of the variant.
+#[derive(IntoPyObject)]
+enum Received<'py> {
+    Delivered(LinkId),
+    OverAllowance(OverAllowance),
+    NewConnection(Bound<'py, Incoming>),
+    /// The datagram has no connection; this is the answer to it.
+    Response(Bound<'py, PyBytes>),
+}
+
+/// The result of accepting a connection. Python gets the content of the variant.
+#[derive(IntoPyObject)]
+enum Accepted<'py> {
+    Connection(LinkId),
+    /// The first packet is invalid; this is the answer to it.
+    Response(Bound<'py, PyBytes>),
+}
+
+/// What became of a datagram that quinn has assigned to a connection.
+enum Routed {
+    Delivered(LinkId),
+    OverAllowance,
+    /// The connection has been released.
+    Gone,
 }
 
 fn socket_address(source: &Bound<'_, PyTuple>) -> PyResult<SocketAddr> {
@@ -101,7 +132,7 @@ fn scope_number(scope: &str) -> u32 {
 }
 
 #[pymethods]
-#[allow(clippy::too_many_arguments)] // Python names what it passes
+#[allow(clippy::too_many_arguments)] // these are Python signatures
 impl Endpoint {
     /// `reset_key` outlives the process, unlike `seed`. `is_signed` checks the signatures that the engine cannot.
     #[new]
@@ -115,9 +146,14 @@ impl Endpoint {
         is_signed: Py<PyAny>,
     ) -> PyResult<Self> {
         let clock = Clock::new(now, wall_now);
-        let tls = Tls::new(clock.dates.clone(), max_sessions, ticket_lifetime, is_signed);
+        let tls = Tls::new(
+            clock.unix_clock.clone(),
+            max_sessions,
+            ticket_lifetime,
+            Arc::new(PythonVerifier(is_signed)),
+        );
         let reset_key = hmac::Key::new(hmac::HMAC_SHA256, reset_key);
-        let ids = Ids::new(seed, reset_key.clone());
+        let ids = IdGenerator::new(seed, reset_key.clone());
         let key = |label: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, seed), label);
         let mut config = EndpointConfig::new(Arc::new(reset_key));
         let issued = ids.clone();
@@ -157,19 +193,21 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// Show another certificate on new connections.
+    /// Use another certificate on new connections.
     ///
     /// The chain is DER, the key PKCS #8. `sign` is called instead if it is an RSA key that the engine cannot use.
     fn set_credentials(&self, chain: Vec<Vec<u8>>, key: Vec<u8>, sign: Py<PyAny>) -> PyResult<()> {
-        self.tls.set_credentials(chain, key, sign).map_err(value_error)
+        self.tls
+            .set_credentials(chain, key, Arc::new(PythonKey(Arc::new(sign))))
+            .map_err(value_error)
     }
 
-    /// Forget this side's half of all tickets that it gave away.
+    /// Invalidate all tickets that this side has issued.
     fn clear_sessions(&self) {
         self.tls.sessions.clear();
     }
 
-    /// The number of such halves.
+    /// The number of issued tickets that are still stored.
     #[getter]
     fn session_count(&self) -> usize {
         self.tls.sessions.count()
@@ -196,10 +234,10 @@ impl Endpoint {
             .transport_config(transport.config())
             .initial_dst_cid_provider(Arc::new(move || ids.random()));
         let now = self.clock.set(now);
-        self.clock.dates.set_wall(wall_now);
-        let connect = || caught(|| self.quic.connect(now, config, remote, &remote.ip().to_string()));
+        self.clock.unix_clock.set_wall(wall_now);
+        let connect = || catch_panic(|| self.quic.connect(now, config, remote, &remote.ip().to_string()));
         let (connected, ids) = self.ids.issued_by(connect);
-        let (handle, quic) = connected.map_err(|text| engine_error(&text))?.map_err(value_error)?;
+        let (handle, quic) = connected?.map_err(value_error)?;
         let link = Link::new(handle, quic, address.unbind(), handshake, transport, now);
         Ok(self.add(link.dialled(settings.max_datagram_bytes), ids))
     }
@@ -222,7 +260,7 @@ impl Endpoint {
 
     /// Read datagrams from the socket, and process those of open connections. Raises OSError as sockets do.
     #[cfg(target_os = "linux")]
-    fn read_socket<'py>(&mut self, py: Python<'py>, now: f64) -> PyResult<SocketInput<'py>> {
+    fn read_socket(&mut self, py: Python<'_>, now: f64) -> PyResult<SocketInput> {
         let now = self.clock.set(now);
         let mut socket = self.socket.take().ok_or_else(|| value_error("there is no socket"))?;
         let input = self.read_all(py, now, &mut socket);
@@ -230,31 +268,33 @@ impl Endpoint {
         input
     }
 
-    /// Process a datagram.
-    ///
-    /// Returns the number of its connection; or an `Incoming`; or the answer to a datagram without a connection; or
-    /// None if nothing is to be done. The connection's number is inverted if the datagram exceeded its share of bytes.
+    /// Process a datagram; return None if there is nothing more to do.
     fn receive<'py>(
         &mut self,
         py: Python<'py>,
         data: &[u8],
         source: Bound<'py, PyTuple>,
         now: f64,
-    ) -> PyResult<Option<Bound<'py, PyAny>>> {
+    ) -> PyResult<Option<Received<'py>>> {
         let now = self.clock.set(now);
         let remote = socket_address(&source)?;
         let handled = self.handle(now, remote, data.into());
-        Ok(match handled.map_err(|text| engine_error(&text))? {
-            Some(DatagramEvent::ConnectionEvent(handle, event)) => {
-                let Some((id, has_taken)) = self.deliver(handle, event, data) else {
-                    return Ok(None);
-                };
-                if !has_taken {
-                    return Ok(Some((!(id as i64)).into_pyobject(py)?.into_any()));
+        Ok(match handled? {
+            Some(DatagramEvent::ConnectionEvent(handle, event)) => match self.deliver(handle, event, data) {
+                Routed::Delivered(id) => {
+                    self.after_input(
+                        id,
+                        now,
+                        Some(Source {
+                            remote,
+                            address: &source,
+                        }),
+                    );
+                    Some(Received::Delivered(id))
                 }
-                self.note_input(id, now, Some((remote, &source)));
-                Some(id.into_pyobject(py)?.into_any())
-            }
+                Routed::OverAllowance => Some(Received::OverAllowance(OverAllowance)),
+                Routed::Gone => None,
+            },
             Some(DatagramEvent::NewConnection(incoming)) => {
                 let incoming = Incoming {
                     is_proved: incoming.remote_address_validated(),
@@ -263,14 +303,16 @@ impl Endpoint {
                     bytes: data.len(),
                     quic: Mutex::new(Some(incoming)),
                 };
-                Some(Bound::new(py, incoming)?.into_any())
+                Some(Received::NewConnection(Bound::new(py, incoming)?))
             }
-            Some(DatagramEvent::Response(answer)) => Some(PyBytes::new(py, &self.output[..answer.size]).into_any()),
+            Some(DatagramEvent::Response(answer)) => {
+                Some(Received::Response(PyBytes::new(py, &self.output[..answer.size])))
+            }
             None => None,
         })
     }
 
-    /// Accept a connection and return its number; or the answer to a first packet that is invalid, if it gets one.
+    /// Accept a connection; return None if its first packet is invalid and gets no answer.
     ///
     /// `allowance` is the number of bytes that it may receive until `lift_allowance` is called.
     fn accept<'py>(
@@ -279,43 +321,44 @@ impl Endpoint {
         incoming: &Incoming,
         mut settings: Settings,
         allowance: usize,
-        gives_tickets: bool,
-        takes_early: bool,
+        issues_tickets: bool,
+        accepts_early_data: bool,
         wall_now: f64,
-    ) -> PyResult<Option<Bound<'py, PyAny>>> {
-        self.clock.dates.set_wall(wall_now);
+    ) -> PyResult<Option<Accepted<'py>>> {
+        self.clock.unix_clock.set_wall(wall_now);
         let quic = incoming.take()?;
         let remote = quic.remote_address();
         self.recall_size(remote.ip(), &mut settings);
         let transport = Transport::new(&settings)?;
-        let (config, handshake) = self.server_config(&transport, gives_tickets, takes_early)?;
+        let (config, handshake) = self.server_config(&transport, issues_tickets, accepts_early_data)?;
         let now = self.clock.now();
         self.output.clear();
         let Self {
             quic: endpoint, output, ..
         } = self;
-        let accept = || caught(|| endpoint.accept(quic, now, output, Some(config)).map_err(Box::new));
+        let accept = || catch_panic(|| endpoint.accept(quic, now, output, Some(config)).map_err(Box::new));
         let (accepted, ids) = self.ids.issued_by(accept);
-        let (handle, quic) = match accepted.map_err(|text| engine_error(&text))? {
+        let (handle, quic) = match accepted? {
             Ok(accepted) => accepted,
             Err(error) => {
                 let answer = error
                     .response
                     .map(|answer| PyBytes::new(py, &self.output[..answer.size]));
-                return Ok(answer.map(Bound::into_any));
+                return Ok(answer.map(Accepted::Response));
             }
         };
         let source = incoming.source.clone_ref(py);
         let mut link = Link::new(handle, quic, source, handshake, transport, now);
-        link.allow(allowance, incoming.bytes);
-        link.heard(now, Some((remote, incoming.source.bind(py))));
+        link.allowance = Some(Allowance::new(allowance, incoming.bytes));
+        let address = incoming.source.bind(py);
+        link.after_input(now, Some(Source { remote, address }));
         #[cfg(target_os = "linux")]
-        if let Ok(info) = incoming.source.bind(py).getattr("packet_info") {
-            link.local = Local::from_info(info.extract()?);
+        if let Ok(info) = address.getattr("packet_info") {
+            link.local = LocalAddress::from_info(info.extract()?);
         }
         let id = self.add(link, ids);
         self.route(id, incoming.first_id.clone());
-        Ok(Some(id.into_pyobject(py)?.into_any()))
+        Ok(Some(Accepted::Connection(id)))
     }
 
     /// Return a packet that asks the client for a token.
@@ -326,21 +369,21 @@ impl Endpoint {
             let answer = self.quic.retry(quic, &mut self.output);
             answer.map_err(|error| self.quic.ignore(error.into_incoming())).ok()
         };
-        let (answer, _) = self.ids.issued_by(|| caught(retry)); // the id in the packet belongs to no connection
-        let answer = answer.map_err(|text| engine_error(&text))?;
-        Ok(answer.map(|answer| PyBytes::new(py, &self.output[..answer.size])))
+        let (answer, _) = self.ids.issued_by(|| catch_panic(retry)); // the id in the packet belongs to no connection
+        Ok(answer?.map(|answer| PyBytes::new(py, &self.output[..answer.size])))
     }
 
     /// Forget a connection that was not accepted.
     fn ignore(&mut self, incoming: &Incoming) -> PyResult<()> {
         let quic = incoming.take()?;
-        caught(|| self.quic.ignore(quic)).map_err(|text| engine_error(&text))
+        Ok(catch_panic(|| self.quic.ignore(quic))?)
     }
 
     /// Return the number of the connection that a datagram is addressed to, unless the connection would refuse it.
     fn find(&self, connection_id: &[u8], data: &[u8]) -> Option<LinkId> {
         let id = self.by_id.get(connection_id)?;
-        self.links.get(id)?.has_room(data).then_some(*id)
+        let allowance = self.links.get(id)?.allowance.as_ref();
+        allowance.is_none_or(|allowance| allowance.permits(data)).then_some(*id)
     }
 }
 
@@ -352,35 +395,39 @@ fn first_id(data: &[u8]) -> Vec<u8> {
 
 impl Endpoint {
     /// Let quinn find out what a datagram is; an answer to it is in `output`.
-    fn handle(&mut self, now: Instant, remote: SocketAddr, data: BytesMut) -> Result<Option<DatagramEvent>, String> {
+    fn handle(&mut self, now: Instant, remote: SocketAddr, data: BytesMut) -> Result<Option<DatagramEvent>, Panic> {
         self.output.clear();
         let Self { quic, output, .. } = self;
-        let event = caught(|| quic.handle(now, remote, None, None, data, output));
+        let event = catch_panic(|| quic.handle(now, remote, None, None, data, output));
         if matches!(event, Ok(Some(DatagramEvent::Response(_)))) {
             self.ids.forget_issued(); // an answer may contain an id that belongs to no connection
         }
         event
     }
 
-    /// Pass a datagram to its connection. Return the number, and whether the connection could take it.
-    fn deliver(&mut self, handle: ConnectionHandle, event: ConnectionEvent, data: &[u8]) -> Option<(LinkId, bool)> {
-        let id = *self.by_handle.get(&handle)?;
-        let link = self.links.get_mut(&id)?;
-        let has_taken = link.take_allowance(data);
-        if has_taken {
-            link.count_input(data.len());
-            // A stateless reset that follows the peer's close would replace its reason.
-            if !link.quic.is_closed() {
-                link.guarded(|link| link.quic.handle_event(event));
-            }
+    /// Pass a datagram to its connection.
+    fn deliver(&mut self, handle: ConnectionHandle, event: ConnectionEvent, data: &[u8]) -> Routed {
+        let Some(&id) = self.by_handle.get(&handle) else {
+            return Routed::Gone;
+        };
+        let Some(link) = self.links.get_mut(&id) else {
+            return Routed::Gone;
+        };
+        if link.allowance.as_mut().is_some_and(|allowance| !allowance.take(data)) {
+            return Routed::OverAllowance;
         }
-        Some((id, has_taken))
+        link.activity.on_datagram(data.len());
+        // A stateless reset that follows the peer's close would replace its reason.
+        if !link.quic.is_closed() {
+            link.guarded(|link| link.quic.handle_event(event));
+        }
+        Routed::Delivered(id)
     }
 
-    /// Note what datagrams have changed.
-    fn note_input(&mut self, id: LinkId, now: Instant, source: Option<(SocketAddr, &Bound<'_, PyTuple>)>) {
+    /// Record what the delivered datagrams have changed.
+    fn after_input(&mut self, id: LinkId, now: Instant, source: Option<Source<'_, '_>>) {
         if let Some(link) = self.links.get_mut(&id) {
-            link.heard(now, source);
+            link.after_input(now, source);
         }
         self.exchange_events(id);
     }
@@ -388,15 +435,18 @@ impl Endpoint {
     fn server_config(
         &self,
         transport: &Transport,
-        gives_tickets: bool,
-        takes_early: bool,
+        issues_tickets: bool,
+        accepts_early_data: bool,
     ) -> PyResult<(Arc<ServerConfig>, Handshake)> {
-        let (tls, handshake) = self.tls.server(gives_tickets, takes_early).map_err(value_error)?;
+        let (tls, handshake) = self
+            .tls
+            .server(issues_tickets, accepts_early_data)
+            .map_err(value_error)?;
         let tls = QuicServerConfig::try_from(tls).map_err(value_error)?;
         let mut config = ServerConfig::new(Arc::new(tls), self.token_key.clone());
         config
             .transport_config(transport.config())
-            .time_source(self.clock.dates.clone());
+            .time_source(self.clock.unix_clock.clone());
         Ok((Arc::new(config), handshake))
     }
 
@@ -420,7 +470,7 @@ impl Endpoint {
         link.guarded(|link| {
             while let Some(event) = link.quic.poll_endpoint_events() {
                 if event.is_drained() {
-                    continue; // `release` says so
+                    continue; // `release` reports this
                 }
                 let (answer, issued) = self.ids.issued_by(|| endpoint.handle_event(link.handle, event));
                 ids.extend(issued);
@@ -457,8 +507,8 @@ impl Endpoint {
     /// Start with datagrams as large as those of the last connection, instead of searching for their size again.
     fn recall_size(&self, host: IpAddr, settings: &mut Settings) {
         if let Some(&size) = self.sizes.get(&host) {
-            let least = settings.max_datagram_bytes;
-            settings.max_datagram_bytes = size.clamp(least, settings.max_probe_bytes.max(least));
+            let min = settings.max_datagram_bytes;
+            settings.max_datagram_bytes = size.clamp(min, settings.max_probe_bytes.max(min));
         }
     }
 
@@ -483,7 +533,7 @@ impl Endpoint {
             for one in &link.ids {
                 self.unroute(id, one);
             }
-            let _ = caught(|| self.quic.handle_event(link.handle, EndpointEvent::drained()));
+            let _ = catch_panic(|| self.quic.handle_event(link.handle, EndpointEvent::drained()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Connection ids: derived from a seed, and logged so that the endpoint knows whose they are.
+//! Connection ids: derived from a seed, and recorded so that the endpoint knows their connections.
 //!
 //! An id ends with a tag, by which a later process at the same address recognizes it and answers with a stateless reset.
 //! `rpcnet/_net/quic/resets.py` describes the format, which is the same with both engines.
@@ -10,13 +10,13 @@ use std::time::Duration;
 use quinn_proto::{ConnectionId, ConnectionIdGenerator, InvalidCid};
 use ring::hmac;
 
-/// Bytes in an id of this side; the same with every engine.
+/// The length of a local id, in both engines.
 pub const ID_BYTES: usize = 8;
 const RANDOM_BYTES: usize = 6;
 
 /// A source of ids, shared with quinn.
 #[derive(Clone)]
-pub struct Ids(Arc<Mutex<Inner>>);
+pub struct IdGenerator(Arc<Mutex<Inner>>);
 
 struct Inner {
     key: hmac::Key,
@@ -25,7 +25,7 @@ struct Inner {
     issued: Vec<ConnectionId>,
 }
 
-impl Ids {
+impl IdGenerator {
     pub fn new(seed: &[u8], reset_key: hmac::Key) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, seed);
         Self(Arc::new(Mutex::new(Inner {
@@ -70,7 +70,7 @@ impl Inner {
     }
 }
 
-impl ConnectionIdGenerator for Ids {
+impl ConnectionIdGenerator for IdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut inner = self.lock();
         let id = inner.next();
@@ -89,5 +89,46 @@ impl ConnectionIdGenerator for Ids {
 
     fn cid_lifetime(&self) -> Option<Duration> {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn generator(seed: &[u8], reset_key: &[u8]) -> IdGenerator {
+        IdGenerator::new(seed, hmac::Key::new(hmac::HMAC_SHA256, reset_key))
+    }
+
+    #[test]
+    fn the_seed_decides_the_ids() {
+        let first_two = |seed| {
+            let mut ids = generator(seed, b"key");
+            [ids.generate_cid(), ids.generate_cid()]
+        };
+        let [first, second] = first_two(b"a");
+        assert_ne!(first, second);
+        assert_eq!(first_two(b"a"), [first, second]);
+        assert_ne!(first_two(b"b")[0], first);
+    }
+
+    #[test]
+    fn a_later_process_recognizes_an_id_only_with_the_same_reset_key() {
+        let id = generator(b"a", b"key").generate_cid();
+        assert!(generator(b"b", b"key").validate(&id).is_ok());
+        assert!(generator(b"a", b"other").validate(&id).is_err());
+        assert!(generator(b"a", b"key").validate(&ConnectionId::new(&id[..3])).is_err());
+    }
+
+    #[test]
+    fn only_the_ids_issued_during_a_call_belong_to_it() {
+        let ids = generator(b"a", b"key");
+        let mut of_quinn = ids.clone();
+        of_quinn.generate_cid();
+        let (id, issued) = ids.issued_by(|| {
+            ids.random();
+            of_quinn.generate_cid()
+        });
+        assert_eq!(issued, [id]);
     }
 }

@@ -7,9 +7,9 @@
 use std::time::{Duration, Instant};
 
 /// The threshold of a path that keeps the order, in round-trip times; that of RACK.
-pub const LEAST_THRESHOLD: f32 = 1.25;
+pub const MIN_THRESHOLD: f32 = 1.25;
 /// The highest threshold, which bounds how late real congestion is noticed.
-const MOST_THRESHOLD: f32 = 4.0;
+const MAX_THRESHOLD: f32 = 4.0;
 /// The ratio of the threshold to the delay of the latest packet.
 const HEADROOM: f32 = 1.4;
 /// A rise by this factor means that packets were probably declared lost too early.
@@ -38,7 +38,7 @@ struct Delays {
 impl Reordering {
     pub fn new(now: Instant) -> Self {
         Self {
-            threshold: LEAST_THRESHOLD,
+            threshold: MIN_THRESHOLD,
             needed_at: now,
             latest_sent: now,
             largest_acked: None,
@@ -68,13 +68,13 @@ impl Reordering {
         let has_advanced = largest_acked != self.largest_acked;
         self.largest_acked = largest_acked;
         let delay = if has_advanced { frame.overtaken } else { frame.all };
-        let needed = (delay * HEADROOM).min(MOST_THRESHOLD);
+        let needed = (delay * HEADROOM).min(MAX_THRESHOLD);
         let has_risen = needed >= self.threshold * CLEAR_RISE;
         if needed >= self.threshold * DECAY {
             self.threshold = self.threshold.max(needed);
             self.needed_at = now;
         } else if now - self.needed_at > DECAY_AFTER {
-            self.threshold = (self.threshold * DECAY).max(LEAST_THRESHOLD);
+            self.threshold = (self.threshold * DECAY).max(MIN_THRESHOLD);
             self.needed_at = now;
         }
         has_risen
@@ -113,7 +113,7 @@ mod tests {
         assert!(!path.ack(100, 0, 1));
         assert!(!path.ack(900, 0, 2));
         assert!(!path.ack(990, 5, 3));
-        assert_eq!(path.reordering.threshold(), LEAST_THRESHOLD);
+        assert_eq!(path.reordering.threshold(), MIN_THRESHOLD);
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
         path.ack(110, 10, 2);
         assert!(path.ack(5000, 0, 2));
         assert!(!path.ack(9000, 0, 2));
-        assert_eq!(path.reordering.threshold(), MOST_THRESHOLD);
+        assert_eq!(path.reordering.threshold(), MAX_THRESHOLD);
     }
 
     #[test]
@@ -143,6 +143,6 @@ mod tests {
         for second in 1..80 {
             path.ack(second * 1000 + 100, second * 1000, second + 2);
         }
-        assert_eq!(path.reordering.threshold(), LEAST_THRESHOLD);
+        assert_eq!(path.reordering.threshold(), MIN_THRESHOLD);
     }
 }

@@ -38,13 +38,18 @@ impl Signer for PythonKey {
     }
 }
 
+/// Checks a signature that rustls has rejected.
+pub trait FallbackVerifier: std::fmt::Debug + Send + Sync {
+    fn accepts(&self, certificate: &[u8], message: &[u8], signed: &DigitallySignedStruct) -> bool;
+}
+
 /// A function in Python that checks a signature: it takes the certificate, the scheme, the message and the signature.
 #[derive(Debug)]
 pub struct PythonVerifier(pub Py<PyAny>);
 
-impl PythonVerifier {
+impl FallbackVerifier for PythonVerifier {
     /// Whether the function returns `True`; any other result, and any exception, means no.
-    pub fn accepts(&self, certificate: &[u8], message: &[u8], signed: &DigitallySignedStruct) -> bool {
+    fn accepts(&self, certificate: &[u8], message: &[u8], signed: &DigitallySignedStruct) -> bool {
         Python::attach(|py| {
             let bytes = |data| PyBytes::new(py, data);
             let scheme = u16::from(signed.scheme);

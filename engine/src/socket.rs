@@ -29,7 +29,7 @@ const BULK_BYTES: usize = 16 << 10;
 const BULK_READS: u32 = 16;
 /// Space for control messages, aligned as they need it: an address and a size, each with its header.
 const CONTROL_WORDS: usize = 12;
-/// What the kernel says if it, a device or a route cannot split datagrams.
+/// The errors if it, a device or a route cannot split datagrams.
 const UNSUPPORTED: [i32; 4] = [libc::EIO, libc::EINVAL, libc::ENOPROTOOPT, libc::EOPNOTSUPP];
 /// A local address that no longer exists.
 const GONE: [i32; 3] = [libc::EINVAL, libc::EADDRNOTAVAIL, libc::ENETUNREACH];
@@ -37,7 +37,7 @@ const CLOSED: RawFd = -1;
 
 type Control = [u64; CONTROL_WORDS];
 
-/// What was received and sent, as the port counts it.
+/// The counters of a socket.
 #[pyclass(frozen, get_all)]
 #[derive(Clone, Copy, Default)]
 pub struct Traffic {
@@ -50,7 +50,7 @@ pub struct Traffic {
     pub is_batching: bool,
 }
 
-/// What became of datagrams that were passed to the kernel.
+/// The result of sending datagrams.
 #[derive(Default)]
 pub struct Sent {
     pub datagrams: usize,
@@ -61,13 +61,13 @@ pub struct Sent {
 
 /// One of this machine's addresses, which answers to a peer must come from.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Local {
+pub enum LocalAddress {
     V4([u8; 4]),
     /// With the number of the interface, for a link-local address.
     V6([u8; 16], u32),
 }
 
-impl Local {
+impl LocalAddress {
     /// Read the kernel's information about a datagram: `in_pktinfo` or `in6_pktinfo`.
     pub fn from_info(info: &[u8]) -> Option<Self> {
         if info.len() == size_of::<in_pktinfo>() {
@@ -84,15 +84,22 @@ impl Local {
 pub struct Message {
     pub source: SocketAddr,
     pub segment_bytes: usize,
-    /// The kernel's information about where they arrived, if Python has asked for it: protocol, kind and content.
-    pub info: Option<(c_int, c_int, Vec<u8>)>,
+    /// The kernel's information about where they arrived, if Python has asked for it.
+    pub info: Option<ControlMessage>,
     start: usize,
     size: usize,
 }
 
+/// Ancillary data, as in cmsg(3).
+pub struct ControlMessage {
+    pub level: c_int,
+    pub kind: c_int,
+    pub data: Vec<u8>,
+}
+
 pub struct Socket {
     descriptor: RawFd,
-    space: Vec<u8>,
+    buffer: Vec<u8>,
     can_split: bool,
     /// How many of the next reads take one message.
     bulk_reads: u32,
@@ -115,7 +122,7 @@ impl Socket {
         });
         Self {
             descriptor,
-            space: Vec::new(),
+            buffer: Vec::new(),
             can_split,
             bulk_reads: 0,
             may_have_more: false,
@@ -129,16 +136,20 @@ impl Socket {
     /// Never touch the socket again: its number may soon belong to another file.
     pub fn leave(&mut self) {
         self.descriptor = CLOSED;
-        self.space = Vec::new();
+        self.buffer = Vec::new();
     }
 
     /// Read messages that wait, up to a number.
     ///
     /// Long ones are read one at a time, so that each is processed while it is in the processor's cache.
-    pub fn read(&mut self, most: usize) -> Result<Vec<Message>> {
-        let most = if self.bulk_reads > 0 { 1 } else { most.min(MESSAGES) };
-        if self.space.is_empty() {
-            self.space = vec![0; MESSAGES * MESSAGE_BYTES];
+    pub fn read(&mut self, max_messages: usize) -> Result<Vec<Message>> {
+        let max_messages = if self.bulk_reads > 0 {
+            1
+        } else {
+            max_messages.min(MESSAGES)
+        };
+        if self.buffer.is_empty() {
+            self.buffer = vec![0; MESSAGES * MESSAGE_BYTES];
         }
         let mut names: [SockAddrStorage; MESSAGES] = std::array::from_fn(|_| SockAddrStorage::zeroed());
         let mut controls: [Control; MESSAGES] = [[0; CONTROL_WORDS]; MESSAGES];
@@ -146,9 +157,9 @@ impl Socket {
         let mut parts: [iovec; MESSAGES] = unsafe { zeroed() };
         // SAFETY: as above.
         let mut headers: [mmsghdr; MESSAGES] = unsafe { zeroed() };
-        for (index, space) in self.space.chunks_exact_mut(MESSAGE_BYTES).enumerate() {
-            parts[index].iov_base = space.as_mut_ptr().cast();
-            parts[index].iov_len = space.len();
+        for (index, buffer) in self.buffer.chunks_exact_mut(MESSAGE_BYTES).enumerate() {
+            parts[index].iov_base = buffer.as_mut_ptr().cast();
+            parts[index].iov_len = buffer.len();
             let header = &mut headers[index].msg_hdr;
             header.msg_name = (&raw mut names[index]).cast();
             header.msg_namelen = size_of::<SockAddrStorage>() as socklen_t;
@@ -158,7 +169,15 @@ impl Socket {
             header.msg_controllen = size_of::<Control>() as _; // such lengths have another type with musl
         }
         // SAFETY: the headers describe memory that outlives the call.
-        let count = unsafe { libc::recvmmsg(self.descriptor, headers.as_mut_ptr(), most as u32, 0, null_mut()) };
+        let count = unsafe {
+            libc::recvmmsg(
+                self.descriptor,
+                headers.as_mut_ptr(),
+                max_messages as u32,
+                0,
+                null_mut(),
+            )
+        };
         let count = usize::try_from(count).map_err(|_| Error::last_os_error())?;
         let mut messages = Vec::with_capacity(count);
         for (index, (header, name)) in headers.iter().zip(names).take(count).enumerate() {
@@ -179,7 +198,7 @@ impl Socket {
             self.traffic.received_bytes += message.size as u64;
             messages.push(message);
         }
-        self.may_have_more = count == most;
+        self.may_have_more = count == max_messages;
         let is_bulk = messages.iter().any(|message| message.size >= BULK_BYTES);
         self.bulk_reads = if is_bulk {
             BULK_READS
@@ -191,14 +210,14 @@ impl Socket {
 
     /// Return each datagram of a message from the last `read`; an empty one counts, too.
     pub fn datagrams<'a>(&'a self, message: &'a Message) -> impl Iterator<Item = (&'a Message, &'a [u8])> {
-        let data = &self.space[message.start..message.start + message.size];
+        let data = &self.buffer[message.start..message.start + message.size];
         let empty = data.is_empty().then_some(data);
         let each = data.chunks(message.segment_bytes.max(1)).chain(empty);
         each.map(move |datagram| (message, datagram))
     }
 
     /// Send datagrams that follow each other.
-    pub fn send(&mut self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<Local>) -> Sent {
+    pub fn send(&mut self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<LocalAddress>) -> Sent {
         let count = data.len().div_ceil(segment_bytes);
         let split = || send_message(self.descriptor, data, Some(segment_bytes), to, from);
         let sent = match (count > 1 && self.can_split).then(split) {
@@ -224,7 +243,7 @@ impl Socket {
         sent
     }
 
-    fn send_each(&self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<Local>) -> Sent {
+    fn send_each(&self, data: &[u8], segment_bytes: usize, to: SocketAddr, from: Option<LocalAddress>) -> Sent {
         let mut sent = Sent::default();
         for datagram in data.chunks(segment_bytes) {
             match self.send_one(datagram, to, from) {
@@ -239,7 +258,7 @@ impl Socket {
     }
 
     /// Send one datagram. An error may belong to an earlier one, so it is tried again, once.
-    fn send_one(&self, data: &[u8], to: SocketAddr, from: Option<Local>) -> Result<()> {
+    fn send_one(&self, data: &[u8], to: SocketAddr, from: Option<LocalAddress>) -> Result<()> {
         let send = |from| send_message(self.descriptor, data, None, to, from);
         match send(from) {
             Err(error) if is_one_of(&error, &[libc::EMSGSIZE]) && data.len() <= SAFE_BYTES.into() => {
@@ -284,7 +303,7 @@ fn send_message(
     data: &[u8],
     segment_bytes: Option<usize>,
     to: SocketAddr,
-    from: Option<Local>,
+    from: Option<LocalAddress>,
 ) -> Result<()> {
     let name = SockAddr::from(to);
     let mut part = iovec {
@@ -301,13 +320,13 @@ fn send_message(
     header.msg_control = (&raw mut control).cast();
     let mut used = 0;
     match from {
-        Some(Local::V4(ip)) => {
+        Some(LocalAddress::V4(ip)) => {
             // SAFETY: all zeros are valid for this structure.
             let mut info: in_pktinfo = unsafe { zeroed() };
             info.ipi_spec_dst.s_addr = u32::from_ne_bytes(ip);
             used += add_control(&mut control, used, libc::IPPROTO_IP, libc::IP_PKTINFO, info);
         }
-        Some(Local::V6(ip, interface)) => {
+        Some(LocalAddress::V6(ip, interface)) => {
             let info = in6_pktinfo {
                 ipi6_addr: libc::in6_addr { s6_addr: ip },
                 ipi6_ifindex: interface,
@@ -345,7 +364,8 @@ unsafe fn read_control(header: &msghdr, message: &mut Message) {
             | (level @ libc::IPPROTO_IPV6, kind @ libc::IPV6_PKTINFO) => {
                 #[allow(clippy::unnecessary_cast)] // not with musl
                 let size = one.cmsg_len as usize - libc::CMSG_LEN(0) as usize;
-                message.info = Some((level, kind, std::slice::from_raw_parts(data, size).to_vec()));
+                let data = std::slice::from_raw_parts(data, size).to_vec();
+                message.info = Some(ControlMessage { level, kind, data });
             }
             _ => {}
         }
@@ -380,9 +400,9 @@ pub fn interface_number(name: &str) -> Option<u32> {
 
 fn option(descriptor: RawFd, level: c_int, name: c_int) -> Result<c_int> {
     let (mut value, mut size) = (0, size_of::<c_int>() as socklen_t);
-    let place: *mut c_int = &raw mut value;
+    let pointer: *mut c_int = &raw mut value;
     // SAFETY: the value has the size that is passed.
-    let done = unsafe { libc::getsockopt(descriptor, level, name, place.cast(), &raw mut size) };
+    let done = unsafe { libc::getsockopt(descriptor, level, name, pointer.cast(), &raw mut size) };
     if done == 0 {
         Ok(value)
     } else {
@@ -391,9 +411,9 @@ fn option(descriptor: RawFd, level: c_int, name: c_int) -> Result<c_int> {
 }
 
 fn set_option(descriptor: RawFd, level: c_int, name: c_int, value: c_int) -> Result<()> {
-    let place: *const c_int = &raw const value;
+    let pointer: *const c_int = &raw const value;
     // SAFETY: the value has the size that is passed.
-    let done = unsafe { libc::setsockopt(descriptor, level, name, place.cast(), size_of::<c_int>() as socklen_t) };
+    let done = unsafe { libc::setsockopt(descriptor, level, name, pointer.cast(), size_of::<c_int>() as socklen_t) };
     if done == 0 {
         Ok(())
     } else {

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::{Buf, Bytes};
-use pyo3::pybacked::PyBackedBytes;
 use quinn_proto::{Dir, ReadError, StreamId, VarInt, WriteError};
 
 /// Acknowledgements free memory in steps of this size.
@@ -19,28 +18,33 @@ const PIECE_BYTES: usize = 64 << 10;
 /// Messages above this size wait for earlier ones.
 const LONG_BYTES: usize = 64 << 10;
 
-/// Part of a Python object that is waiting for its acknowledgement; quinn drops it afterwards.
-struct Piece {
-    data: Arc<PyBackedBytes>,
+/// The bytes of a message, which are sent without a copy: a Python object, except in tests.
+pub trait Payload: AsRef<[u8]> + Send + Sync + 'static {}
+
+impl<T: AsRef<[u8]> + Send + Sync + 'static> Payload for T {}
+
+/// Part of a message that is waiting for its acknowledgement; quinn drops it afterwards.
+struct Piece<P> {
+    data: Arc<P>,
     range: Range<usize>,
     buffered: Arc<AtomicUsize>,
 }
 
-impl AsRef<[u8]> for Piece {
+impl<P: Payload> AsRef<[u8]> for Piece<P> {
     fn as_ref(&self) -> &[u8] {
-        &self.data[self.range.clone()]
+        &P::as_ref(&self.data)[self.range.clone()]
     }
 }
 
-impl Drop for Piece {
+impl<P> Drop for Piece<P> {
     fn drop(&mut self) {
         self.buffered.fetch_sub(self.range.len(), Ordering::Relaxed);
     }
 }
 
-/// What is open of a stream.
+/// A stream with at least one open half.
 struct Stream {
-    /// Data that the peer does not allow yet.
+    /// Data that flow control does not allow yet.
     waiting: VecDeque<Bytes>,
     /// Whether nothing more may be written.
     is_ended: bool,
@@ -49,27 +53,33 @@ struct Stream {
 }
 
 /// A long message that is not acknowledged; it is gone when its data is.
-struct Long {
+struct LongMessage<P> {
     id: StreamId,
-    data: Weak<PyBackedBytes>,
+    data: Weak<P>,
 }
 
-/// What happened to a stream.
+/// The result of reading a stream.
+#[derive(Debug, PartialEq)]
 pub enum Input {
-    Data(StreamId, Vec<Bytes>, bool),
-    Reset(StreamId, VarInt),
+    Data { chunks: Vec<Bytes>, is_end: bool },
+    Reset { code: VarInt },
 }
 
-#[derive(Default)]
-pub struct Streams {
+/// A stream on which this side has asked the peer to stop sending.
+pub struct Stopped {
+    pub id: StreamId,
+    pub code: VarInt,
+}
+
+pub struct Streams<P> {
     open: HashMap<StreamId, Stream>,
-    /// Streams that this side has asked to stop. Quinn does not report their end.
-    refused: Vec<(StreamId, VarInt)>,
+    /// Quinn does not report the end of these.
+    stopped: Vec<Stopped>,
     buffered: Arc<AtomicUsize>,
     /// Long messages in the order in which they are sent. The first has the priority of short ones.
-    long: VecDeque<Long>,
+    long: VecDeque<LongMessage<P>>,
     last_priority: i32,
-    /// Whether reading has allowed the peer more; the next output says so.
+    /// Whether reading has raised a flow control limit, which the peer must be told.
     pub has_output: bool,
     /// Bytes of early data that may still be sent; None once the handshake is complete.
     early_left: Option<usize>,
@@ -83,7 +93,19 @@ fn code(code: u64) -> VarInt {
     VarInt::from_u64(code).unwrap_or(VarInt::MAX)
 }
 
-impl Streams {
+impl<P: Payload> Streams<P> {
+    pub fn new() -> Self {
+        Self {
+            open: HashMap::new(),
+            stopped: Vec::new(),
+            buffered: Arc::default(),
+            long: VecDeque::new(),
+            last_priority: 0,
+            has_output: false,
+            early_left: None,
+        }
+    }
+
     /// Send no more than this before the handshake is complete, so that the handshake has room.
     pub fn limit_early(&mut self, bytes: usize) {
         self.early_left = Some(bytes);
@@ -140,23 +162,24 @@ impl Streams {
     }
 
     /// Queue data; return false if the stream was reset, stopped or finished.
-    pub fn write(&mut self, quic: &mut quinn_proto::Connection, id: StreamId, data: PyBackedBytes, end: bool) -> bool {
+    pub fn write(&mut self, quic: &mut quinn_proto::Connection, id: StreamId, data: P, end: bool) -> bool {
         let Some(stream) = self.open.get_mut(&id).filter(|stream| !stream.is_ended) else {
             return false;
         };
+        let size = data.as_ref().len();
         let data = Arc::new(data);
-        if data.len() > LONG_BYTES {
+        if size > LONG_BYTES {
             if !self.long.is_empty() {
                 self.last_priority = self.last_priority.saturating_sub(1);
             }
             let _ = quic.send_stream(id).set_priority(self.last_priority);
             let data = Arc::downgrade(&data);
-            self.long.push_back(Long { id, data });
+            self.long.push_back(LongMessage { id, data });
         }
-        self.buffered.fetch_add(data.len(), Ordering::Relaxed);
-        for start in (0..data.len()).step_by(PIECE_BYTES) {
+        self.buffered.fetch_add(size, Ordering::Relaxed);
+        for start in (0..size).step_by(PIECE_BYTES) {
             stream.waiting.push_back(Bytes::from_owner(Piece {
-                range: start..data.len().min(start + PIECE_BYTES),
+                range: start..size.min(start + PIECE_BYTES),
                 data: data.clone(),
                 buffered: self.buffered.clone(),
             }));
@@ -166,8 +189,8 @@ impl Streams {
         true
     }
 
-    /// Let the next long message have its turn if the peer has an earlier one.
-    pub fn take_turns(&mut self, quic: &mut quinn_proto::Connection) {
+    /// Give the next long message its turn if the peer has acknowledged an earlier one.
+    pub fn update_priorities(&mut self, quic: &mut quinn_proto::Connection) {
         if self.long.iter().all(|long| long.data.strong_count() > 0) {
             return;
         }
@@ -189,7 +212,7 @@ impl Streams {
         }
     }
 
-    /// Pass on what the peer allows by now.
+    /// Write the waiting data that flow control allows by now.
     pub fn continue_writing(&mut self, quic: &mut quinn_proto::Connection, id: StreamId) {
         if let Some(stream) = self.open.get_mut(&id) {
             stream.push(quic, id, &mut self.early_left);
@@ -197,7 +220,7 @@ impl Streams {
     }
 
     /// Reset the sending half, if it is open.
-    pub fn abandon(&mut self, quic: &mut quinn_proto::Connection, id: StreamId, error: u64) {
+    pub fn reset(&mut self, quic: &mut quinn_proto::Connection, id: StreamId, error: u64) {
         if let Some(stream) = self.open.get_mut(&id).filter(|stream| stream.is_sending) {
             stream.waiting.clear();
             stream.is_ended = true;
@@ -207,17 +230,17 @@ impl Streams {
     }
 
     /// Ask the peer to stop sending, if it still may.
-    pub fn refuse(&mut self, quic: &mut quinn_proto::Connection, id: StreamId, error: u64) {
+    pub fn stop(&mut self, quic: &mut quinn_proto::Connection, id: StreamId, error: u64) {
         if self.open.get(&id).is_some_and(|stream| stream.is_receiving) {
             let _ = quic.recv_stream(id).stop(code(error));
-            self.refused.push((id, code(error)));
+            self.stopped.push(Stopped { id, code: code(error) });
             self.end_receiving(id);
         }
     }
 
-    /// Return the streams that were refused since the last call, with the code.
-    pub fn take_refused(&mut self) -> Vec<(StreamId, VarInt)> {
-        std::mem::take(&mut self.refused)
+    /// Return the streams that were stopped since the last call.
+    pub fn take_stopped(&mut self) -> Vec<Stopped> {
+        std::mem::take(&mut self.stopped)
     }
 
     /// Read everything that has arrived in order.
@@ -237,7 +260,7 @@ impl Streams {
                     drop(chunks);
                     self.has_output = true;
                     self.end_receiving(id);
-                    return Some(Input::Reset(id, code));
+                    return Some(Input::Reset { code });
                 }
             }
         };
@@ -245,7 +268,10 @@ impl Streams {
         if end {
             self.end_receiving(id);
         }
-        (end || !data.is_empty()).then_some(Input::Data(id, data, end))
+        (end || !data.is_empty()).then_some(Input::Data {
+            chunks: data,
+            is_end: end,
+        })
     }
 
     /// Everything that was written to a stream has arrived, or the stream was reset.
@@ -294,5 +320,92 @@ impl Stream {
         if self.is_ended && self.is_sending {
             let _ = quic.send_stream(id).finish();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Network, Pair, Side, WINDOW_BYTES};
+
+    fn connect() -> (Network, Pair) {
+        let mut network = Network::new();
+        let pair = network.connect(None);
+        (network, pair)
+    }
+
+    /// Open a unidirectional stream, and write to it.
+    fn send(side: &mut Side, data: Vec<u8>, end: bool) -> StreamId {
+        let id = stream_id(side.streams.open(&mut side.quic, Dir::Uni).unwrap()).unwrap();
+        assert!(side.streams.write(&mut side.quic, id, data, end));
+        id
+    }
+
+    #[test]
+    fn a_message_above_the_window_arrives_whole_and_leaves_nothing_behind() {
+        let (mut network, mut pair) = connect();
+        let data: Vec<_> = (0..WINDOW_BYTES * 3 / 2).map(|index| (index % 251) as u8).collect();
+        let id = send(&mut pair.client, data.clone(), true);
+        assert_eq!(pair.client.streams.buffered(), data.len());
+        network.run(&mut pair);
+        assert!(pair.server.received(id) == data);
+        assert_eq!(pair.client.streams.buffered(), 0);
+        assert_eq!((pair.client.streams.count(), pair.server.streams.count()), (0, 0));
+    }
+
+    #[test]
+    fn long_messages_go_one_after_another_and_short_ones_overtake_them() {
+        let (mut network, mut pair) = connect();
+        let [first, second, short] =
+            [4 * LONG_BYTES, 2 * LONG_BYTES, 10].map(|size| send(&mut pair.client, vec![0; size], true));
+        network.run(&mut pair);
+        let ends = pair
+            .server
+            .inputs
+            .iter()
+            .filter(|(_, input)| matches!(input, Input::Data { is_end: true, .. }));
+        assert_eq!(ends.map(|(id, _)| *id).collect::<Vec<_>>(), [short, first, second]);
+    }
+
+    #[test]
+    fn a_finished_stream_accepts_no_data() {
+        let (_, Pair { mut client, .. }) = connect();
+        let id = send(&mut client, vec![1], true);
+        assert!(!client.streams.write(&mut client.quic, id, vec![2], false));
+    }
+
+    #[test]
+    fn a_reset_frees_the_data_and_reaches_the_peer_with_its_code() {
+        let (mut network, mut pair) = connect();
+        let id = send(&mut pair.client, vec![0; 2 * WINDOW_BYTES as usize], false);
+        pair.client.streams.reset(&mut pair.client.quic, id, 7);
+        network.run(&mut pair);
+        assert_eq!(pair.server.inputs, [(id, Input::Reset { code: code(7) })]);
+        assert_eq!((pair.client.streams.buffered(), pair.server.streams.count()), (0, 0));
+    }
+
+    #[test]
+    fn a_stopped_stream_is_reported_once() {
+        let (mut network, mut pair) = connect();
+        let id = send(&mut pair.client, vec![1], false);
+        network.run(&mut pair);
+        let Side { streams, quic, .. } = &mut pair.server;
+        streams.stop(quic, id, 7);
+        streams.stop(quic, id, 8);
+        let stopped: Vec<_> = streams.take_stopped().iter().map(|one| (one.id, one.code)).collect();
+        assert_eq!(stopped, [(id, code(7))]);
+        assert!(streams.take_stopped().is_empty());
+    }
+
+    #[test]
+    fn data_above_the_early_limit_waits_for_the_end_of_the_handshake() {
+        let (mut network, mut pair) = connect();
+        pair.client.streams.limit_early(100);
+        let id = send(&mut pair.client, vec![0; 300], true);
+        network.run(&mut pair);
+        assert_eq!(pair.server.received(id).len(), 100);
+        pair.client.streams.end_handshake(&mut pair.client.quic);
+        network.run(&mut pair);
+        assert_eq!(pair.server.received(id).len(), 300);
     }
 }

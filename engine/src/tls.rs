@@ -1,6 +1,6 @@
 //! TLS: certificates on both sides, and tickets in their place.
 //!
-//! The engine checks that a peer holds the key of its certificate, and nothing else. Python proves
+//! The engine checks that a peer holds the key of its certificate, and nothing else. Python verifies
 //! the chain and the name before it uses anything that the peer has sent.
 //!
 //! Everything that rustls reports about a handshake goes to the `Handshake` of that connection. Nothing that
@@ -19,11 +19,11 @@ use rustls::crypto::{ring, verify_tls13_signature, CryptoProvider};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert, StoresServerSessions};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, NamedGroup, SignatureScheme, SupportedProtocolVersion};
 
-use crate::clock::Dates;
-use crate::signatures::{PythonKey, PythonVerifier};
+use crate::clock::UnixClock;
+use crate::signatures::FallbackVerifier;
 
 const ALPN: &[u8] = b"rpcnet/1";
 const VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
@@ -32,17 +32,22 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What all connections of an endpoint have in common.
+/// The TLS state that all connections of an endpoint share.
 pub struct Tls {
     provider: Arc<CryptoProvider>,
-    dates: Arc<Dates>,
+    unix_clock: Arc<UnixClock>,
     identity: Arc<Identity>,
-    fallback: Arc<PythonVerifier>,
+    fallback: Arc<dyn FallbackVerifier>,
     pub sessions: Arc<Sessions>,
 }
 
 impl Tls {
-    pub fn new(dates: Arc<Dates>, max_sessions: usize, lifetime: f64, is_signed: Py<PyAny>) -> Self {
+    pub fn new(
+        unix_clock: Arc<UnixClock>,
+        max_sessions: usize,
+        lifetime: f64,
+        fallback: Arc<dyn FallbackVerifier>,
+    ) -> Self {
         #[allow(deprecated)] // for want of post-quantum key exchange, which rpcnet does not use yet
         let mut provider = ring::default_provider();
         provider.kx_groups = vec![ring::kx_group::X25519];
@@ -54,16 +59,21 @@ impl Tls {
         Self {
             provider: Arc::new(provider),
             identity: Arc::default(),
-            fallback: Arc::new(PythonVerifier(is_signed)),
-            sessions: Arc::new(Sessions::new(dates.clone(), max_sessions, lifetime)),
-            dates,
+            fallback,
+            sessions: Arc::new(Sessions::new(unix_clock.clone(), max_sessions, lifetime)),
+            unix_clock,
         }
     }
 
-    /// Show another certificate from now on. Tickets from before stay valid.
-    pub fn set_credentials(&self, chain: Vec<Vec<u8>>, key: Vec<u8>, sign: Py<PyAny>) -> Result<(), String> {
+    /// Use another certificate from now on; earlier tickets stay valid. `fallback` signs if ring cannot use the key.
+    pub fn set_credentials(
+        &self,
+        chain: Vec<Vec<u8>>,
+        key: Vec<u8>,
+        fallback: Arc<dyn SigningKey>,
+    ) -> Result<(), String> {
         let key = PrivateKeyDer::try_from(key).map_err(|e| e.to_string())?;
-        let key = ring::sign::any_supported_type(&key).unwrap_or_else(|_| Arc::new(PythonKey(Arc::new(sign))));
+        let key = ring::sign::any_supported_type(&key).unwrap_or(fallback);
         let chain = chain.into_iter().map(CertificateDer::from).collect();
         *lock(&self.identity.0) = Some(Arc::new(CertifiedKey::new(chain, key)));
         Ok(())
@@ -71,15 +81,17 @@ impl Tls {
 
     /// Return the settings of one dialled connection, and the record of its handshake.
     pub fn client(&self, ticket: Option<&Ticket>, is_early: bool) -> Result<(rustls::ClientConfig, Handshake), Error> {
-        // Rustls shows a ticket only with the verifier that it was obtained with.
-        let (session, verifier) = ticket.and_then(|ticket| lock(&ticket.0).take()).unzip();
-        let verifier = verifier.unwrap_or_else(|| self.verifier());
+        // Rustls offers a ticket only with the verifier that it was obtained with.
+        let (session, verifier) = match ticket.and_then(|ticket| lock(&ticket.0).take()) {
+            Some(UnusedTicket { session, verifier }) => (Some(session), verifier),
+            None => (None, self.verifier()),
+        };
         verifier.has_checked.store(false, Ordering::Relaxed);
         let tickets = Arc::new(ClientTickets {
-            shown: Mutex::new(session),
+            offered: Mutex::new(session),
             received: Mutex::default(),
         });
-        let mut config = rustls::ClientConfig::builder_with_details(self.provider.clone(), self.dates.clone())
+        let mut config = rustls::ClientConfig::builder_with_details(self.provider.clone(), self.unix_clock.clone())
             .with_protocol_versions(VERSIONS)?
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone())
@@ -92,21 +104,25 @@ impl Tls {
     }
 
     /// Return the settings of one accepted connection, and the record of its handshake.
-    pub fn server(&self, gives_tickets: bool, takes_early: bool) -> Result<(rustls::ServerConfig, Handshake), Error> {
+    pub fn server(
+        &self,
+        issues_tickets: bool,
+        accepts_early_data: bool,
+    ) -> Result<(rustls::ServerConfig, Handshake), Error> {
         let verifier = self.verifier();
         let tickets = Arc::new(ServerTickets {
             sessions: self.sessions.clone(),
-            given: Mutex::default(),
+            issued: Mutex::default(),
         });
-        let mut config = rustls::ServerConfig::builder_with_details(self.provider.clone(), self.dates.clone())
+        let mut config = rustls::ServerConfig::builder_with_details(self.provider.clone(), self.unix_clock.clone())
             .with_protocol_versions(VERSIONS)?
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(self.identity.clone());
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.session_storage = tickets.clone();
         config.ignore_client_order = true; // a client may prefer a slower cipher
-        config.send_tls13_tickets = usize::from(gives_tickets);
-        config.max_early_data_size = if takes_early { u32::MAX } else { 0 };
+        config.send_tls13_tickets = usize::from(issues_tickets);
+        config.max_early_data_size = if accepts_early_data { u32::MAX } else { 0 };
         Ok((config, Handshake::new(verifier, Tickets::Server(tickets))))
     }
 
@@ -129,7 +145,7 @@ enum State {
     Running(Arc<PeerVerifier>),
     Complete {
         has_certificate: bool,
-        /// Until it leaves with a ticket, so that no two connections use it.
+        /// Moves into the ticket, so that no two connections use it.
         verifier: Option<Arc<PeerVerifier>>,
     },
 }
@@ -159,7 +175,7 @@ impl Handshake {
         matches!(self.state, State::Complete { .. })
     }
 
-    /// Whether the handshake is complete, and the peer has shown no certificate in it.
+    /// Whether the handshake is complete, and the peer has sent no certificate in it.
     pub fn lacks_certificate(&self) -> bool {
         matches!(self.state, State::Complete { has_certificate, .. } if !has_certificate)
     }
@@ -170,19 +186,20 @@ impl Handshake {
             return None;
         };
         let session = lock(&tickets.received).take()?;
-        Some(Ticket(Mutex::new(Some((session, verifier.take()?)))))
+        let verifier = verifier.take()?;
+        Some(Ticket(Mutex::new(Some(UnusedTicket { session, verifier }))))
     }
 
     /// Accept the tickets that the client got, because it is verified, until its certificate expires.
     pub fn confirm_tickets(&self, until: f64) {
         if let Tickets::Server(tickets) = &self.tickets {
-            let names = std::mem::take(&mut *lock(&tickets.given));
+            let names = std::mem::take(&mut *lock(&tickets.issued));
             tickets.sessions.confirm(&names, until);
         }
     }
 }
 
-/// This side's certificate, which both roles show.
+/// This side's certificate, for both roles.
 #[derive(Default)]
 struct Identity(Mutex<Option<Arc<CertifiedKey>>>);
 
@@ -208,11 +225,11 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-/// Checks that a peer holds the key of the certificate that it shows. It serves one handshake at a time.
+/// Checks that a peer holds the key of the certificate that it presents. It serves one handshake at a time.
 #[derive(Debug)]
 struct PeerVerifier {
     provider: Arc<CryptoProvider>,
-    fallback: Arc<PythonVerifier>,
+    fallback: Arc<dyn FallbackVerifier>,
     has_checked: AtomicBool,
 }
 
@@ -238,7 +255,7 @@ impl PeerVerifier {
 }
 
 fn only_tls13<T>() -> Result<T, Error> {
-    Err(Error::General("only TLS 1.3 is spoken here".into()))
+    Err(Error::General("only TLS 1.3 is supported".into()))
 }
 
 impl ServerCertVerifier for PeerVerifier {
@@ -318,14 +335,19 @@ impl ClientCertVerifier for PeerVerifier {
     }
 }
 
-/// A ticket of another node, to be shown once.
+/// A ticket of another node, to be used once.
 #[pyclass(frozen)]
-pub struct Ticket(Mutex<Option<(Tls13ClientSessionValue, Arc<PeerVerifier>)>>);
+pub struct Ticket(Mutex<Option<UnusedTicket>>);
 
-/// The tickets of one dialled connection: the one to show, and the one that it receives.
+struct UnusedTicket {
+    session: Tls13ClientSessionValue,
+    verifier: Arc<PeerVerifier>,
+}
+
+/// The tickets of one dialled connection: the one to offer, and the one that it receives.
 #[derive(Debug)]
 struct ClientTickets {
-    shown: Mutex<Option<Tls13ClientSessionValue>>,
+    offered: Mutex<Option<Tls13ClientSessionValue>>,
     received: Mutex<Option<Tls13ClientSessionValue>>,
 }
 
@@ -349,78 +371,89 @@ impl ClientSessionStore for ClientTickets {
     }
 
     fn take_tls13_ticket(&self, _: &ServerName<'static>) -> Option<Tls13ClientSessionValue> {
-        lock(&self.shown).take()
+        lock(&self.offered).take()
     }
 }
 
-/// This side's half of the tickets that it gave away.
+/// The sessions behind the tickets that this side has issued.
 ///
 /// A ticket is valid once its peer is verified, and is used once. The oldest are dropped first.
 pub struct Sessions {
-    dates: Arc<Dates>,
-    size: usize,
+    unix_clock: Arc<UnixClock>,
+    capacity: usize,
     lifetime: f64,
-    given: Mutex<Given>,
+    issued: Mutex<SessionTable>,
 }
 
 #[derive(Default)]
-struct Given {
+struct SessionTable {
     by_name: HashMap<Vec<u8>, Session>,
     order: VecDeque<Vec<u8>>,
 }
 
 struct Session {
     value: Vec<u8>,
-    /// When the ticket expires, and the certificate behind it; None until the peer is verified.
-    expires_at: Option<(f64, f64)>,
+    /// None until the peer is verified.
+    expires_at: Option<Expiry>,
+}
+
+#[derive(Clone, Copy)]
+struct Expiry {
+    /// In steady time.
+    ticket: f64,
+    /// In wall-clock time.
+    certificate: f64,
 }
 
 impl Sessions {
-    fn new(dates: Arc<Dates>, size: usize, lifetime: f64) -> Self {
+    fn new(unix_clock: Arc<UnixClock>, capacity: usize, lifetime: f64) -> Self {
         Self {
-            dates,
-            size,
+            unix_clock,
+            capacity,
             lifetime,
-            given: Mutex::default(),
+            issued: Mutex::default(),
         }
     }
 
     pub fn clear(&self) {
-        *lock(&self.given) = Given::default();
+        *lock(&self.issued) = SessionTable::default();
     }
 
     pub fn count(&self) -> usize {
-        lock(&self.given).by_name.len()
+        lock(&self.issued).by_name.len()
     }
 
     fn put(&self, name: Vec<u8>, value: Vec<u8>) {
-        let mut given = lock(&self.given);
-        let Given { by_name, order } = &mut *given;
+        let mut issued = lock(&self.issued);
+        let SessionTable { by_name, order } = &mut *issued;
         let expires_at = None;
         by_name.insert(name.clone(), Session { value, expires_at });
         order.push_back(name);
-        while by_name.len() > self.size {
+        while by_name.len() > self.capacity {
             let Some(oldest) = order.pop_front() else { break };
             by_name.remove(&oldest);
         }
-        if order.len() > 2 * self.size {
+        if order.len() > 2 * self.capacity {
             order.retain(|name| by_name.contains_key(name)); // without those that were used
         }
     }
 
     fn take(&self, name: &[u8]) -> Option<Vec<u8>> {
-        let session = lock(&self.given).by_name.remove(name)?;
-        let (ticket, certificate) = session.expires_at?;
-        let is_valid = self.dates.steady() < ticket && self.dates.wall() < certificate;
+        let session = lock(&self.issued).by_name.remove(name)?;
+        let Expiry { ticket, certificate } = session.expires_at?;
+        let is_valid = self.unix_clock.steady() < ticket && self.unix_clock.wall() < certificate;
         is_valid.then_some(session.value)
     }
 
     /// Accept tickets from now on, because their peer is verified, until its certificate expires.
     fn confirm(&self, names: &[Vec<u8>], until: f64) {
-        let expires_at = (self.dates.steady() + self.lifetime, until);
-        let mut given = lock(&self.given);
+        let expires_at = Expiry {
+            ticket: self.unix_clock.steady() + self.lifetime,
+            certificate: until,
+        };
+        let mut issued = lock(&self.issued);
         for name in names {
-            if let Some(session) = given.by_name.get_mut(name) {
+            if let Some(session) = issued.by_name.get_mut(name) {
                 session.expires_at = Some(expires_at);
             }
         }
@@ -431,7 +464,7 @@ impl Sessions {
 struct ServerTickets {
     sessions: Arc<Sessions>,
     /// The names of those that its client got.
-    given: Mutex<Vec<Vec<u8>>>,
+    issued: Mutex<Vec<Vec<u8>>>,
 }
 
 impl fmt::Debug for ServerTickets {
@@ -442,13 +475,13 @@ impl fmt::Debug for ServerTickets {
 
 impl StoresServerSessions for ServerTickets {
     fn put(&self, name: Vec<u8>, value: Vec<u8>) -> bool {
-        lock(&self.given).push(name.clone());
+        lock(&self.issued).push(name.clone());
         self.sessions.put(name, value);
         true
     }
 
     fn get(&self, _: &[u8]) -> Option<Vec<u8>> {
-        None // of TLS 1.2
+        None // only TLS 1.2 calls this
     }
 
     fn take(&self, name: &[u8]) -> Option<Vec<u8>> {
@@ -456,6 +489,107 @@ impl StoresServerSessions for ServerTickets {
     }
 
     fn can_cache(&self) -> bool {
-        self.sessions.size > 0
+        self.sessions.capacity > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{set_credentials, Network, MAX_SESSIONS, TICKET_LIFETIME, WALL_START};
+
+    const CERTIFICATE_EXPIRY: f64 = WALL_START + 1e6;
+
+    /// Return a ticket from a connection whose client the server has verified.
+    fn confirmed_ticket(network: &mut Network) -> Ticket {
+        let mut pair = network.connect(None);
+        pair.server.handshake.confirm_tickets(CERTIFICATE_EXPIRY);
+        pair.client.handshake.take_ticket().unwrap()
+    }
+
+    fn resumes(network: &mut Network, ticket: &Ticket) -> bool {
+        let pair = network.connect(Some(ticket));
+        let (client, server) = (pair.client.handshake, pair.server.handshake);
+        assert!(client.is_complete() && server.is_complete());
+        assert_eq!(client.lacks_certificate(), server.lacks_certificate());
+        server.lacks_certificate()
+    }
+
+    #[test]
+    fn a_client_without_the_key_of_its_certificate_is_rejected() {
+        let mut network = Network::new();
+        set_credentials(&network.client, 1, 3);
+        let pair = network.connect(None);
+        assert!(!pair.server.handshake.is_complete());
+        assert!(pair.client.quic.is_closed());
+    }
+
+    #[test]
+    fn a_server_without_the_key_of_its_certificate_is_rejected() {
+        let mut network = Network::new();
+        set_credentials(&network.server, 2, 3);
+        let pair = network.connect(None);
+        assert!(!pair.client.handshake.is_complete());
+        assert!(pair.server.quic.is_closed());
+    }
+
+    #[test]
+    fn a_ticket_replaces_the_certificates_once() {
+        let mut network = Network::new();
+        let ticket = confirmed_ticket(&mut network);
+        assert!(resumes(&mut network, &ticket));
+        assert!(!resumes(&mut network, &ticket));
+    }
+
+    #[test]
+    fn the_server_accepts_a_session_once() {
+        let sessions = Network::new().server.sessions;
+        sessions.put(b"name".to_vec(), b"secret".to_vec());
+        sessions.confirm(&[b"name".to_vec()], CERTIFICATE_EXPIRY);
+        assert_eq!(sessions.take(b"name"), Some(b"secret".to_vec()));
+        assert_eq!(sessions.take(b"name"), None);
+    }
+
+    #[test]
+    fn the_ticket_of_an_unverified_client_is_invalid() {
+        let mut network = Network::new();
+        let ticket = network.connect(None).client.handshake.take_ticket().unwrap();
+        confirmed_ticket(&mut network); // another connection must not confirm it
+        assert!(!resumes(&mut network, &ticket));
+    }
+
+    #[test]
+    fn a_ticket_expires_after_its_lifetime() {
+        let mut network = Network::new();
+        let (first, second) = (confirmed_ticket(&mut network), confirmed_ticket(&mut network));
+        network.advance(TICKET_LIFETIME - 10.0);
+        assert!(resumes(&mut network, &first));
+        network.advance(10.0);
+        assert!(!resumes(&mut network, &second));
+    }
+
+    #[test]
+    fn a_ticket_expires_with_the_certificate() {
+        let mut network = Network::new();
+        let ticket = confirmed_ticket(&mut network);
+        network.clock.unix_clock.set_wall(CERTIFICATE_EXPIRY);
+        assert!(!resumes(&mut network, &ticket));
+    }
+
+    #[test]
+    fn clearing_the_sessions_invalidates_tickets() {
+        let mut network = Network::new();
+        let ticket = confirmed_ticket(&mut network);
+        network.server.sessions.clear();
+        assert!(!resumes(&mut network, &ticket));
+    }
+
+    #[test]
+    fn the_oldest_sessions_are_dropped_first() {
+        let mut network = Network::new();
+        let tickets: Vec<_> = (0..=MAX_SESSIONS).map(|_| confirmed_ticket(&mut network)).collect();
+        assert_eq!(network.server.sessions.count(), MAX_SESSIONS);
+        assert!(resumes(&mut network, &tickets[1]));
+        assert!(!resumes(&mut network, &tickets[0]));
     }
 }

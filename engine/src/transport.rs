@@ -8,14 +8,14 @@ use quinn_proto::{MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use crate::congestion::{Congestion, Flight};
 use crate::endpoint::value_error;
-use crate::reordering::LEAST_THRESHOLD;
+use crate::reordering::MIN_THRESHOLD;
 
 /// The size of datagrams that every path carries (RFC 9000, 14).
 pub const SAFE_BYTES: u16 = 1200;
 /// Streams that a peer may open before it uses many: the permanent ones, and a few for large results. Quinn allocates
 /// memory for each.
-const LEAST_BIDI_STREAMS: u32 = 80;
-const LEAST_UNI_STREAMS: u32 = 16;
+const INITIAL_BIDI_STREAMS: u32 = 80;
+const INITIAL_UNI_STREAMS: u32 = 16;
 /// A packet is lost if it is this many packets late. RFC 9002 (6.1.1) allows more than three, which a path may reorder
 /// within a burst; in practice the time decides (`reordering.rs`).
 const REORDERED_PACKETS: u32 = 1 << 10;
@@ -29,7 +29,7 @@ const UNLIMITED: u64 = 1 << 40;
 #[pyo3(from_item_all)]
 pub struct Settings {
     pub max_datagram_bytes: u16,
-    /// What the path may turn out to carry.
+    /// The upper bound of path MTU discovery.
     pub max_probe_bytes: u16,
     pub window_bytes: u32,
     pub idle_timeout: f64,
@@ -60,8 +60,8 @@ impl Transport {
             .stream_receive_window(window)
             .receive_window(window)
             .send_window(UNLIMITED)
-            .max_concurrent_bidi_streams(LEAST_BIDI_STREAMS.into())
-            .max_concurrent_uni_streams(LEAST_UNI_STREAMS.into())
+            .max_concurrent_bidi_streams(INITIAL_BIDI_STREAMS.into())
+            .max_concurrent_uni_streams(INITIAL_UNI_STREAMS.into())
             .max_idle_timeout(Some(idle_timeout.try_into().map_err(value_error)?))
             .datagram_receive_buffer_size(None)
             .crypto_buffer_size(32 << 10)
@@ -69,11 +69,11 @@ impl Transport {
             .initial_mtu(settings.max_datagram_bytes)
             .mtu_discovery_config(discovery)
             .packet_threshold(REORDERED_PACKETS)
-            .time_threshold(LEAST_THRESHOLD)
+            .time_threshold(MIN_THRESHOLD)
             .congestion_controller_factory(Arc::new(congestion));
         Ok(Self {
             config: Arc::new(config),
-            loss_threshold: LEAST_THRESHOLD,
+            loss_threshold: MIN_THRESHOLD,
             flight,
             idle_timeout,
         })

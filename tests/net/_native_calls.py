@@ -29,7 +29,7 @@ LIMITS = {
     "uses_bbr": False,
 }
 REJECTED = (TypeError, ValueError, OverflowError, KeyError)
-DECIDED = "this connection was already decided about"
+DECIDED = "this connection was already accepted or rejected"
 
 _shown = Security.shared_secret("n3Vv8ZyTq0-Lk2wXbR7mHd", cluster="rpcnet").issue("a")
 CHAIN = [one.public_bytes(Encoding.DER) for one in (_shown.certificate, *_shown.chain)]
@@ -56,8 +56,8 @@ USUAL: dict[str, tuple[object, ...]] = {
     "sign": (bytes, int, None),
     "ticket": (None,),
     "is_early": (False, True),
-    "gives_tickets": (False, True),
-    "takes_early": (False, True),
+    "issues_tickets": (False, True),
+    "accepts_early_data": (False, True),
     "unidirectional": (False, True),
     "end": (False, True),
     "reason": ("", "enough", "x" * 5000),
@@ -161,13 +161,13 @@ class Calls:
         self.connections[CLIENT].append(native.Connection(self.ends[CLIENT], number))
         return self.connections[CLIENT][-1]
 
-    def exchange(self, *, damage: bool = False) -> list[tuple[object, ...]]:
+    def exchange(self, *, damage: bool = False) -> list[object]:
         """Carry the datagrams of both sides to each other; return the events."""
         self.now += 0.01
         events = []
         for at, other in ((CLIENT, SERVER), (SERVER, CLIENT)):
             for connection in self.connections[at]:
-                events += connection.take_events()[0]
+                events += connection.poll().events
                 for data, _ in connection.datagrams_to_send(self.now):
                     self.kept[other].append(data)
                     self._deliver(self._damaged(data) if damage else data, other, at)
@@ -200,7 +200,8 @@ class Calls:
         stream = client.open_stream(unidirectional=False)
         assert stream is not None
         assert client.write(stream, b"still here", end=True)
-        assert (0, stream, b"still here", True) in self.exchange() + self.exchange()
+        events = [each for each in self.exchange() + self.exchange() if isinstance(each, native.StreamData)]
+        assert (stream, b"still here", True) in [(each.stream_id, each.data, each.is_end) for each in events]
 
 
 def survive(program: bytes) -> None:

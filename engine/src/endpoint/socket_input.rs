@@ -5,64 +5,58 @@ use std::time::Instant;
 
 use bytes::BytesMut;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyTuple};
+use pyo3::types::{PyBytes, PyList, PyTuple};
 use quinn_proto::DatagramEvent;
 
-use super::{Endpoint, LinkId};
-use crate::connection::{caught, FULL_BYTES};
+use super::{Endpoint, LinkId, Routed};
+use crate::activity::FULL_BYTES;
 use crate::ids::ID_BYTES;
-use crate::socket::{Local, Message, Socket, MESSAGES};
+use crate::panics::catch_panic;
+use crate::socket::{LocalAddress, Message, Socket, MESSAGES};
 
 /// Full datagrams that share memory; a peer can make a few bytes keep that of all of them.
 const BLOCK_DATAGRAMS: usize = 8;
 
-/// What was read from a socket.
-#[derive(Default)]
-pub struct SocketInput<'py> {
-    /// The connections that got datagrams.
-    links: Vec<LinkId>,
+/// The result of reading a socket.
+#[pyclass(frozen, get_all)]
+pub struct SocketInput {
+    /// The numbers of the connections that got datagrams.
+    connections: Py<PyList>,
     /// Datagrams for open connections.
     taken: usize,
-    /// Those of them that exceeded the share of bytes of an unverified peer.
+    /// Those of them that exceeded the allowance of an unverified peer.
     refused: usize,
-    others: Vec<Other<'py>>,
+    /// Each other datagram, as a `Datagram`.
+    others: Py<PyList>,
     may_have_more: bool,
 }
 
-/// Python gets a tuple, which it unpacks faster than it reads attributes.
-impl<'py> IntoPyObject<'py> for SocketInput<'py> {
-    type Target = PyTuple;
-    type Output = Bound<'py, PyTuple>;
-    type Error = PyErr;
-
-    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        (self.links, self.taken, self.refused, self.others, self.may_have_more).into_pyobject(py)
-    }
+/// A datagram for Python to handle. The fields are those of `socket.recvmsg`.
+#[pyclass(frozen, get_all)]
+pub struct Datagram {
+    data: Py<PyBytes>,
+    address: Py<PyTuple>,
+    ancillary: Py<PyList>,
 }
-
-/// A datagram, its source as sockets name it, and the control messages that came with it.
-type Other<'py> = (
-    Bound<'py, PyBytes>,
-    Bound<'py, PyTuple>,
-    Vec<(i32, i32, Bound<'py, PyBytes>)>,
-);
 
 impl Endpoint {
     /// Read the socket until it is empty or has had its share, and process the datagrams.
-    pub(super) fn read_all<'py>(
-        &mut self,
-        py: Python<'py>,
-        now: Instant,
-        socket: &mut Socket,
-    ) -> PyResult<SocketInput<'py>> {
-        let mut input = SocketInput::default();
+    pub(super) fn read_all(&mut self, py: Python<'_>, now: Instant, socket: &mut Socket) -> PyResult<SocketInput> {
+        let mut input = SocketInput {
+            connections: PyList::empty(py).unbind(),
+            taken: 0,
+            refused: 0,
+            others: PyList::empty(py).unbind(),
+            may_have_more: false,
+        };
+        let mut last = None;
         let mut left = MESSAGES;
         while left > 0 {
             let messages = match socket.read(left) {
                 Err(_) if left < MESSAGES => return Ok(input), // errors of earlier datagrams stay in the kernel's queue
                 other => other?,
             };
-            self.process(py, now, socket, &messages, &mut input)?;
+            self.process(py, now, socket, &messages, &mut input, &mut last)?;
             if !socket.may_have_more {
                 return Ok(input);
             }
@@ -73,46 +67,49 @@ impl Endpoint {
     }
 
     /// Process datagrams that connections get from their peers' addresses, and collect the others.
-    fn process<'py>(
+    ///
+    /// `last` is the connection that got the latest datagram.
+    fn process(
         &mut self,
-        py: Python<'py>,
+        py: Python<'_>,
         now: Instant,
         socket: &Socket,
         messages: &[Message],
-        input: &mut SocketInput<'py>,
+        input: &mut SocketInput,
+        last: &mut Option<LinkId>,
     ) -> PyResult<()> {
         let mut known = None; // a peer's datagrams usually follow each other
         let mut block = Block::default();
         for (message, datagram) in messages.iter().flat_map(|message| socket.datagrams(message)) {
-            let way = Some((message.source, destination_id(datagram)));
-            let is_known = way == known || self.is_known(message, datagram);
-            known = if is_known { way } else { None };
+            let route = Some((message.source, destination_id(datagram)));
+            let is_known = route == known || self.is_known(message, datagram);
+            known = if is_known { route } else { None };
             let event = is_known.then(|| self.handle(now, message.source, block.copy(datagram)));
-            let delivered = match event.and_then(Result::ok).flatten() {
+            let routed = match event.and_then(Result::ok).flatten() {
                 Some(DatagramEvent::ConnectionEvent(handle, event)) => self.deliver(handle, event, datagram),
                 event => {
                     if let Some(DatagramEvent::NewConnection(incoming)) = event {
-                        let _ = caught(|| self.quic.ignore(incoming)); // with a retired id; Python passes it again
+                        let _ = catch_panic(|| self.quic.ignore(incoming)); // with a retired id; Python passes it again
                     }
-                    input.others.push(other(py, message, datagram)?);
+                    input.others.bind(py).append(Datagram::new(py, message, datagram)?)?;
                     continue;
                 }
             };
             input.taken += 1;
-            match delivered {
-                Some((id, true)) if input.links.last() == Some(&id) => {}
-                Some((id, true)) => {
-                    if let Some(&last) = input.links.last() {
-                        self.note_input(last, now, None);
+            match routed {
+                Routed::Delivered(id) if *last == Some(id) => {}
+                Routed::Delivered(id) => {
+                    if let Some(previous) = last.replace(id) {
+                        self.after_input(previous, now, None);
                     }
-                    input.links.push(id);
+                    input.connections.bind(py).append(id)?;
                 }
-                Some((_, false)) => input.refused += 1,
-                None => {}
+                Routed::OverAllowance => input.refused += 1,
+                Routed::Gone => {}
             }
         }
-        if let Some(&last) = input.links.last() {
-            self.note_input(last, now, None);
+        if let Some(id) = *last {
+            self.after_input(id, now, None);
         }
         Ok(())
     }
@@ -124,22 +121,28 @@ impl Endpoint {
         let Some(link) = link.filter(|link| link.quic.remote_address() == message.source) else {
             return false;
         };
-        if let (None, Some((_, _, info))) = (link.local, &message.info) {
-            link.local = Local::from_info(info);
+        if let (None, Some(info)) = (link.local, &message.info) {
+            link.local = LocalAddress::from_info(&info.data);
         }
         true
     }
 }
 
-fn other<'py>(py: Python<'py>, message: &Message, datagram: &[u8]) -> PyResult<Other<'py>> {
-    let (host, port) = (message.source.ip().to_string(), message.source.port());
-    let source = match message.source {
-        SocketAddr::V4(_) => (host, port).into_pyobject(py)?,
-        SocketAddr::V6(source) => (host, port, source.flowinfo(), source.scope_id()).into_pyobject(py)?,
-    };
-    let info = message.info.iter();
-    let control = info.map(|(level, kind, info)| (*level, *kind, PyBytes::new(py, info)));
-    Ok((PyBytes::new(py, datagram), source, control.collect()))
+impl Datagram {
+    fn new(py: Python<'_>, message: &Message, data: &[u8]) -> PyResult<Self> {
+        let (host, port) = (message.source.ip().to_string(), message.source.port());
+        let address = match message.source {
+            SocketAddr::V4(_) => (host, port).into_pyobject(py)?,
+            SocketAddr::V6(source) => (host, port, source.flowinfo(), source.scope_id()).into_pyobject(py)?,
+        };
+        let info = message.info.iter();
+        let ancillary = info.map(|info| (info.level, info.kind, PyBytes::new(py, &info.data)));
+        Ok(Self {
+            data: PyBytes::new(py, data).unbind(),
+            address: address.unbind(),
+            ancillary: PyList::new(py, ancillary)?.unbind(),
+        })
+    }
 }
 
 /// Memory for full datagrams that follow each other; a smaller one gets its own.

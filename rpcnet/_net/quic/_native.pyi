@@ -6,19 +6,75 @@ __version__: str
 
 _Address: TypeAlias = tuple[str, int]
 _Settings: TypeAlias = dict[str, float]
-# 0, stream, bytes, is_end: data of a stream, in order
-# 1, stream, code: the peer has reset a stream
-# 2, stream, code: the peer has asked to stop sending on a stream
-# 3: the handshake is complete
-# 4: the peer allows more streams
-# 5, code, is_application, message, by_peer, is_silent: the end
-# 6, ticket: a ticket has arrived
-_Event: TypeAlias = tuple[Any, ...]
-# Links, datagrams for links, those of them that were refused, the other datagrams with their sources and control
-# messages, and whether more may wait
-SocketInput: TypeAlias = tuple[
-    list[int], int, int, list[tuple[bytes, tuple[Any, ...], list[tuple[int, int, bytes]]]], bool
-]
+Event: TypeAlias = StreamData | StreamReset | StreamStopped | StreamsAvailable | Connected | Ticket
+
+# engine/src/events.rs describes the following classes.
+@final
+class Poll:
+    events: list[Event]
+    closed: Closed | None
+    unacknowledged_bytes: int
+    has_output: bool
+    timer: float | None
+
+@final
+class StreamData:
+    stream_id: int
+    data: bytes
+    is_end: bool
+
+@final
+class StreamReset:
+    stream_id: int
+    code: int
+
+@final
+class StreamStopped:
+    stream_id: int
+    code: int
+
+@final
+class StreamsAvailable: ...
+
+@final
+class Connected: ...
+
+@final
+class Closed:
+    code: int
+    is_application: bool
+    message: str
+    by_peer: bool
+    is_silent: bool
+
+@final
+class OverAllowance: ...
+
+@final
+class Transmit:
+    data: bytes
+    segment_bytes: int
+    destination: _Address
+    is_probe: bool
+
+@final
+class Written:  # only on Linux
+    is_accepted: bool
+    timer: float | None
+
+@final
+class SocketInput:  # only on Linux
+    connections: list[int]
+    taken: int
+    refused: int
+    others: list[Datagram]
+    may_have_more: bool
+
+@final
+class Datagram:  # only on Linux
+    data: bytes
+    address: tuple[Any, ...]
+    ancillary: list[tuple[int, int, bytes]]
 
 @final
 class Ticket: ...
@@ -67,14 +123,15 @@ class Endpoint:
     def leave_socket(self) -> None: ...
     def traffic(self) -> Traffic: ...
     def read_socket(self, now: float) -> SocketInput: ...
-    def receive(self, data: bytes, source: _Address, now: float) -> int | Incoming | bytes | None: ...
+    # Returns the number of the connection that got the datagram, or bytes to answer with:
+    def receive(self, data: bytes, source: _Address, now: float) -> int | OverAllowance | Incoming | bytes | None: ...
     def accept(
         self,
         incoming: Incoming,
         settings: _Settings,
         allowance: int,
-        gives_tickets: bool,
-        takes_early: bool,
+        issues_tickets: bool,
+        accepts_early_data: bool,
         wall_now: float,
     ) -> int | bytes | None: ...
     def retry(self, incoming: Incoming) -> bytes | None: ...
@@ -101,18 +158,19 @@ class Connection:
     def write(self, stream_id: int, data: bytes, *, end: bool) -> bool: ...
     def abandon(self, stream_id: int, code: int) -> None: ...
     def refuse(self, stream_id: int, code: int) -> None: ...
-    # And unacknowledged_bytes, has_output and get_timer() after these events:
-    def take_events(self) -> tuple[list[_Event], int, bool, float | None]: ...
+    def poll(self) -> Poll: ...
     @property
     def has_output(self) -> bool: ...
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, _Address]]: ...
-    def next_burst(self, now: float) -> tuple[bytes, int, _Address, bool] | None: ...
-    def send_now(self, now: float) -> tuple[int, float | None]: ...  # only on Linux
-    def write_now(self, stream_id: int, data: bytes, now: float) -> tuple[bool, float | None]: ...  # only on Linux
+    def next_burst(self, now: float) -> Transmit | None: ...
+    def send_now(self, now: float) -> int: ...  # only on Linux
+    def write_now(self, stream_id: int, data: bytes, now: float) -> Written: ...  # only on Linux
     def get_timer(self) -> float | None: ...
     def handle_timer(self, now: float) -> None: ...
     def send_ping(self, uid: int) -> None: ...
-    def patience(self, now: float) -> tuple[float, float]: ...
+    def idle_time_left(self, now: float) -> float: ...
+    @property
+    def idle_timeout(self) -> float: ...
     def close_now(self, code: int, reason: str) -> None: ...
     def get_peer_address(self) -> _Address | None: ...
     @property

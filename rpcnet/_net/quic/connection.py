@@ -143,8 +143,13 @@ class Connection(Protocol):
         """Close the connection with the next datagrams; without a frame type, the code is the application's."""
         ...
 
-    def patience(self, now: float) -> tuple[float, float]:
-        """Return how many seconds the connection lasts if the peer stays silent, and the idle timeout."""
+    @property
+    def idle_timeout(self) -> float:
+        """The seconds without packets after which the connection ends."""
+        ...
+
+    def idle_time_left(self, now: float) -> float:
+        """Return the seconds until the idle timeout expires if the peer stays silent."""
         ...
 
     def is_idle(self, now: float) -> bool:

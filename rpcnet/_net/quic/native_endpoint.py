@@ -5,8 +5,8 @@ The rules of this file:
 * On Linux, the engine reads and writes a real socket itself: one call reads for a turn, and one sends what a connection
   has to send. Python gets only datagrams that belong to no open connection, or come from a new address of its peer.
 * The native engine finds the connection of each datagram, and splits and joins streams. Python decides about new
-  connections, proves who the peer is, and passes events on.
-* A connection that has ended is released immediately. Its ids then lead to its goodbye, as with the other engine.
+  connections, verifies the peer, and passes events on.
+* A connection that has ended is released immediately. Its ids then lead to its close packet, as with the other engine.
 * The engine checks that a peer holds the key of its certificate. With a ticket, it returns the certificates that the
   ticket stands for, and these are verified again. A server accepts a ticket only after verifying its peer.
 * Other threads can run while the engine waits for a signature from Python, and it takes no calls meanwhile. So what
@@ -35,7 +35,6 @@ from .endpoint import SOON, QuicEndpoint
 from .link import LinkHandler, QuicLink
 from .tickets import Ticket
 
-_DATA, _RESET, _STOPPED, _CONNECTED, _MORE_STREAMS, _CLOSED, _TICKET = range(7)
 _INTERNAL_ERROR = 0x01
 _ROUTE_SECONDS = 1.0
 _MAX_ROUTES = 1024
@@ -57,7 +56,7 @@ class NativeSettings:
 def configure_native(
     credentials: Credentials, *, is_client: bool, max_datagram_bytes: int, window_bytes: int, idle_timeout: float
 ) -> NativeSettings:
-    """Return the native engine's settings for new connections; see :class:`~.identity.Configure`."""
+    """Return the native engine's settings for new connections; see :class:`~.link.Configure`."""
     del is_client  # the settings are the same on both sides
     limits = {"max_datagram_bytes": max_datagram_bytes, "window_bytes": window_bytes, "idle_timeout": idle_timeout}
     return NativeSettings(credentials, limits)
@@ -65,7 +64,7 @@ def configure_native(
 
 @attrs.frozen
 class NativeTicket:
-    """A ticket that the native engine has received; it knows itself when it expires."""
+    """A ticket that the native engine has received; the engine checks its expiry."""
 
     session: native.Ticket
     ticket: bytes = b""
@@ -101,7 +100,7 @@ class NativeConnection(native.Connection):
 
     def is_idle(self, now: float) -> bool:
         """Return whether the idle timeout has expired on a connection that neither side has closed."""
-        return self.ended is None and self.patience(now)[0] <= 0
+        return self.ended is None and self.idle_time_left(now) <= 0
 
     def end_idle(self, now: float) -> list[tuple[bytes, Address]]:
         """End an idle connection silently; return the datagrams for a peer that still sends."""
@@ -166,7 +165,7 @@ class NativeEndpoint(QuicEndpoint):
         return {**settings.limits, "uses_bbr": uses_bbr, "max_probe_bytes": self._max_probe_bytes(address[0])}
 
     def _max_probe_bytes(self, host: str) -> int:
-        """Return what the port says about a host, or has said within the last second."""
+        """Return the largest datagram to probe a host with; cached for a second."""
         if self._probing is None:
             return 0
         now = self._clock()
@@ -221,20 +220,20 @@ class NativeEndpoint(QuicEndpoint):
         if got is None:
             self._left = 0
             return
-        numbers, taken, refused, others, may_have_more = got
-        self._left = self._left - taken if may_have_more else 0
-        for number in numbers:
+        taken = got.taken
+        self._left = self._left - taken if got.may_have_more else 0
+        for number in got.connections:
             link = self._by_number[number]
             link.acked = True
             if not link.touched:
                 link.touched = True
                 self._touched.append(link)
         self.read_directly += taken
-        if refused:
+        if refused := got.refused:
             self._count.datagrams -= refused
             self._count.refused += refused
-        for data, name, ancillary in others:
-            self.held.append((data, port.source_of(name, ancillary)))
+        for other in got.others:
+            self.held.append((other.data, port.source_of(other.address, other.ancillary)))
 
     def receive(self, data: bytes, source: Address, now: float) -> None:
         try:
@@ -246,16 +245,15 @@ class NativeEndpoint(QuicEndpoint):
     def _receive(self, data: bytes, source: Address, now: float) -> None:
         got = self._native.receive(data, source, now)
         if isinstance(got, int):
-            link = self._by_number[got if got >= 0 else ~got]
-            if got >= 0:
-                self._count.datagrams += 1
-                link.acked = True
-                self._touch(link)
-                connection: Any = link.engine  # without a cast, which would be a call for every datagram
-                if source != connection.address:
-                    connection.follow_peer()
-            else:
-                self._count.refused += 1
+            link = self._by_number[got]
+            self._count.datagrams += 1
+            link.acked = True
+            self._touch(link)
+            connection: Any = link.engine  # without a cast, which would be a call for every datagram
+            if source != connection.address:
+                connection.follow_peer()
+        elif isinstance(got, native.OverAllowance):
+            self._count.refused += 1
         elif isinstance(got, native.Incoming):
             self._judge(got, data, source, now)
         else:
@@ -331,18 +329,26 @@ class NativeEndpoint(QuicEndpoint):
         connection: Any = link.engine  # without a cast, which would be a call for every turn
         is_verified = link.proof is not None
         try:
-            events, unacknowledged, has_output, timer = connection.take_events()
+            poll: native.Poll = connection.poll()
         except RuntimeError:
             self._break(link)
-            events, unacknowledged, has_output, timer = [], 0, False, None
-        link.count(unacknowledged)
-        if events and events[-1][0] >= _CLOSED:  # the end may arrive together with events before it
-            connection.ended = next((Ended(*event[1:]) for event in events if event[0] == _CLOSED), connection.ended)
-        for event in events:
-            if event[0] == _DATA and is_verified and link.closing is None and link.handler is not None:
-                link.handler.link_data(link, event[1], event[2], event[3])
-            else:
-                self._handle(link, connection, event)
+            link.count(0)
+            has_output, timer = False, None
+        else:
+            link.count(poll.unacknowledged_bytes)
+            has_output, timer, closed = poll.has_output, poll.timer, poll.closed
+            if closed is not None:  # first, so that the handlers of the last events can see it
+                connection.ended = Ended(
+                    closed.code, closed.is_application, closed.message, closed.by_peer, closed.is_silent
+                )
+            for event in poll.events:
+                handler = link.handler
+                if type(event) is native.StreamData and is_verified and link.closing is None and handler is not None:
+                    handler.link_data(link, event.stream_id, event.data, event.is_end)
+                else:
+                    self._handle(link, connection, event)
+            if closed is not None:
+                self._on_closed(link, connection)
         if connection.ended is not None:
             self._finish(link, connection.ended)
             return
@@ -356,40 +362,37 @@ class NativeEndpoint(QuicEndpoint):
             # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires.
             self._wake_by(link, timer, now)
 
-    def _handle(self, link: QuicLink, connection: NativeConnection, event: Any) -> None:
-        if event[0] >= _CONNECTED:
-            self._change_state(link, connection, event)
-        elif link.handler is not None and link.carries_data:
-            self._hand_on(link, link.handler, event)
-        elif link.handler is None and link.closing is None:
-            self._begin_early(link, event)
-
-    def _change_state(self, link: QuicLink, connection: NativeConnection, event: Any) -> None:
-        if event[0] == _CONNECTED:
+    def _handle(self, link: QuicLink, connection: NativeConnection, event: native.Event) -> None:
+        if isinstance(event, native.Connected):
             connection.lift_allowance()
             if link.closing is None:  # it may have been cancelled just before
                 self._authenticate(link)
             if link.proof is not None:
                 connection.confirm_tickets(link.proof.expires_at)
-        elif event[0] == _MORE_STREAMS:
+        elif isinstance(event, native.StreamsAvailable):
             connection.allows_streams = True
-        elif event[0] == _TICKET:
+        elif isinstance(event, native.Ticket):
             keep = self._identity.keeper(link)
             if keep is not None:
-                keep(NativeTicket(event[1]))
-        elif event[0] == _CLOSED:
-            connection.keep_routes()
-            if connection.ended is not None and not connection.ended.by_peer and not connection.ended.is_silent:
-                link.goodbye = connection.datagrams_to_send(self._clock())
-                self._port.send(link.goodbye)
+                keep(NativeTicket(event))
+        elif link.handler is not None and link.carries_data:
+            self._hand_on(link, link.handler, event)
+        elif link.handler is None and link.closing is None:
+            self._begin_early(link, event)
 
-    def _hand_on(self, link: QuicLink, handler: LinkHandler, event: Any) -> None:
-        if event[0] == _DATA:
-            handler.link_data(link, event[1], event[2], event[3])
-        elif event[0] == _RESET:
-            handler.link_reset(link, event[1], event[2])
-        elif event[0] == _STOPPED:
-            handler.link_stopped(link, event[1], event[2])
+    def _on_closed(self, link: QuicLink, connection: NativeConnection) -> None:
+        connection.keep_routes()
+        if connection.ended is not None and not connection.ended.by_peer and not connection.ended.is_silent:
+            link.goodbye = connection.datagrams_to_send(self._clock())
+            self._port.send(link.goodbye)
+
+    def _hand_on(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
+        if isinstance(event, native.StreamData):
+            handler.link_data(link, event.stream_id, event.data, event.is_end)
+        elif isinstance(event, native.StreamReset):
+            handler.link_reset(link, event.stream_id, event.code)
+        elif isinstance(event, native.StreamStopped):
+            handler.link_stopped(link, event.stream_id, event.code)
 
     # --- output
 
@@ -399,12 +402,13 @@ class NativeEndpoint(QuicEndpoint):
         if self._lender is None or not is_usual or connection.ended is not None:
             return False
         try:
-            is_written, timer = connection.write_now(stream_id, data, now)
+            written: native.Written = connection.write_now(stream_id, data, now)
         except RuntimeError:
             self._mark_dirty(link)  # the next flush ends the link
             return True
-        if is_written:
+        if written.is_accepted:
             link.count_written(len(data))
+        timer = written.timer
         if timer is not None and timer < link.wake_at and link.wake_at > now + SOON:
             self._wake_by(link, timer, now)
         return True
@@ -412,15 +416,15 @@ class NativeEndpoint(QuicEndpoint):
     def _send_paced(self, engine: Connection, now: float) -> int:
         connection = cast(NativeConnection, engine)
         if self._lender is not None:
-            return connection.send_now(now)[0]
+            return connection.send_now(now)
         port = self._probing
         if port is None:
             return super()._send_paced(engine, now)
         sent = 0
         # With the time of the turn, the pacer allows full bursts; as time passes, it would allow single datagrams.
         while (burst := connection.next_burst(now)) is not None:
-            data, size, address, is_probe = burst
-            if is_probe:
+            data, size, address = burst.data, burst.segment_bytes, burst.destination
+            if burst.is_probe:
                 sent += port.send_probe(data, address)
             else:
                 sent += port.send([(data[at : at + size], address) for at in range(0, len(data), size)])

@@ -211,7 +211,7 @@ def test_a_failure_of_the_native_engine_ends_only_its_connection(caplog: pytest.
     def panic() -> None:
         raise RuntimeError("panic in the native engine: index out of bounds")
 
-    broken.engine.take_events = panic  # type: ignore[attr-defined]
+    broken.engine.poll = panic  # type: ignore[attr-defined]
     broken.ping()
     other.send(other.open_stream(), b"still here")
     pair.run(0.1)

@@ -328,9 +328,14 @@ class Engine(FastConnection):
         super()._close_end()
         self._end(by_peer=False, is_silent=True)
 
-    def patience(self, now: float) -> tuple[float, float]:
-        """Return how many seconds the connection lasts if the peer stays silent, and the idle timeout."""
-        return (self._close_at or now) - now, self._idle_timeout()
+    @property
+    def idle_timeout(self) -> float:
+        """The seconds without packets after which the connection ends."""
+        return self._idle_timeout()
+
+    def idle_time_left(self, now: float) -> float:
+        """Return the seconds until the idle timeout expires if the peer stays silent."""
+        return (self._close_at or now) - now
 
     def is_idle(self, now: float) -> bool:
         """Return whether the idle timeout has expired on a connection that neither side has closed."""
