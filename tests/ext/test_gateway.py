@@ -22,7 +22,7 @@ from fastapi import FastAPI
 import rpcnet
 import rpcnet.ext.asyncio
 from _stepping import PATIENCE, run_program
-from rpcnet.ext.gateway import Gateway, GatewayLimits, _catalog, _responses
+from rpcnet.ext.gateway import Gateway, GatewayLimits, _catalog, _errors, _responses
 
 TOKEN = "0123456789abcdef"
 URL = "http://127.0.0.1:8080"
@@ -54,8 +54,10 @@ def in_asyncio(test):
 
 
 @pytest.fixture(autouse=True)
-def _errors_come_before_the_head(monkeypatch):
+def _timers_do_not_depend_on_the_machine(monkeypatch):
     monkeypatch.setattr(_responses, "HEAD_AFTER", PATIENCE)
+    monkeypatch.setattr(_responses, "KEEP_ALIVE_INTERVAL", PATIENCE)
+    monkeypatch.setattr(_errors, "WRITE_TIMEOUT", PATIENCE)
 
 
 def node_of(*services, seeds=()):
@@ -470,7 +472,7 @@ async def test_bytes_are_plain_bodies():
         assert (response.headers["content-type"], response.content) == ("application/octet-stream", data)
         assert (await at.http.post("/Store/download", json={"count": 0})).content == b""
         assert (await at.http.post("/Store/download", json={"count": 0, "then": "fail"})).status_code == 400
-        with pytest.raises(_responses.ResponseAborted, match="no more"):
+        with pytest.raises(_errors.ResponseAborted, match="no more"):
             await at.http.post("/Store/download", json={"count": 1, "then": "fail"})
         response = await at.http.post('/Store/upload?name="7"&day=2030-01-02', content=data, headers=BYTES)
         assert response.json() == ['"7"', "2030-01-02", hashlib.sha256(data).hexdigest()]
@@ -549,13 +551,31 @@ async def test_a_slow_side_slows_down_the_other_one():
 
 
 @in_asyncio
-async def test_a_client_that_stops_reading_events_is_cut_off(monkeypatch):
-    monkeypatch.setattr(_responses, "_LAST_WRITE_TIMEOUT", 0.01)
+async def test_a_client_that_does_not_read_an_error_is_cut_off(monkeypatch):
+    monkeypatch.setattr(_errors, "WRITE_TIMEOUT", 0.01)
     async with site() as at:
-        connection = Connection(at.gateway, "/Store/news", body=b'{"count": 1, "then": "fail"}')
-        assert await connection.status() == 200
-        with pytest.raises(_responses.ResponseAborted):
-            await connection.task
+        events = Connection(at.gateway, "/Store/news", body=b'{"count": 1, "then": "fail"}')
+        assert await events.status() == 200
+        others = [Connection(at.gateway, "/"), Connection(at.gateway, "/", {"origin": "null"})]
+        for connection in (events, *others):
+            with pytest.raises(_errors.ResponseAborted):
+                await connection.task
+
+
+@in_asyncio
+async def test_comments_between_events_lose_no_value(monkeypatch):
+    monkeypatch.setattr(_responses, "HEAD_AFTER", 0)
+    monkeypatch.setattr(_responses, "KEEP_ALIVE_INTERVAL", 0)
+
+    async def lines():
+        for _ in range(50):
+            await asyncio.sleep(0)
+            yield b'{"name": "a"}\n'
+
+    async with site() as at:
+        text = (await at.http.post("/Store/totals", content=lines(), headers=LINES)).text
+    assert ":\n\n" in text
+    assert text.replace(":\n\n", "") == "".join(f"data: {n}\n\n" for n in range(1, 51)) + "event: end\ndata: {}\n\n"
 
 
 # --- versions

@@ -102,7 +102,10 @@ def test_curl(url):
         )
 
     assert curl("/Types/vector", "-d", '{"values": [1, 0.5]}').stdout == b"[1.0,0.5]"
-    assert curl("/Store/news", "-d", '{"count": 1, "then": "end"}').stdout == b"data: 0\n\nevent: end\ndata: {}\n\n"
+    assert (
+        curl("/Store/news", "-d", '{"count": 1, "then": "end"}').stdout.replace(b":\n\n", b"")
+        == b"data: 0\n\nevent: end\ndata: {}\n\n"
+    )
     data = curl("/Store/download", "-d", '{"count": 40}').stdout
     assert len(data) == 40 * BLOCK
     stored = curl("/Store/upload?name=a", "-X", "POST", "-T", "-", kind="octet-stream", input=data)

@@ -26,7 +26,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from rpcnet._core.addresses import is_literal
 from rpcnet.errors import ConfigError, Status
 
-from ._errors import HttpError
+from ._errors import HttpError, send_in_time
 
 _TOKEN = re.compile(r"[!-~]{16,}")
 _NAME = r"[a-z0-9_.-]+"
@@ -88,10 +88,13 @@ class Guard:
         """Answer an HTTP request."""
 
         async def send_with_headers(message: Message) -> None:
+            nonlocal has_deadline
             if message["type"] == "http.response.start":
                 MutableHeaders(scope=message).update(_RESPONSE_HEADERS)
-            await send(message)
+                has_deadline = scope["method"] == "POST" and message["status"] == 200  # the result of a call
+            await (send(message) if has_deadline else send_in_time(send, message))
 
+        has_deadline = False
         error = self._check_source(scope)
         await (self._next if error is None else error.response())(scope, receive, send_with_headers)
 

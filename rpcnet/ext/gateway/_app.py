@@ -26,7 +26,7 @@ from rpcnet.service import Shape
 
 from ._access import Guard, listed
 from ._catalog import Catalog, Exposure, Method
-from ._errors import HttpError, public_error, to_json_bytes
+from ._errors import HttpError, ResponseAborted, public_error, to_json_bytes
 from ._limits import GatewayLimits
 from ._openapi import openapi_document
 from ._requests import IncomingRequest, requested_timeout
@@ -111,6 +111,8 @@ class Gateway:
                 message = f"the gateway is at its limit of {self._limits.max_requests} requests in progress"
                 raise HttpError(Status.RESOURCE_EXHAUSTED, message)  # noqa: TRY301 - answered like all other errors
             await self._route(scope, request, response)
+        except ResponseAborted:
+            raise
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
             public = public_error(error, scope["path"])
             if response.content_type is None:

@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import logging
@@ -17,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from starlette.responses import Response
+from starlette.types import Message, Send
 
 from rpcnet._json.misfit import Misfit
 from rpcnet.errors import NodeCrashed, NoWorkers, RpcNetError, Status, StatusError
@@ -54,6 +56,24 @@ _TEXTS = {
     Status.INTERNAL: "internal error",
 }
 _MAX_MESSAGE_CHARS = 2000
+WRITE_TIMEOUT = 10.0
+
+
+class ResponseAborted(Exception):
+    """A response cannot be completed. Raising is how an ASGI application makes its server close the connection."""
+
+
+async def send_in_time(send: Send, message: Message) -> None:
+    """Send a part of a response that no deadline of a call covers.
+
+    Raises:
+        ResponseAborted: the client does not read it.
+    """
+    try:
+        async with asyncio.timeout(WRITE_TIMEOUT):
+            await send(message)
+    except TimeoutError:
+        raise ResponseAborted("the client does not read") from None
 
 
 def to_json_bytes(data: Any) -> bytes:

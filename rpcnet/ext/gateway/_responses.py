@@ -13,6 +13,7 @@ The rules of this file:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -23,20 +24,15 @@ from rpcnet.errors import Internal
 from rpcnet.service import Shape
 
 from ._catalog import Method
-from ._errors import HttpError, to_json_bytes
+from ._errors import HttpError, ResponseAborted, send_in_time, to_json_bytes
 from ._requests import BYTES, JSON
 
 EVENTS = "text/event-stream"
 HEAD_AFTER = 2.0
 KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
-_LAST_WRITE_TIMEOUT = 10.0
 _THREAD_VALUES = 10_000
 """A result with more values is converted in a thread, so that other requests go on."""
-
-
-class ResponseAborted(Exception):
-    """A response cannot be completed. Raising is how an ASGI application makes its server close the connection."""
 
 
 def response_type(method: MethodDescription) -> str:
@@ -53,6 +49,7 @@ class OutgoingResponse:
         self._send = send
         self.content_type: str | None = None
         """The type of the response, once it has started."""
+        self._is_complete = False
 
     async def send_json(self, body: bytes) -> None:
         """Send a whole response."""
@@ -82,41 +79,51 @@ class OutgoingResponse:
         Raises:
             ResponseAborted: the response has no place for an error, or the client does not read it.
         """
-        if self.content_type == EVENTS:
-            try:
-                async with asyncio.timeout(_LAST_WRITE_TIMEOUT):
-                    return await self._write(b"event: error\ndata: %b\n\n" % error.body, is_last=True)
-            except TimeoutError:
-                pass
-        raise ResponseAborted(str(error))
+        if self._is_complete:
+            return  # the deadline passed while the call was being closed
+        if self.content_type != EVENTS:
+            raise ResponseAborted(str(error))
+        await send_in_time(
+            self._send, {"type": "http.response.body", "body": b"event: error\ndata: %b\n\n" % error.body}
+        )
 
     async def _send_events(self, method: Method, results: AsyncIterator[Any]) -> None:
-        while True:
-            try:
-                async with asyncio.timeout(KEEP_ALIVE_INTERVAL if self.content_type else HEAD_AFTER) as silence:
-                    value = await anext(results)
-            except StopAsyncIteration:
-                break
-            except TimeoutError:
-                if not silence.expired():
-                    raise
-                event = b":\n\n"
-            else:
-                event = b"data: %b\n\n" % await _encode(method, value)
-            await self._start(EVENTS)
-            await self._write(event)
-        await self._start(EVENTS)
-        await self._write(b"event: end\ndata: {}\n\n", is_last=True)
+        """Send events, and comments from another task: a timeout around ``anext`` could lose a value."""
+
+        async def write(event: bytes, *, is_last: bool = False) -> None:
+            nonlocal comment_at
+            async with writing:
+                await self._start(EVENTS)
+                await self._write(event, is_last=is_last)
+            comment_at = loop.time() + KEEP_ALIVE_INTERVAL
+
+        async def keep_alive() -> None:
+            with contextlib.suppress(OSError):  # some servers raise it when the client has disconnected
+                while True:
+                    await asyncio.sleep(comment_at - loop.time())
+                    if loop.time() >= comment_at:
+                        await write(b":\n\n")
+
+        loop, writing = asyncio.get_running_loop(), asyncio.Lock()
+        comment_at = loop.time() + HEAD_AFTER
+        comments = asyncio.create_task(keep_alive())
+        try:
+            async for value in results:
+                await write(b"data: %b\n\n" % await _encode(method, value))
+        finally:
+            comments.cancel()
+        await write(b"event: end\ndata: {}\n\n", is_last=True)
 
     async def _start(self, content_type: str, header: tuple[bytes, bytes] = (b"x-accel-buffering", b"no")) -> None:
         """Send the head, once. The default header tells nginx to pass a stream on as it arrives."""
         if self.content_type is None:
-            self.content_type = content_type
             headers = [(b"content-type", content_type.encode()), header]
             await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+            self.content_type = content_type
 
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
+        self._is_complete = is_last
 
 
 async def _encode(method: Method, value: object) -> bytes:

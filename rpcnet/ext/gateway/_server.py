@@ -26,7 +26,7 @@ import rpcnet.ext.asyncio
 from rpcnet._core.addresses import format_address, parse_address
 
 from ._app import Gateway
-from ._responses import ResponseAborted
+from ._errors import ResponseAborted
 
 IDLE_TIMEOUT = 30.0
 
