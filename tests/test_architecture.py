@@ -6,6 +6,7 @@
 * The four tasks of a node never import each other: they communicate over channels.
 * ``_core`` has no clock, no randomness of its own, no socket and no log; one family of files knows the QUIC engine, and
   asyncio is known where handlers or a library need it and where it is the host.
+* One file knows the private parts of Trio.
 * Files and functions have a maximum length.
 
 The checker itself is tested at the end of the file.
@@ -15,12 +16,17 @@ from __future__ import annotations
 
 import ast
 import fnmatch
+import importlib
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+import attrs
 import pytest
+import trio
+from trio._core._run import CancelStatus
 
 Nodes = list[ast.AST]
 """All nodes of a syntax tree: walking it once per file takes most of the time."""
@@ -30,37 +36,25 @@ TREES = ("rpcnet", "tests", "examples", "benchmarks")
 MAX_FILE_LINES = 1000
 MAX_FUNCTION_LINES = 60
 
-LAYERS: tuple[tuple[str, ...], ...] = (
-    (
-        "rpcnet.events",
-        "rpcnet.errors",
-        "rpcnet.files",
-        "rpcnet.config",
-        "rpcnet.service",
-        "rpcnet.selectors",
-        "rpcnet.quorum",
-        "rpcnet.processes",
-        "rpcnet._version",
-        "rpcnet._util",
-        "rpcnet._services",
-    ),
-    ("rpcnet._core",),
-    ("rpcnet._net",),
-    ("rpcnet._asyncio",),
-    ("rpcnet._handlers",),
-    ("rpcnet._tasks",),
-    ("rpcnet._clients",),
-    (
-        *("rpcnet.node", "rpcnet.server"),
-        *("rpcnet.connection", "rpcnet.cluster_connection"),
-        *("rpcnet.call", "rpcnet.slow_calls", "rpcnet.client", "rpcnet.views", "rpcnet.statistics"),
-        *("rpcnet._assembly", "rpcnet._builtin", "rpcnet._dashboard"),
-    ),
-    ("rpcnet",),  # the facade: rpcnet/__init__.py
-    ("rpcnet._simulator", "rpcnet._json", "rpcnet.ext"),
-    ("rpcnet.testing", "rpcnet.cli"),
-    ("rpcnet.__main__",),
+LAYERS: tuple[tuple[str, ...], ...] = tuple(
+    tuple(f"rpcnet.{name}".removesuffix(".__init__") for name in layer.split())
+    for layer in (
+        "events errors files config service selectors quorum processes _version _util _services",
+        "_core",
+        "_net",
+        "_asyncio",
+        "_handlers",
+        "_tasks",
+        "_clients",
+        "node server connection cluster_connection call slow_calls client views statistics "
+        "_assembly _builtin _dashboard",
+        "__init__",
+        "_simulator _json ext",
+        "testing cli",
+        "__main__",
+    )
 )
+"""The folders and public modules of each layer, the lowest first."""
 SEPARATE_PACKAGES = frozenset({"rpcnet.testing", "rpcnet.cli"})
 TASKS = frozenset(
     {
@@ -78,6 +72,14 @@ ASYNCIO_FILES = (
     "rpcnet/ext/mdns.py",
     "rpcnet/ext/gateway/*.py",
 )
+TRIO_INTERNALS = "rpcnet/_util/trio_internals.py"
+PRIVATE_IN_TRIO = frozenset(
+    name
+    for kind in (trio.CancelScope, trio.lowlevel.Task, CancelStatus)
+    for name in kind.__slots__
+    if name.startswith("_") and not name.startswith("__")
+)
+"""The private attributes of scopes and tasks. Every way into Trio's state passes through one, or a private module."""
 FORBIDDEN_EVERYWHERE = frozenset({"asyncio", "trio_asyncio"})
 FORBIDDEN_IN_CORE = frozenset(
     {
@@ -174,6 +176,18 @@ def engine_violations(path: str, nodes: Nodes) -> Iterator[str]:
             yield f"{path}:{found.lineno}: uses random.{found.attr}; randomness comes from an injected random.Random"
 
 
+def trio_violations(path: str, nodes: Nodes) -> Iterator[str]:
+    """Yield uses of Trio's private modules and attributes outside the one file for them."""
+    used = [(node, target) for node, target in imports(path, nodes) if re.match(r"trio\.(.*\.)?_", target)]
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.startswith("__"):
+            owner = ast.unparse(node.value)
+            if owner.partition(".")[0] == "trio" or (owner not in ("self", "super()") and node.attr in PRIVATE_IN_TRIO):
+                used.append((node, ast.unparse(node)))
+    if path != TRIO_INTERNALS and not fnmatch.fnmatch(path, QUIC_FILES):  # aioquic has attributes of the same names
+        yield from (f"{path}:{node.lineno}: only {TRIO_INTERNALS} may use {name}" for node, name in used)
+
+
 def purity_violations(path: str, nodes: Nodes) -> Iterator[str]:
     """Yield code that makes ``_core`` depend on anything but its arguments."""
     allowed = typing_only(nodes)
@@ -215,6 +229,7 @@ def violations(path: str, source: str) -> list[str]:
     if path.startswith("rpcnet/"):
         found += layer_violations(path, nodes)
         found += engine_violations(path, nodes)
+        found += trio_violations(path, nodes)
     if path.startswith("rpcnet/_core/"):
         found += purity_violations(path, nodes)
     return found
@@ -304,9 +319,28 @@ def test_a_cycle_of_domains_is_found_if_no_two_modules_import_each_other() -> No
     assert set(cycle(domains_of(graph))) == {"rpcnet._core.membership", "rpcnet._core.detector"}
 
 
+def test_the_tasks_read_only_frozen_objects_from_the_bus() -> None:
+    """``DetectorSnapshot`` and ``GossipQueue`` are live views, which only the application may read."""
+    read = {
+        getattr(importlib.import_module(module_of(path)), name)
+        for path, source in PACKAGE.items()
+        if path.startswith("rpcnet/_tasks/")
+        for name in re.findall(r"bus\.latest\((\w+)\)", source)
+    }
+    assert "MembershipSnapshot" in {kind.__name__ for kind in read}
+    for kind in read:
+        with pytest.raises(attrs.exceptions.FrozenInstanceError):
+            object.__new__(kind).anything = None
+        mutable = [
+            field.name for field in attrs.fields(kind) if re.search(r"\b(list|dict|set|deque)\[", str(field.type))
+        ]
+        assert mutable == [], kind
+
+
 def test_file_names_of_tests_are_unique() -> None:
     programs = ("tests/campaign/", "tests/fuzz/")  # pytest does not collect these
     names = Counter(Path(path).name for path in FILES if path.startswith("tests/") and not path.startswith(programs))
+    del names["conftest.py"]
     assert [name for name, count in names.items() if count > 1] == []  # pytest imports them by name, without folders
 
 
@@ -336,6 +370,9 @@ REFUSED = {
     ),
     "the engine outside its folder": ("rpcnet/_net/udp/udp.py", "from aioquic.quic.connection import QuicConnection"),
     "the engine beside its folder": ("rpcnet/_net/quic/link.py", "from aioquic import tls"),
+    "a private module of trio": ("rpcnet/testing/_run.py", "from trio._core._run import GLOBAL_RUN_CONTEXT"),
+    "a private name of trio": ("rpcnet/testing/_run.py", "import trio\nx = trio._threads"),
+    "a private attribute of a task": ("rpcnet/_clients/caller.py", "status = task._cancel_status"),
     "the engine in a machine": ("rpcnet/_core/calls/framing.py", "import aioquic.buffer"),
     "asyncio": ("rpcnet/_tasks/bus.py", "import asyncio"),
     "trio-asyncio": ("rpcnet/node.py", "from trio_asyncio import open_loop"),
