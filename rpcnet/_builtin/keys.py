@@ -187,13 +187,15 @@ class ClusterKeys:
     ) -> KeyReport:
         """Install another key on every node, for opening datagrams. A checkpoint; cancelling may leave it incomplete.
 
+        If another key has the same id, the nodes use a key that is derived from the secret. The report shows its id.
+
         Args:
             secret: 32 random bytes, or the same in base64, as printed by ``openssl rand -base64 32``.
             timeout: seconds for all nodes together; by default 30, plus a tenth for each node. Nodes that have not
                 answered by then are in the report with an error.
 
         Raises:
-            SecurityError: the secret is invalid, there are three keys already, or another one has the same id.
+            SecurityError: the secret is invalid, or there are three keys already.
             Aborted: other nodes keep changing keys at the same time.
             ConfigError: the timeout is not a number above 0.
             RuntimeError: the node does not run.

@@ -96,6 +96,23 @@ async def rotated(handle: SimulatedNode, number: int, *, pause: float = 0.0) -> 
     return await handle.node.keys.remove(old.key_id)
 
 
+def test_a_secret_with_the_id_of_the_key_in_use_replaces_it() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        handles = await World(cluster).start(2)
+        keys = handles[0].node.keys
+        (old,) = (await keys.list()).keys
+        clashing = next(secret(number) for number in range(10_000) if id_of(number) == old.key_id)
+        (new,) = (key for key in (await keys.install(clashing)).keys if not key.use)
+        await keys.use(new.key_id)
+        report = await keys.remove(old.key_id)
+        assert report.is_complete
+        assert [(key.key_id, key.use) for key in report.keys] == [(new.key_id, 2)]
+        await trio.sleep(10)
+        assert quiet(cluster)
+
+    run(scenario)
+
+
 def quiet(cluster: SimulatedCluster, since: float = 0.0) -> bool:
     """Tell whether nobody was suspected."""
     worried = ("NodeSuspected", "NodeFailed", "NodeLeft")

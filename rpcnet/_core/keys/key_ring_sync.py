@@ -11,6 +11,7 @@ The rules of this file:
 * Keys are exchanged only with a node whose name the connection has verified, and which proves that it knows a key that
   this node has or had. A proof is a hash of the prover's name under that key, so it is useless to other nodes. A
   certificate alone is not enough. Of removed keys, only the value that checks proofs is kept.
+* A configured key also stands for its substitutes (``keyring.py``), because the cluster may have installed one of them.
 * Messages are validated completely before any part is used.
 
 Layouts, with the size of each part in bytes::
@@ -107,7 +108,7 @@ class KeyRingSync:
         self._cluster = cluster
         self._name = name
         self._configured = holder.ring.keys
-        self._first = [_checker(key) for key in holder.ring.keys]
+        self._first = [_checker(variant) for key in holder.ring.keys for variant in key.variants()]
         self._former: list[bytes] = []
         self._changes = 0
         self._take(holder.ring, 0)
@@ -145,7 +146,9 @@ class KeyRingSync:
             return False
         ring = KeyRing(tuple(configured))
         self._configured = ring.keys
-        return self.change(ring)
+        installed = tuple(self.ring.find(key) or key for key in ring.keys)
+        is_possible = len({key.key_id for key in installed}) == len(installed)
+        return self.change(KeyRing(installed) if is_possible else ring)
 
     def _take(self, ring: KeyRing, changes: int) -> None:
         self._holder.adopt(ring)

@@ -8,7 +8,9 @@ The rules of this file:
   every node removes the old one. At each step, every node can open what any other seals. A rotation needs two keys; the
   third leaves room for an unfinished one.
 * The id of a key is one byte of a hash of the key, so all nodes agree on it without coordination. A second key with the
-  same id could not be told apart in a datagram, so it is rejected; generate another one.
+  same id could not be told apart in a datagram, so a ring never contains one.
+* If the id of a key to install is taken, the ring gets a *substitute* for it: a key that is derived from it by a
+  one-way hash. Other nodes treat it like any other key.
 * Secrets appear in no repr and no error. People see ids and fingerprints.
 """
 
@@ -58,6 +60,15 @@ class GossipKey:
         """16 hexadecimal digits that identify this key without revealing it."""
         return hashlib.blake2b(self.secret, digest_size=_FINGERPRINT_BYTES, person=b"rpcnet key print").hexdigest()
 
+    def variants(self) -> tuple[GossipKey, ...]:
+        """Return this key and its substitutes. Their ids all differ, so one of them fits into any ring with room."""
+        found, secret = {self.key_id: self}, self.secret
+        while len(found) < MAX_KEYS:
+            secret = hashlib.blake2b(key=secret, digest_size=KEY_BYTES, person=b"rpcnet key subst").digest()
+            substitute = GossipKey.of(secret)
+            found.setdefault(substitute.key_id, substitute)
+        return tuple(found.values())
+
 
 def _check_keys(_: object, __: object, keys: tuple[GossipKey, ...]) -> None:
     if not keys:
@@ -99,15 +110,21 @@ class KeyRing:
                 return key
         return None
 
+    def find(self, key: GossipKey) -> GossipKey | None:
+        """Return this key or its substitute, whichever the ring has; None if it has neither."""
+        secrets = [variant.secret for variant in key.variants()]
+        return next((known for known in self.keys if known.secret in secrets), None)
+
     def install(self, key: GossipKey) -> KeyRing:
-        """Return a ring that also opens with this key; the same ring if it already has the key.
+        """Return a ring that also opens with this key, or a substitute if its id is taken; the same ring if it does.
 
         Raises:
-            SecurityError: if the ring is full, or another key has the same id.
+            SecurityError: if the ring is full.
         """
-        if any(known.secret == key.secret for known in self.keys):
+        if self.find(key) is not None:
             return self
-        return KeyRing((*self.keys, key))
+        free = next((variant for variant in key.variants() if self.get(variant.key_id) is None), key)
+        return KeyRing((*self.keys, free))
 
     def use(self, key_id: int) -> KeyRing:
         """Return a ring that seals with one of its keys; the same ring if it already does.

@@ -117,7 +117,7 @@ def test_initial_keys_always_serve_as_proof() -> None:
     a, b = Member("a"), Member("b")
     for number in range(100, 130):
         b.change(KeyRing((key(number),)))
-    assert len(list(b._known())) == 1 + 9
+    assert len(list(b._known())) == 3 + 9  # the first key with two substitutes, and the latest ones
     compare(a, b)
     assert a.ring == b.ring
 
@@ -158,7 +158,7 @@ def test_removed_keys_are_kept_only_as_proof_checkers() -> None:
     a.change(KeyRing((THIRD,)))
     kept = [*a._known()]
     assert not {FIRST.secret, SECOND.secret, THIRD.secret} & {*kept}
-    assert len(kept) == 3
+    assert len(kept) == 3 + 2  # and two substitutes for the first
 
 
 def test_the_configuration_is_applied_only_when_it_changes() -> None:
@@ -273,3 +273,42 @@ def test_all_parts_converge_on_one_ring(seed: int) -> None:
     assert len({frozenset(member.ring.keys) for member in members}) == 1
     assert len({member.ring.in_use for member in members}) == 1
     assert members[0].version.changes == changes
+
+
+def with_id(key_id: int, *others: GossipKey) -> GossipKey:
+    """Return a key with this id that is none of the given ones."""
+    return next(found for found in map(key, range(10_000)) if found.key_id == key_id and found not in others)
+
+
+def rotated_to_a_substitute() -> tuple[Member, GossipKey]:
+    """Return a node that has only the substitute for a key, and that key."""
+    member, clashing = Member("a"), with_id(FIRST.key_id, FIRST)
+    ring = member.ring.install(clashing)
+    member.change(ring.use(ring.keys[1].key_id).remove(FIRST.key_id))
+    return member, clashing
+
+
+def test_a_node_that_starts_with_a_key_takes_over_a_ring_with_its_substitute() -> None:
+    running, clashing = rotated_to_a_substitute()
+    restarted = Member("b", clashing)
+    compare(restarted, running)
+    assert restarted.ring == running.ring == KeyRing(clashing.variants()[1:2])
+
+
+def test_another_key_with_the_same_id_proves_nothing() -> None:
+    running, clashing = rotated_to_a_substitute()
+    outsider = Member("b", with_id(FIRST.key_id, FIRST, clashing))
+    with pytest.raises(SecurityError, match="none of the keys"):
+        compare(outsider, running)
+
+
+def test_writing_a_key_into_the_configuration_keeps_its_substitute() -> None:
+    running, clashing = rotated_to_a_substitute()
+    assert not running.follow([clashing])
+
+
+def test_the_configuration_applies_unchanged_if_it_needs_the_id_of_a_substitute() -> None:
+    running, clashing = rotated_to_a_substitute()
+    configured = (clashing, with_id(running.ring.in_use.key_id))
+    assert running.follow(configured)
+    assert running.ring.keys == configured

@@ -1,8 +1,10 @@
 from __future__ import annotations
 
+import hashlib
 import itertools
 import subprocess
 import sys
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -85,11 +87,42 @@ def test_a_key_with_a_duplicate_id_is_rejected_with_both_fingerprints() -> None:
     one, other = clashing_keys()
     assert one.secret != other.secret
     with pytest.raises(SecurityError, match="make another key") as caught:
-        KeyRing((one,)).install(other)
+        KeyRing((one, other))
     assert one.fingerprint in str(caught.value)
     assert other.fingerprint in str(caught.value)
     with pytest.raises(SecurityError, match="make another key"):
         KeyRing((A, one, other))
+
+
+def test_a_key_whose_id_is_taken_is_installed_once_as_a_substitute() -> None:
+    one, other = clashing_keys()
+    ring = KeyRing((one,)).install(other)
+    substitute = ring.find(other)
+    assert ring.keys == (one, substitute)
+    assert substitute.secret not in (one.secret, other.secret)
+    assert substitute == GossipKey.of(substitute.secret)  # what a node of any release makes of it
+    assert ring.install(other) is ring
+    rotated = ring.use(substitute.key_id).remove(one.key_id)
+    assert rotated.install(other) is rotated
+
+
+def test_a_key_fits_even_if_the_id_of_its_first_substitute_is_taken_too() -> None:
+    key, first, second = GossipKey.of(secret(5)).variants()
+    ring = KeyRing((GossipKey(key.key_id, A.secret), GossipKey(first.key_id, B.secret)))
+    assert ring.install(key).keys[-1] == second
+
+
+def test_every_key_has_variants_with_different_ids() -> None:
+    for seed in range(600):  # enough for substitutes that collide with each other
+        key = GossipKey.of(Random(seed).randbytes(32))
+        assert key.variants()[0] is key
+        assert len({variant.key_id for variant in key.variants()}) == MAX_KEYS
+
+
+def test_substitutes_are_derived_as_the_protocol_says() -> None:
+    key = GossipKey.of(secret(5))
+    expected = hashlib.blake2b(key=key.secret, digest_size=32, person=b"rpcnet key subst").digest()
+    assert key.variants()[1].secret == expected
 
 
 @pytest.mark.parametrize(("keys", "why"), [((), "needs a key"), ((GossipKey(256, secret(1)),), "one byte, not 256")])
