@@ -46,8 +46,10 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
         "_handlers",
         "_tasks",
         "_clients",
-        "node server connection cluster_connection call slow_calls client views statistics "
-        "_assembly _builtin _dashboard",
+        (
+            "node server connection cluster_connection call slow_calls client views statistics "
+            "_assembly _builtin _dashboard"
+        ),
         "__init__",
         "_simulator _json ext",
         "testing cli",
@@ -67,7 +69,7 @@ TASKS = frozenset(
 QUIC_FILES = "rpcnet/_net/quic/python_engine/*.py"
 ASYNCIO_FILES = (
     "rpcnet/_asyncio/*.py",
-    "rpcnet/_handlers/asyncio_dispatch.py",
+    "rpcnet/_handlers/asyncio_*.py",
     "rpcnet/ext/asyncio/*.py",
     "rpcnet/ext/mdns.py",
     "rpcnet/ext/gateway/*.py",
