@@ -192,7 +192,7 @@ class HandlerTable:
         elif method.shape is not Shape.UNARY:
             invoke = streaming(method, codec, function, window)
         elif method.kind is Kind.THREAD:
-            invoke = threaded(function, self.threads.limiter)
+            invoke = threaded(function, self.threads)
         else:
             plain, invoke = function, direct(function)
         if method.kind is Kind.THREAD:

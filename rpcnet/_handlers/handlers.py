@@ -37,7 +37,7 @@ from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_from_thread, send_values
 from rpcnet._services.thread_streams import ValuesForThread
 from rpcnet._util.middleware import Call, Middleware, chained, sole_error
-from rpcnet._util.threads import Portal, run_in_thread, run_with_portal
+from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import (
     ApplicationError,
     Hop,
@@ -160,12 +160,12 @@ def direct(function: Callable[..., Any]) -> Invoke:
     return invoke
 
 
-def threaded(function: Callable[..., Any], limiter: trio.CapacityLimiter) -> Invoke:
+def threaded(function: Callable[..., Any], threads: ThreadPool) -> Invoke:
     """Return a function that runs a plain ``def`` in a worker thread."""
     run = _in_list(function)
 
     async def invoke(_: IncomingCall, arguments: list[object]) -> object:
-        return (await run_in_thread(run, *arguments, limiter=limiter)).pop()
+        return (await threads.run(run, arguments)).pop()
 
     return invoke
 

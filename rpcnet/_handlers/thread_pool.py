@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 import attrs
 import trio
@@ -21,10 +23,13 @@ from trio.lowlevel import ParkingLot
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.threads import run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 
+from .handler_threads import HandlerThreads
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, too_late, too_slow
 
+T = TypeVar("T")
 _LEAST_WAIT = 0.01
 
 
@@ -48,7 +53,8 @@ class ThreadPool:
 
     def __init__(self, config: RpcConfig) -> None:
         self.limiter = trio.CapacityLimiter(config.max_threads)
-        """Counts the real threads."""
+        """Counts the threads of streams, and those of a simulation."""
+        self._threads = HandlerThreads()
         self._config = config
         self._policy = QueuePolicy(config.max_threads)
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
@@ -92,6 +98,12 @@ class ThreadPool:
         if use.refusal is not None:
             raise Overloaded(use.refusal, call)
         return use
+
+    def run(self, function: Callable[..., T], arguments: Sequence[object]) -> Awaitable[T]:
+        """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``."""
+        if uses_trio_threads():
+            return self._threads.run(function, arguments)
+        return run_in_thread(function, *arguments, limiter=self.limiter)
 
     def release(self, use: ThreadUse) -> None:
         """Give back a thread, or a place in the queue."""

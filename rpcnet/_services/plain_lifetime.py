@@ -60,7 +60,7 @@ def count_entries(cls: Any) -> None:
             del _entered[id(self)]
         return leave(self, *error)
 
-    cls.__enter__, cls.__exit__ = counting_enter, counting_exit  # type: ignore[method-assign]
+    cls.__enter__, cls.__exit__ = counting_enter, counting_exit
 
 
 def _enters_self(member: object) -> bool:

@@ -58,6 +58,11 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.Ca
     return result
 
 
+def uses_trio_threads() -> bool:
+    """Return whether :func:`run_in_thread` uses Trio's threads, because no environment has replaced them."""
+    return _runner.get() is trio.to_thread.run_sync
+
+
 class _TrioPortal:
     """The portal of a real thread."""
 

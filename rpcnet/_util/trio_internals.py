@@ -2,9 +2,9 @@
 
 The rules of this file:
 
-* A private name is used only for what Trio's public API cannot do, never for speed. There are two reasons: a server
-  must be able to end handlers that ignore cancellation, and the simulated cluster kills, pauses and skews nodes that
-  share one run of Trio.
+* A private name is used only for what Trio's public API cannot do. There are three reasons: a server must be able to
+  end handlers that ignore cancellation, ``trio.from_thread`` must work in the threads of handlers, and the simulated
+  cluster kills, pauses and skews nodes that share one run of Trio.
 * Names are looked up when they are used, so that a change in Trio breaks only the feature that needs the name.
 * Every function has a test in ``tests/util/test_trio_internals.py``, which fails if Trio changes.
 """
@@ -32,6 +32,7 @@ from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, w
 _run: Any = trio._core._run
 _threads: Any = trio._threads
 _MAX_STALE = 1000
+_THREAD_WAITS = ("to_thread_run_sync", "wait_for_thread")
 
 # --- cancel scopes
 
@@ -111,14 +112,58 @@ def stop_resuming(task: Task) -> None:
 # --- threads
 
 
+class ThreadWait:
+    """The current task's wait for a thread that rpcnet manages, in which ``trio.from_thread`` works as usual."""
+
+    def __init__(self) -> None:
+        self.token = trio.lowlevel.current_trio_token()
+        self._cancel_register: list[RaiseCancelT | None] = [None]
+        self._task_register: list[Task | None] = [current_task()]
+
+    def enter_thread(self) -> None:
+        """Make the current thread work for the task."""
+        data = _threads.PARENT_TASK_DATA
+        data.token, data.abandon_on_cancel = self.token, False
+        data.cancel_register, data.task_register = self._cancel_register, self._task_register
+
+    def leave_thread(self) -> None:
+        """Undo :meth:`enter_thread`."""
+        vars(_threads.PARENT_TASK_DATA).clear()
+
+    def finish(self, outcome: Outcome[Any]) -> None:
+        """End the wait; called in the event loop."""
+        if (task := self._task_register[0]) is not None:
+            reschedule(task, Value(outcome))
+
+    async def wait_for_thread(self) -> Any:
+        """Run what the thread asks for, and return its result. A cancellation is only passed on to the thread."""
+        cancel_register, task_register = self._cancel_register, self._task_register  # noqa: F841 - for _thread_wait
+
+        def abort(raise_cancel: RaiseCancelT) -> Abort:
+            cancel_register[0] = raise_cancel
+            return Abort.FAILED
+
+        while not isinstance(message := await wait_task_rescheduled(abort), Outcome):
+            await _run_for_thread(message)
+        return message.unwrap()
+
+
+async def _run_for_thread(message: Any) -> None:
+    """Run a request of ``trio.from_thread.run`` or ``run_sync``."""
+    if hasattr(message, "afn"):
+        await message.run()
+    else:
+        message.run_sync()
+
+
 def is_held_by_thread(task: Task) -> bool:
-    """Return whether a task is cancelled, but still waits for a function in ``trio.to_thread.run_sync``."""
+    """Return whether a task is cancelled, but still waits for a function in a thread."""
     return _thread_wait(task) is not None
 
 
 def _thread_wait(task: Task) -> Mapping[str, Any] | None:
     frame = waiting_frame(task)
-    if frame is None or frame.f_code.co_name != "to_thread_run_sync" or not frame.f_locals["cancel_register"][0]:
+    if frame is None or frame.f_code.co_name not in _THREAD_WAITS or not frame.f_locals["cancel_register"][0]:
         return None
     return frame.f_locals
 
@@ -142,9 +187,7 @@ async def take_over_thread(task: Task) -> None:
     while not isinstance(message := await wait_task_rescheduled(abort), Outcome):
         with trio.CancelScope() as scope:
             scope.cancel()
-            request = message.run() if hasattr(message, "afn") else message.run_sync()
-            if request is not None:
-                await request
+            await _run_for_thread(message)
 
 
 @contextmanager

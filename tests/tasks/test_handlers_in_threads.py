@@ -135,7 +135,7 @@ async def test_calls_wait_while_the_maximum_of_threads_runs() -> None:
             nursery.start_soon(stub.hold, key)
         threads = node._running.table.threads
         await until(lambda: threads.waiting == 1 and len(press.entered) == 2)
-        assert threads.limiter.statistics().borrowed_tokens == 2
+        assert len(threads._running) == 2
         await stub.release()
     assert sorted(press.left) == ["a", "b", "c"]
 
