@@ -161,7 +161,7 @@ class Simulation:
             if not own:
                 del active[node_id]
             client.board.answered(node_id, now - begun, now)
-            client.board.said(node_id, worker.calls - own, now)
+            client.board.reported(node_id, worker.calls - own, now)
             if now >= WARM_UP * self._plan.seconds:
                 self._durations.append(now - begun)
 

@@ -210,7 +210,7 @@ class ClusterClient:
         block = WarmBlock(
             prewarmer=self._prewarmer,
             workers=lambda: self._registry.snapshot().workers(name, selector),
-            news=self._registry.subscribe,
+            subscribe=self._registry.subscribe,
             policy=policy_or_none("policy", policy, WarmPolicy) or WarmPolicy(),
             interval=self._host.config.idle_timeout / 3,
             salt=self._host.rng.getrandbits(32),
@@ -312,5 +312,5 @@ class ClusterClient:
             return cast("Awaitable[Any]", pinned)
 
         results = await call_each(nodes, call, method=target.full_name, within=within, concurrency=concurrency)
-        fitting = self._caller.compatible(target, len(args), nodes)
-        return {node: results[node] for node in fitting or nodes}
+        compatible = self._caller.compatible(target, len(args), nodes)
+        return {node: results[node] for node in compatible or nodes}

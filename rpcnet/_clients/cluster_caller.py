@@ -135,7 +135,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
             if self.breakers is not None:
                 self.breakers.end(peer, verdict_on(error), trio.current_time())
             if self.limiter is not None:
-                self.limiter.give_back(peer)
+                self.limiter.release(peer)
 
     def _count_for(self, node_id: str) -> _Counts:
         """Start counting for a node; at the limit, drop the oldest entry that has no active call."""
@@ -307,7 +307,7 @@ async def _wait_for_slot(
     if not limiter.wait(call):
         await trio.lowlevel.checkpoint()
         raise ResourceExhausted(f"{why}, and {limit.max_waiting} wait already; see LoadLimit", never_ran=True)
-    listeners[limiter.pass_on] = None
+    listeners[limiter.wake_waiting] = None
     try:
         with trio.move_on_after(limit.max_wait):
             await event.wait()
@@ -318,7 +318,7 @@ async def _wait_for_slot(
         node = limiter.claim(call)
     finally:
         if not limiter.waiting:
-            listeners.pop(limiter.pass_on, None)
+            listeners.pop(limiter.wake_waiting, None)
     if node is None and not event.is_set():
         raise ResourceExhausted(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit", never_ran=True)
     return node

@@ -37,11 +37,11 @@ _MAX_DEPTH = 64
 _MAX_VERDICTS = 4096
 
 
-class _NoVersionFits(NoWorkers, Unimplemented):
+class _NoCompatibleVersion(NoWorkers, Unimplemented):
     """Every worker has an incompatible version of the method; also raised for a single server."""
 
 
-class _NoVersionTakes(NoWorkers, InvalidArgument):
+class _WrongArgumentCount(NoWorkers, InvalidArgument):
     """Every worker has a version with another number of arguments; also raised for a single server."""
 
 
@@ -68,7 +68,7 @@ class Incompatible(StatusError):
 def no_compatible_workers(message: str, limits: Mapping[str, Limit]) -> NoWorkers:
     """Return the error of a call that no worker accepts, given the reason for each worker."""
     is_invalid = any(limit.status is Status.INVALID_ARGUMENT for limit in limits.values())
-    return (_NoVersionTakes if is_invalid else _NoVersionFits)(message, never_ran=True)
+    return (_WrongArgumentCount if is_invalid else _NoCompatibleVersion)(message, never_ran=True)
 
 
 def method_entry(session: ClientSession, target: Target) -> MethodEntry:

@@ -149,7 +149,7 @@ class HedgingCaller(Caller[P]):
         finally:
             taken = trio.current_time() - race.begun
             if race.winner is not race.first:
-                hedging.given_up(target.name, taken, race.delay)
+                hedging.abandoned(target.name, taken, race.delay)
             elif race.error is None:
                 hedging.answered(target.name, taken)
         error, race.error = race.error, None

@@ -49,7 +49,7 @@ class WarmBlock:
     """Shared by all blocks of the client."""
     workers: Callable[[], tuple[NodeInfo, ...]]
     """Returns the workers that match."""
-    news: Callable[[], AbstractAsyncContextManager[EventStream]]
+    subscribe: Callable[[], AbstractAsyncContextManager[EventStream]]
     """Subscribes to the events of nodes."""
     policy: WarmPolicy
     """How many connections to keep, and how they are opened."""
@@ -87,7 +87,7 @@ class WarmBlock:
 
     async def _run(self, ready: trio.Event) -> None:
         limiter = trio.CapacityLimiter(self.policy.max_dials)
-        async with self.news() as events, trio.open_nursery() as nursery:
+        async with self.subscribe() as events, trio.open_nursery() as nursery:
             nursery.start_soon(self._begin, ready, limiter)
             while True:
                 with trio.move_on_after(self.interval):

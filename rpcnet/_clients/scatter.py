@@ -118,8 +118,8 @@ class ManyCalls:
         self._is_over = False
         self._error: Exception | None = None
         self._pending: dict[Attempt[Any], Slot] = {}
-        self._readable, self._room = ParkingLot(), ParkingLot()
-        self._awaits_room = False
+        self._readable, self._capacity = ParkingLot(), ParkingLot()
+        self._is_parked = False
         self._nursery: trio.Nursery | None = None
         self._context: Context | None = None
         self._has_layers = remote.has_layers
@@ -145,7 +145,7 @@ class ManyCalls:
             return None
         slot = slots.popleft()
         self._n_taken -= 1
-        if self._awaits_room:
+        if self._is_parked:
             self._wake_task()
         if slot.answer is not None:
             try:
@@ -178,7 +178,7 @@ class ManyCalls:
                 try:
                     await self._take_items(items)
                     while self._pending:
-                        await self._wait_for_room()
+                        await self._wait_for_capacity()
                 except Exception as error:  # noqa: BLE001 - the reader gets it
                     self._fail(error)
                 finally:
@@ -250,17 +250,17 @@ class ManyCalls:
                 if self._n_taken < self._concurrency:
                     await trio.lowlevel.checkpoint()
                 while self._n_taken >= self._concurrency:
-                    await self._wait_for_room()
+                    await self._wait_for_capacity()
                 left = BATCH
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         """Wait until a result has been read, or all calls have ended."""
-        self._awaits_room = True
-        await self._room.park()
+        self._is_parked = True
+        await self._capacity.park()
 
     def _wake_task(self) -> None:
-        self._awaits_room = False
-        self._room.unpark_all()
+        self._is_parked = False
+        self._capacity.unpark_all()
 
     def _begin(self, slot: Slot) -> None:
         if slot.error is not None:
@@ -301,7 +301,7 @@ class ManyCalls:
         else:
             slot.answer = attempt.result
             self._finish(slot, None)
-        if self._awaits_room and not self._pending:
+        if self._is_parked and not self._pending:
             self._wake_task()
 
     def _start(self, function: Any, *args: Any) -> None:

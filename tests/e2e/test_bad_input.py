@@ -339,7 +339,7 @@ HELLO_FRAME = encode_frame(FrameKind.HELLO, 0, body=encode_hello(HELLO))
         (lambda client: client.write(0, bytes([StreamKind.CONTROL]) + call(1, 0)), "CALL frame on a control stream"),
         (
             lambda client: client.write(0, bytes([StreamKind.CONTROL]) + twice(HELLO_FRAME)),
-            "HELLO frame: it was said already",
+            "HELLO frame: it was already received",
         ),
         (say(4, bytes([StreamKind.CONTROL])), "a second CONTROL stream"),
         (say(4, bytes([StreamKind.RESULT])), "a client may not open a RESULT stream"),

@@ -69,7 +69,7 @@ BROKEN: dict[str, tuple[bool, Callable[[Connection], object], str]] = {
     "a call before hello": (False, lambda c: c.open(CALL + call(1)), "CALL stream before HELLO"),
     "a state before hello": (False, lambda c: c.open(STATE), "STATE stream before HELLO"),
     "no hello on the control stream": (False, lambda c: c.open(CONTROL + call(1)), "CALL frame on a control stream"),
-    "a second hello": (True, lambda c: c.send(c.control, hello()), "HELLO frame: it was said already"),
+    "a second hello": (True, lambda c: c.send(c.control, hello()), "HELLO frame: it was already received"),
     "a goaway": (True, lambda c: c.send(c.control, encode_frame(FrameKind.GOAWAY, 0)), "GOAWAY frame on a control"),
     "a second control stream": (True, lambda c: c.open(CONTROL + hello()), "a second CONTROL stream"),
     "a hello of garbage": (

@@ -396,7 +396,7 @@ def test_ten_thousand_consecutive_streams_leave_nothing_behind() -> None:
         await trio.sleep(1)
         assert 10 < most <= 128 + 8
         assert session.link.statistics().open_streams == 1
-        assert (len(session._streams), len(session._silent), len(session._given_up)) == (1, 0, 0)
+        assert (len(session._streams), len(session._silent), len(session._abandoned_streams)) == (1, 0, 0)
         assert (session._request_bytes, session.calls_in_flight) == (0, 0)
 
     play(scenario, rpc=rpcnet.RpcConfig(max_calls_per_connection=8))

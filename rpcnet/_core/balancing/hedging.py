@@ -132,7 +132,7 @@ class Hedging:
             times = self._times[method] = ResponseTimes()
         times.add(seconds)
 
-    def given_up(self, method: tuple[str, str], seconds: float, delay: float) -> None:
+    def abandoned(self, method: tuple[str, str], seconds: float, delay: float) -> None:
         """Record a first attempt that was cancelled after this many seconds without an answer."""
         if seconds > delay:
             self.answered(method, seconds)

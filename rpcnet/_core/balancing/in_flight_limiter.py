@@ -79,17 +79,17 @@ class InFlightLimiter:
         if taken >= self.limit.max_in_flight:
             self._full[node.id] = None
 
-    def give_back(self, node: NodeInfo) -> None:
+    def release(self, node: NodeInfo) -> None:
         """End a call on a node, and pass its slot to the first waiting call that can use it."""
         taken = self._taken[node.id] = self._taken[node.id] - 1
         if taken < self.limit.max_in_flight:
             self._full.pop(node.id, None)
             if self._waiting:
-                self.pass_on(1)
+                self.wake_waiting(1)
         if not self._taken[node.id]:
             del self._taken[node.id]
 
-    def pass_on(self, most: float = math.inf) -> None:
+    def wake_waiting(self, most: float = math.inf) -> None:
         """Resume waiting calls, oldest first: those that get a slot, and those without any worker left.
 
         Must be called when workers have joined, left or changed.
@@ -142,4 +142,4 @@ class InFlightLimiter:
         if call.node is None:
             self._waiting.pop(call, None)
         else:
-            self.give_back(call.node)
+            self.release(call.node)

@@ -129,7 +129,7 @@ class LoadEstimator:
 
     # --- input from connections
 
-    def said(self, node_id: str, others: int, now: float) -> None:
+    def reported(self, node_id: str, others: int, now: float) -> None:
         """Record how many calls a node has in progress for others, according to its latest answer."""
         if others > 0:
             self._others[node_id] = others
@@ -159,7 +159,7 @@ class LoadEstimator:
         self._weight = self._weight * _USUAL_KEPT + 1.0
         self._latencies[node_id] = self._latency(answers, now)
 
-    def gave_up(self, node_id: str) -> None:
+    def abandoned(self, node_id: str) -> None:
         """Record that a measured call ended without a result."""
         self._waiting.pop(node_id, None)
 
@@ -182,7 +182,7 @@ class LoadEstimator:
             self._faded_at = now
             self._fade(now)
         self._refreshed_at = now
-        self._reports = {node_id: said for node_id, said in self._reports.items() if said[1] > now - _REPORT_LIFETIME}
+        self._reports = {node_id: last for node_id, last in self._reports.items() if last[1] > now - _REPORT_LIFETIME}
         estimated = dict(crowded)
         for node_id, (count, at) in self._reports.items():
             part = 0.5 ** ((now - at) / _HALF_LIFE)

@@ -118,17 +118,17 @@ class RetryState:
 
     Args:
         budget: shared by the client's calls.
-        patience: seconds from the first failure for which attempts that reached no node do not count.
+        wait_for_worker: seconds from the first failure for which attempts that reached no node do not count.
     """
 
-    __slots__ = ("_avoided", "_budget", "_in_vain", "_patience", "_patient_until", "_policy", "failures")
+    __slots__ = ("_avoided", "_budget", "_policy", "_uncounted", "_wait_for_worker", "_waits_until", "failures")
 
-    def __init__(self, policy: RetryPolicy, budget: RetryBudget, patience: float = 0.0) -> None:
+    def __init__(self, policy: RetryPolicy, budget: RetryBudget, wait_for_worker: float = 0.0) -> None:
         self._policy = policy
         self._budget = budget
-        self._patience = patience
-        self._patient_until = -math.inf
-        self._in_vain = 0
+        self._wait_for_worker = wait_for_worker
+        self._waits_until = -math.inf
+        self._uncounted = 0
         self._avoided: list[str] = []
         self.failures = 0
 
@@ -149,16 +149,16 @@ class RetryState:
             deadline, the result is None and the budget is not charged.
         """
         if not self.failures:
-            self._patient_until = now + self._patience
+            self._waits_until = now + self._wait_for_worker
         self.failures += 1
         has_reached = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
-        is_in_vain = not has_reached and now < self._patient_until
-        self._in_vain += is_in_vain
-        policy, counted = self._policy, self.failures - (self._in_vain if now < self._patient_until else 0)
+        is_uncounted = not has_reached and now < self._waits_until
+        self._uncounted += is_uncounted
+        policy, counted = self._policy, self.failures - (self._uncounted if now < self._waits_until else 0)
         if counted >= policy.max_attempts or policy.max_attempts == 1 or not may_retry(error, idempotent=idempotent):
             return None
         delay = rng.random() * policy.backoff(self.failures)
-        if now + delay >= deadline or not (is_in_vain or self._budget.withdraw()):
+        if now + delay >= deadline or not (is_uncounted or self._budget.withdraw()):
             return None
         return delay
 

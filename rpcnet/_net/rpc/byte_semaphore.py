@@ -31,13 +31,13 @@ class ByteSemaphore:
             await entry[1].wait()
         except BaseException:
             if entry[1].is_set():
-                self.give_back(amount)
+                self.release(amount)
             else:
                 self._waiting.remove(entry)
                 self._serve()
             raise
 
-    def give_back(self, amount: int) -> None:
+    def release(self, amount: int) -> None:
         self._taken -= amount
         self._serve()
 

@@ -73,9 +73,9 @@ from .session import (
     Session,
 )
 
-_SOON = 0.05
-_MAX_LEFT_OUT = 7
-_MANY = 8
+_SAMPLE_INTERVAL = 0.05
+_MAX_SKIPPED = 7
+_MIN_SPLIT_BATCH = 8
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
 UDP_HINT = "(rpcnet needs UDP, which a firewall may block and a TCP tunnel cannot carry)"
 """Follows the message that an address has not answered at all."""
@@ -96,7 +96,7 @@ class ClientSession(Session):
         """The server's description of each method, by the names of its service and of itself."""
         self._lanes: list[int] = []
         self._lane, self._max_calls = -1, 0
-        self._turns: Iterator[int] = iter(())
+        self._next_lanes: Iterator[int] = iter(())
         self._slots: deque[trio.Event] = deque()
         self._request_bytes = ByteSemaphore(config.max_request_bytes)
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
@@ -117,7 +117,9 @@ class ClientSession(Session):
         """Records how busy and how fast the server is."""
         self._measured: PendingCall | None = None
         self._measured_since, self._reported_load = 0.0, 0
-        self._in_a_row = self._left_out = self._half = 0
+        self._skip_count = self._to_skip = 0
+        # After many answers at once, half of the next calls go out early: the server begins while the rest are made.
+        self._flush_after = 0
 
     @property
     def calls_in_flight(self) -> int:
@@ -129,7 +131,7 @@ class ClientSession(Session):
         return False
 
     @property
-    def is_resting(self) -> bool:
+    def is_dormant(self) -> bool:
         """Whether the connection was silent for so long that it must be checked before new calls."""
         return self.was_open and not self.is_open and self._closed is None
 
@@ -196,16 +198,16 @@ class ClientSession(Session):
             parts = self._output.get(lane)
             if parts is not None:
                 parts.append(frame)
-                if len(parts) == self._half and not self._pump.busy:
-                    self._half = 0  # send the first of many calls, so that the server begins while the others are made
+                if len(parts) == self._flush_after and not self._pump.busy:
+                    self._flush_after = 0
                     self._pump.flush()
                 return
-        waiter.lane = lane = self._lane = next(self._turns)
+        waiter.lane = lane = self._lane = next(self._next_lanes)
         if lane not in self._streams:
             self.write(lane, bytes([StreamKind.LANE]))
             self.expect(lane, StreamKind.LANE)
         pump, link = self._pump, self._link
-        if len(self._calls) > 1 or self._half or pump.busy:
+        if len(self._calls) > 1 or self._flush_after or pump.busy:
             self.write(lane, frame)
         elif link is None or not pump.send_at_once(link, lane, frame):
             pump.busy = True  # no need to wake the flusher: this method flushes
@@ -214,12 +216,14 @@ class ClientSession(Session):
 
     def _measure(self, waiter: PendingCall) -> None:
         """Measure the duration of a call, one at a time; of many calls in a short time, only a few."""
-        if self._left_out:
-            self._left_out -= 1
+        if self._to_skip:
+            self._to_skip -= 1
         elif self.load_estimator is not None and self.peer_hello is not None:
             now = trio.current_time()
-            self._in_a_row = min(self._in_a_row + 1, _MAX_LEFT_OUT) if now < self._measured_since + _SOON else 0
-            self._left_out = self._in_a_row
+            self._skip_count = (
+                min(self._skip_count + 1, _MAX_SKIPPED) if now < self._measured_since + _SAMPLE_INTERVAL else 0
+            )
+            self._to_skip = self._skip_count
             self._measured, self._measured_since = waiter, now
             self.load_estimator.sent(self.peer_hello.node_id, now)
 
@@ -230,7 +234,7 @@ class ClientSession(Session):
         if has_result:
             self.load_estimator.answered(self.peer_hello.node_id, self.heard_at - self._measured_since, self.heard_at)
         else:
-            self.load_estimator.gave_up(self.peer_hello.node_id)
+            self.load_estimator.abandoned(self.peer_hello.node_id)
 
     async def _call_on_stream(self, kind: FrameKind, number: int, body: bytes, timeout_ms: int) -> bytes:
         check_request(body, self.message_limit, self.peer_name)
@@ -239,7 +243,7 @@ class ClientSession(Session):
             await self._wait_to_send(len(body))
             return await self._request(StreamKind.CALL, kind, number, timeout_ms, body)
         finally:
-            self._request_bytes.give_back(len(body))
+            self._request_bytes.release(len(body))
 
     async def _wait_to_send(self, size: int) -> None:
         """Wait until the connection has room for a request, and the server accepts another call."""
@@ -430,10 +434,10 @@ class ClientSession(Session):
         try:
             self._lanes = [self.link.open_stream() for _ in range(self._config.lanes)]
         except StreamsExhausted:
-            if self.link.has_ended:  # the server said HELLO and goodbye at once
+            if self.link.has_ended:  # the server closed the connection right after HELLO
                 return
             raise ProtocolError(f"HELLO frame: the server allows less than {self._config.lanes} lanes") from None
-        self._lane, self._turns = self._lanes[-1], cycle(self._lanes)
+        self._lane, self._next_lanes = self._lanes[-1], cycle(self._lanes)
 
     def on_control(self, frame: Frame) -> None:
         if frame.kind != FrameKind.GOAWAY:
@@ -455,7 +459,9 @@ class ClientSession(Session):
         else:
             super().link_data(link, stream_id, data, end)
         if self._reported_load and self.load_estimator is not None and self.peer_hello is not None:
-            self.load_estimator.said(self.peer_hello.node_id, self._reported_load - 1 - len(self._calls), self.heard_at)
+            self.load_estimator.reported(
+                self.peer_hello.node_id, self._reported_load - 1 - len(self._calls), self.heard_at
+            )
             self._reported_load = 0
 
     def _take_results(self, lane: int, data: bytes) -> bytes:
@@ -481,7 +487,7 @@ class ClientSession(Session):
             waiter.succeed(data[start:end])
             offset = end
         woken = before - len(calls)
-        self._half = woken // 2 if woken >= _MANY and woken > 2 * len(calls) else 0
+        self._flush_after = woken // 2 if woken >= _MIN_SPLIT_BATCH and woken > 2 * len(calls) else 0
         return data[offset:] if offset else data
 
     def count_partial(self, stream: InboundStream, size: int) -> None:

@@ -47,7 +47,7 @@ from .server_session import ReverseClientSession, ServerSession
 from .session import CLOSE_PEER_FAILED, Session
 from .shared_links import SharedLinks
 
-_NOBODY_ANSWERED = f"nobody answered {UDP_HINT}"
+_NO_ANSWER = f"nobody answered {UDP_HINT}"
 
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
@@ -209,36 +209,36 @@ class Dialler:
         if session is not None and session.is_open:
             return session
         now = trio.current_time()
-        if session is not None and session.is_resting and self._wake(session, now):
+        if session is not None and session.is_dormant and self._review(session, now):
             return session
-        if session is not None and (session.is_resting or session.is_closed):
+        if session is not None and (session.is_dormant or session.is_closed):
             del self._current[key]
         found = None if self._shared is None else self._shared.find(key, now)
         if found is None:
             return None
-        self._current[key] = session = found if isinstance(found, ClientSession) else self._call_back(found, now)
+        self._current[key] = session = found if isinstance(found, ClientSession) else self._reverse_session(found, now)
         self.redialling.succeeded(key)
         return session
 
-    def _wake(self, session: ClientSession, now: float) -> bool:
+    def _review(self, session: ClientSession, now: float) -> bool:
         """Return whether calls may still start on a two-way connection, and schedule the next check."""
-        patience = session.link.patience(now)
-        session.is_open = patience > self._config.idle_timeout / 3  # until the next :meth:`review_sessions`
-        return patience > 0
+        left = session.link.patience(now)
+        session.is_open = left > self._config.idle_timeout / 3  # until the next :meth:`review_sessions`
+        return left > 0
 
     def review_sessions(self) -> None:
         """Find connections that may end soon, and duplicates; to be called three times per idle timeout."""
         now = trio.current_time()
         for session in self._sessions:
-            if session.is_two_way and (session.is_open or session.is_resting):
-                self._wake(session, now)
+            if session.is_two_way and (session.is_open or session.is_dormant):
+                self._review(session, now)
         for key, session in list(self._current.items()):
             if session.is_closed:
                 del self._current[key]
             else:
-                self._settle(key, now)
+                self._prefer_shared(key, now)
 
-    def _settle(self, key: DialKey, now: float) -> None:
+    def _prefer_shared(self, key: DialKey, now: float) -> None:
         """Among several connections with a node, select the one on which it calls this node."""
         current = self._current.get(key)
         found = None if self._shared is None or current is None else self._shared.find(key, now)
@@ -254,9 +254,9 @@ class Dialler:
         key = None if self._shared is None else self._shared.add(session)
         if key is not None:
             self.redialling.succeeded(key)
-            self._settle(key, trio.current_time())
+            self._prefer_shared(key, trio.current_time())
 
-    def _call_back(self, server: ServerSession, now: float) -> ReverseClientSession:
+    def _reverse_session(self, server: ServerSession, now: float) -> ReverseClientSession:
         """Return the session that calls a node on a connection that it has dialled."""
         session = server.reverse
         if session is None:
@@ -264,7 +264,7 @@ class Dialler:
             server.reverse = session
             session.load_estimator = self.load_estimator
             self._sessions[session] = None
-            self._wake(session, now)
+            self._review(session, now)
         return session
 
     def forget_link(self, session: Session) -> None:
@@ -310,17 +310,17 @@ class Dialler:
                     if not (is_busy or pause is Pause.AGAIN) or self.is_closed:
                         raise
                     now = Pause.ONCE if is_busy else pause
-        self._give_up(key)
+        self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
             return session
-        raise self._out_of_time(key)
+        raise self._timeout_error(key)
 
     def _find(self, key: DialKey, *, even_draining: bool) -> ClientSession | None:
         session = self._open_session(key)
         return session if session is not None and (even_draining or not session.is_draining) else None
 
-    def _out_of_time(self, key: DialKey) -> RpcNetError:
+    def _timeout_error(self, key: DialKey) -> RpcNetError:
         """Return the error of a caller that has timed out, with the result of the last dial."""
         address, name = key
         error = self.redialling.error(key)
@@ -330,13 +330,13 @@ class Dialler:
             return Unauthenticated(error.message, never_ran=True)
         whom = f"{name} at {address}" if name else address
         kind = ResourceExhausted if isinstance(error, ResourceExhausted) else Unavailable
-        why = error or _NOBODY_ANSWERED
+        why = error or _NO_ANSWER
         timeout = self._config.connect_timeout
         return kind(f"no connection with {whom} within {timeout:g} s: {why}", never_ran=True)
 
     async def _try(self, key: DialKey, pause: Pause, *, even_draining: bool, is_early: bool) -> ClientSession:
         """Return the connection, after one dial if there is none."""
-        self._give_up(key)
+        self._expire_dial(key)
         session = self._open_session(key) or self._current.get(key)
         if session is None or (session.is_draining and not even_draining):
             left = self.redialling.pause(key, trio.current_time())
@@ -378,7 +378,7 @@ class Dialler:
             self._pump,
             self._config,
             self._hello(),
-            on_known=self._let_call_back,
+            on_known=self._allow_reverse_calls,
             on_open=self._opened,
             on_end=self._ended,
         )
@@ -402,7 +402,7 @@ class Dialler:
                 self._pump.flush()
         return dialled
 
-    def _let_call_back(self, dialled: DialledSession, hello: Hello) -> None:
+    def _allow_reverse_calls(self, dialled: DialledSession, hello: Hello) -> None:
         if self._shared is not None and self._shared.is_with_other(dialled.link, hello):
             dialled.send_two_way()
             self._on_two_way(dialled, hello)
@@ -429,8 +429,8 @@ class Dialler:
                 ip = await self._names.resolve(host)
             else:
                 found = await self._environment.resolve(host)
-                fitting = [ip for ip in found if (":" in ip) == self._names.is_ipv6] or found
-                ip = fitting[failures % len(fitting)]
+                usable = [ip for ip in found if (":" in ip) == self._names.is_ipv6] or found
+                ip = usable[failures % len(usable)]
             self._names.check_route(ip)
             self._routed_until[ip] = trio.current_time() + _ROUTE_SECONDS
         except OSError as error:
@@ -445,7 +445,7 @@ class Dialler:
         if self._current.get(key) is session:
             del self._current[key]
 
-    def _give_up(self, key: DialKey) -> None:
+    def _expire_dial(self, key: DialKey) -> None:
         """Close a connection that has not opened within ``connect_timeout``."""
         session = self._current.get(key)
         if not isinstance(session, DialledSession) or session.was_open:
@@ -453,7 +453,7 @@ class Dialler:
         if trio.current_time() >= session.dialled_at + self._config.connect_timeout:
             session.has_failed = True
             del self._current[key]
-            self.redialling.failed(key, Unavailable(_NOBODY_ANSWERED, never_ran=True), trio.current_time())
+            self.redialling.failed(key, Unavailable(_NO_ANSWER, never_ran=True), trio.current_time())
             session.shut()
 
     def forget(self, name: str, message: str) -> None:

@@ -26,13 +26,13 @@ class SendQueue:
         growth: the bytes by which the limit may grow.
     """
 
-    __slots__ = ("_calls", "_first", "_highest", "_is_closed", "_overtaken", "_room", "_waiting", "_watermark")
+    __slots__ = ("_calls", "_capacity", "_first", "_highest", "_is_closed", "_overtaken", "_waiting", "_watermark")
 
     def __init__(self, watermark: int, growth: int) -> None:
         self._watermark = watermark
         self._highest = min(watermark + growth, watermark * MAX_GROWTH_FACTOR)
         self._first = trio.StrictFIFOLock()
-        self._room = trio.lowlevel.ParkingLot()
+        self._capacity = trio.lowlevel.ParkingLot()
         self._waiting = 0
         self._calls = 0
         self._overtaken = 0
@@ -73,7 +73,7 @@ class SendQueue:
             async with self._first:  # the next sender runs after this one has sent, and then looks for room
                 if self._must_wait(link):
                     link.awaits_progress = True
-                    await self._room.park()
+                    await self._capacity.park()
                 self._overtaken = 0
         finally:
             self._waiting -= 1
@@ -83,10 +83,10 @@ class SendQueue:
 
     def serve(self, link: QuicLink) -> None:
         """Give the first sender its turn if there is room."""
-        if self._room and not self.is_full(link):
-            self._room.unpark()
+        if self._capacity and not self.is_full(link):
+            self._capacity.unpark()
 
     def close(self) -> None:
         """Wake all senders, because the connection has ended."""
         self._is_closed = True
-        self._room.unpark()
+        self._capacity.unpark()

@@ -374,18 +374,18 @@ class ServerSession(Session):
         self.heard_at = self._pump.now
         incoming, limit = self._incoming, self._lane_limit
         calls: list[IncomingCall] = []
-        room = incoming.limit - len(incoming)
+        free = incoming.limit - len(incoming)
         offset, size, now = 0, len(data), trio.current_time()
         while size - offset >= HEADER_BYTES:
             length, kind, call_id, number, timeout_ms = unpack_head(data, offset)
             start = offset + HEADER_BYTES
             end = start + length
-            if kind != CALL or end > size or length > limit or not room:
+            if kind != CALL or end > size or length > limit or not free:
                 break
             call = IncomingCall(self, lane, call_id, number, data[start:end])
             if incoming.setdefault(call_id, call) is not call:
                 break
-            room -= 1
+            free -= 1
             if timeout_ms:
                 call.deadline = now + timeout_ms / 1000
             calls.append(call)

@@ -106,7 +106,7 @@ class Session(ABC):
         self._closed: LinkClosed | None = None
         self._streams: dict[int, InboundStream] = {}
         self._silent: dict[int, float] = {}
-        self._given_up: dict[int, None] = {}
+        self._abandoned_streams: dict[int, None] = {}
         self._output: dict[int, list[bytes]] = {}
         self._queued = False
         self._long = LongBodies(config.send_watermark_bytes)
@@ -249,11 +249,11 @@ class Session(ABC):
             self._unopened.popleft()
             use(stream_id)
 
-    async def wait_sent(self, patience: float) -> None:
+    async def wait_sent(self, max_silence: float) -> None:
         """Wait until the peer has acknowledged all output, or nothing for a while. A checkpoint if it waits.
 
         Args:
-            patience: seconds to wait for a peer that acknowledges nothing.
+            max_silence: seconds to wait for a peer that acknowledges nothing.
         """
         while self._closed is None and self.has_unsent:
             before = self.progress
@@ -261,7 +261,7 @@ class Session(ABC):
                 self._link.awaits_progress = True
             if self._all_sent.is_set():
                 self._all_sent = trio.Event()
-            with trio.move_on_after(patience):
+            with trio.move_on_after(max_silence):
                 await self._all_sent.wait()
             if self.progress == before:
                 return
@@ -377,7 +377,7 @@ class Session(ABC):
                 if end:
                     self.on_stream_reset(stream_id, None)
                 return
-            if stream_id in self._given_up:
+            if stream_id in self._abandoned_streams:
                 return
             if not data:
                 self._note_silent(stream_id, end=end)
@@ -432,9 +432,9 @@ class Session(ABC):
         stream = self._streams[stream_id] = InboundStream(kind, limit, trio.current_time())
         return stream
 
-    def expire_streams(self, patience: float) -> None:
+    def expire_streams(self, timeout: float) -> None:
         """Cancel the peer's streams that have been silent for a while after being opened or beginning a frame."""
-        before = trio.current_time() - patience
+        before = trio.current_time() - timeout
         silent = [stream_id for stream_id, since in self._silent.items() if since < before]
         stuck = [
             stream_id
@@ -442,7 +442,7 @@ class Session(ABC):
             if stream_id & 1 == self.link.is_client and stream.since < before and self.is_stuck(stream)
         ]
         for stream_id in silent + stuck:
-            self._give_up(stream_id)
+            self._abandon_stream(stream_id)
 
     def expect_progress(self) -> None:
         """Close the connection if output waited without any acknowledgement in this and the last three calls.
@@ -455,7 +455,7 @@ class Session(ABC):
         if self._stalls > _MAX_STALLS:
             self.close(CLOSE_PEER_FAILED, "the peer takes nothing of what is sent")
 
-    def _give_up(self, stream_id: int) -> None:
+    def _abandon_stream(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
         if stream is not None and stream.kind is StreamKind.LANE:
             self.fail(ProtocolError("LANE stream: a frame was begun and not completed"))
@@ -463,9 +463,9 @@ class Session(ABC):
         self._forget_stream(stream_id)
         self.link.reset(stream_id, STREAM_CANCELLED)
         self.link.stop(stream_id, STREAM_CANCELLED)
-        self._given_up[stream_id] = None
-        if len(self._given_up) > _MAX_CANCELLED:
-            del self._given_up[next(iter(self._given_up))]
+        self._abandoned_streams[stream_id] = None
+        if len(self._abandoned_streams) > _MAX_CANCELLED:
+            del self._abandoned_streams[next(iter(self._abandoned_streams))]
         self.on_stream_reset(stream_id, stream)
 
     def is_stuck(self, stream: InboundStream) -> bool:
@@ -487,7 +487,7 @@ class Session(ABC):
             self.on_control(frame)
             return
         if self.peer_hello is not None:
-            raise ProtocolError("HELLO frame: it was said already")
+            raise ProtocolError("HELLO frame: it was already received")
         hello = decode_hello(frame.body)
         self.peer_hello = hello
         self.message_limit = min(self._config.max_message_bytes, hello.max_message_bytes)

@@ -79,14 +79,14 @@ def test_cancelled_attempts_do_not_distort_the_delay() -> None:
         if delay is None or seconds <= delay:
             hedging.answered(METHOD, seconds)
         else:
-            hedging.given_up(METHOD, delay * 1.001, delay)
+            hedging.abandoned(METHOD, delay * 1.001, delay)
     assert hedging.begin(METHOD) == pytest.approx(0.9, rel=0.2)
 
 
 def test_attempts_that_the_caller_cancelled_early_are_not_measured() -> None:
     hedging = Hedging(HedgePolicy())
     for _ in range(100):
-        hedging.given_up(METHOD, 0.1, 0.5)
+        hedging.abandoned(METHOD, 0.1, 0.5)
     assert hedging.begin(METHOD) is None
 
 

@@ -33,7 +33,7 @@ def test_a_full_node_is_available_again_when_a_call_ends() -> None:
     assert places.free(both) is both
     places.take(A)
     assert places.free(both) == (B,)
-    places.give_back(A)
+    places.release(A)
     assert places.free(both) is both
 
 
@@ -43,7 +43,7 @@ def test_a_freed_slot_goes_to_the_oldest_waiting_call() -> None:
     first, second = waiting(A, woken=woken), waiting(A, woken=woken)
     assert places.wait(first)
     assert places.wait(second)
-    places.give_back(A)
+    places.release(A)
     assert woken == [first]
     assert places.free((A,)) == ()
     assert (places.claim(first), places.waiting) == (A, 1)
@@ -63,7 +63,7 @@ def test_a_slot_is_offered_once_per_group_of_calls() -> None:
     for _ in range(3):
         places.wait(WaitingCall("only a", only_a, lambda: None))
     places.wait(last := waiting(B, woken=woken))
-    places.give_back(B)
+    places.release(B)
     assert (asked, woken) == (["a"], [last])
 
 
@@ -72,7 +72,7 @@ def test_an_unclaimed_slot_becomes_free() -> None:
     places.take(A)
     places.take(B)
     places.wait(waiting(A))
-    places.give_back(B)
+    places.release(B)
     assert places.free((A, B)) == (B,)
 
 
@@ -83,10 +83,10 @@ def test_slots_of_a_new_worker_go_to_waiting_calls() -> None:
     calls = [WaitingCall("any", lambda: tuple(known), functools.partial(woken.append, number)) for number in range(3)]
     for call in calls:
         places.wait(call)
-    places.pass_on()
+    places.wake_waiting()
     assert woken == []
     known.append(B)
-    places.pass_on()
+    places.wake_waiting()
     assert woken == [0, 1]
     assert [call.node for call in calls] == [B, B, None]
     assert (places.free((A, B)), places.waiting) == ((), 1)
@@ -100,7 +100,7 @@ def test_a_call_without_workers_is_woken_without_a_slot() -> None:
     places.wait(gone)
     places.wait(last := waiting(B, woken=woken))
     known.clear()
-    places.give_back(B)
+    places.release(B)
     assert woken == [gone, last]
     assert (places.claim(gone), places.claim(last)) == (None, B)
     assert (places.shed, places.waiting) == (0, 0)
@@ -123,7 +123,7 @@ def test_a_cancelled_call_passes_its_slot_on() -> None:
     for call in calls:
         places.wait(call)
     places.leave(calls[1])
-    places.give_back(A)
+    places.release(A)
     places.leave(calls[0])
     assert woken == [calls[0], calls[2]]
     assert (places.shed, places.waiting) == (0, 0)
@@ -133,9 +133,9 @@ def test_a_call_on_a_full_node_is_still_counted() -> None:
     places = InFlightLimiter(LoadLimit(max_in_flight=1))
     places.take(A)
     places.take(A)
-    places.give_back(A)
+    places.release(A)
     assert places.free((A,)) == ()
-    places.give_back(A)
+    places.release(A)
     assert places.free((A,)) == (A,)
 
 
@@ -167,7 +167,7 @@ def test_no_node_exceeds_its_limit_and_no_call_waits_beside_a_free_slot(seed: in
             elif places.wait(call := waiting(*nodes, woken=woken)):
                 queued.append(call)
         elif running:
-            places.give_back(running.pop(rng.randrange(len(running))))
+            places.release(running.pop(rng.randrange(len(running))))
         settle()
         assert max(running.count(A), running.count(B)) <= 3
         assert places.waiting == len(queued)

@@ -39,7 +39,7 @@ def test_a_reported_load_counts_half_after_four_seconds() -> None:
     board = LoadEstimator()
     view = WorkerView((worker("a"),), {"a": 2}, random.Random(1), loads=board.loads(nobody, 0.0))
     assert view.load("a") == 2
-    board.said("a", 8, 0.1)
+    board.reported("a", 8, 0.1)
     view = attrs.evolve(view, loads=board.loads(nobody, 0.1))
     assert view.load("a") == 10
     assert view.latency("a") is None
@@ -48,19 +48,19 @@ def test_a_reported_load_counts_half_after_four_seconds() -> None:
 
 def test_a_report_of_no_other_calls_applies_immediately() -> None:
     board = LoadEstimator()
-    board.said("a", 8, 0.1)
-    board.said("a", 0, 0.1)
-    board.said("b", 0, 0.1)
+    board.reported("a", 8, 0.1)
+    board.reported("a", 0, 0.1)
+    board.reported("b", 0, 0.1)
     assert board.loads(nobody, 0.1).others == {}
-    board.said("a", 8, 0.2)
-    board.said("a", 0, 0.2)
+    board.reported("a", 8, 0.2)
+    board.reported("a", 0, 0.2)
     assert board.loads(lambda _: {"a": 30.0}, 60.0).others == {"a": 30}
 
 
 def test_a_report_after_a_long_silence_counts_in_full() -> None:
     board = LoadEstimator()
     board.loads(nobody, 0.0)
-    board.said("a", 8, 1000.0)
+    board.reported("a", 8, 1000.0)
     assert board.loads(nobody, 1000.0).others == {"a": 8}
 
 
@@ -74,7 +74,7 @@ def test_only_gossiped_loads_above_twice_the_average_count() -> None:
 
 def test_gossip_replaces_old_reports() -> None:
     board = LoadEstimator()
-    board.said("b", 50, 0.0)
+    board.reported("b", 50, 0.0)
     crowded = {"a": 30.0}
     shares = [board.loads(lambda _: crowded, float(second)).others for second in range(0, 61, 20)]
     assert shares[0] == {"a": 30, "b": 50}
@@ -157,7 +157,7 @@ def test_an_unanswered_call_counts_with_its_waiting_time() -> None:
     board.sent("b", 1.0)
     loads = board.loads(nobody, 31.0)
     assert loads.latencies == {"a": 30.0, "b": 30.0}
-    board.gave_up("b")
+    board.abandoned("b")
     board.answered("a", 30.1, 31.1)
     assert board.loads(nobody, 42.0).latencies.keys() == {"a"}
 
