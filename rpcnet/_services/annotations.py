@@ -35,7 +35,7 @@ from rpcnet.errors import ConfigError
 from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
 from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
-from .custom_types import CUSTOM_TYPES
+from .custom_types import sent_as
 from .fields import Field, Unsupported, read_fields, type_hints
 from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from .text_types import text_type
@@ -143,7 +143,6 @@ _INSTEAD = {
     "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
     "torch.Tensor": "import it from rpcnet.ext.torch",
     "pyarrow.lib.Table": "import it from rpcnet.ext.arrow",
-    "pydantic.types.Secret": "write SecretStr or SecretBytes",
 }
 """What to write for classes that FastAPI accepts."""
 
@@ -226,8 +225,8 @@ def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
         return _describe_tuple(annotation)
     if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
         return _describe_container(origin or annotation, typing.get_args(annotation))
-    if isinstance(origin or annotation, type) and (custom := CUSTOM_TYPES.get(origin or annotation)):
-        return Description(Form.CUSTOM, origin or annotation, (custom.sent_as,))
+    if (sent := sent_as(annotation)) is not None:
+        return Description(Form.CUSTOM, origin or annotation, (sent,))
     array = read_array_type(annotation)
     if array is not None:
         return Description(Form.ARRAY, array[0], array[1:])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import typing
 from collections.abc import Callable
 from typing import Any
 
@@ -16,10 +17,26 @@ class CustomType:
     """The annotation of these values."""
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
+    is_secret: bool = False
+    """Whether its values must not appear in schemas."""
 
 
 CUSTOM_TYPES: dict[Any, CustomType] = {}
 """By class. An entry never changes, because contracts and codecs are cached."""
+
+
+def sent_as(annotation: Any) -> Any | None:
+    """Return the annotation that a registered class, or pydantic's ``Secret[T]``, is sent as; None for others."""
+    cls = typing.get_origin(annotation) or annotation
+    if not isinstance(cls, type):
+        return None
+    if any((base.__module__, base.__name__) == ("pydantic.types", "Secret") for base in cls.__mro__):
+        CUSTOM_TYPES.setdefault(cls, CustomType(Any, lambda secret: secret.get_secret_value(), cls, is_secret=True))
+        declared = (annotation, *getattr(cls, "__orig_bases__", ()))  # as in `class Salary(Secret[float])`
+        content = next((one for each in declared for one in typing.get_args(each)), Any)
+        return Any if isinstance(content, typing.TypeVar) else content
+    custom = CUSTOM_TYPES.get(cls)
+    return None if custom is None else custom.sent_as or type(None)
 
 
 def custom_type_of(value: object) -> CustomType | None:

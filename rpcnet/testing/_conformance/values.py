@@ -240,6 +240,8 @@ class Maker:
             return st.one_of([st.from_type(cls) for cls in text.classes])
         if kind.__name__ == "Fraction":
             return st.fractions()
+        if kind.__name__ == "NameEmail":
+            return st.builds(kind, st.text("ab <."), st.integers(0, 99).map("user{}@example.com".format))
         if kind.__name__ == "ZoneInfo":
             return st.timezone_keys(allow_prefix=False).map(kind)
         if not hasattr(kind, "_constraints"):

@@ -152,7 +152,6 @@ def test_a_time_in_a_repeated_hour_keeps_its_instant_and_its_clock_time(fold: in
     [
         (re.Pattern, "write str"),
         (re.Pattern[str], "write str"),
-        (pydantic.Secret[int], "write SecretStr"),
         (defaultdict[str, Color], "write dict"),
         (list[int] | Sequence[str], r"as in list\[int \| str\]"),
     ],

@@ -46,6 +46,10 @@ class Film(TypedDict):
     year: ReadOnly[NotRequired[int]]
 
 
+class Salary(pydantic.Secret[float]):
+    pass
+
+
 V4, V6 = ipaddress.ip_address("10.0.0.1"), ipaddress.ip_address("::1")
 ORDINARY = [
     (dict, {"a": [1], 2: None}),
@@ -77,6 +81,8 @@ ORDINARY = [
     (collections.Counter[str], collections.Counter("a")),
     (fractions.Fraction, fractions.Fraction(1, 3)),
     (object, {"a": [1]}),
+    (pydantic.Secret[int], pydantic.Secret(7)),
+    (Salary | None, Salary(1.5)),
     (list[int] | list[str], ["a"]),
     (str | list[str] | list[int] | list[list[int]], [[1], []]),
     (list[float] | list[Path] | None, []),
@@ -113,6 +119,8 @@ def test_a_model_may_have_fields_of_ordinary_types() -> None:
         (pydantic.NameEmail, pydantic.NameEmail("Ada\r\nBcc: eve", "ada@example.org")),
         (pydantic.NameEmail, pydantic.NameEmail("Ada", "x <ada@example.org")),
         (object, 1j),
+        (pydantic.Secret[int], pydantic.Secret("text")),
+        (Salary, Salary("text")),
     ],
     ids=repr,
 )
@@ -230,6 +238,7 @@ def test_a_bare_dict_reads_any_dict() -> None:
 def test_a_secret_default_is_not_in_the_schema() -> None:
     class Login(pydantic.BaseModel):
         password: SecretStr = SecretStr("hunter2")
+        hints: pydantic.Secret[list[str]] = pydantic.Secret(["hunter2"])
 
     async def method(self: object, login: Any = Login(password="hunter2"), key: Any = SecretStr("hunter2")) -> None: ...  # noqa: B008
 
