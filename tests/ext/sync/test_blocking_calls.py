@@ -21,7 +21,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 import trio
-from _served import PATIENCE, Shop, SoldOut, node, server
+from _shop import PATIENCE, Shop, SoldOut, node, server
 
 import rpcnet
 from rpcnet.ext import sync
