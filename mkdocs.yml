@@ -23,6 +23,7 @@ nav:
       - errors.md
       - streaming.md
       - batching.md
+      - workers.md
       - nursery.md
       - balancing.md
       - resilience.md

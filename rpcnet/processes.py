@@ -19,6 +19,7 @@ from .errors import ConfigError
 __all__ = ["ProcessPool", "ProcessStatistics"]
 
 MAX_WORKERS = 256
+PROCESS_STATES = ("starting", "ready", "stalled", "stopping", "down")
 _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 

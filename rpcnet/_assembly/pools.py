@@ -6,6 +6,7 @@ import sys
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from typing import Any
 
 import trio
 
@@ -18,14 +19,14 @@ from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
-    import_application,
     import_list,
+    import_named,
     make_services,
 )
 from rpcnet._util.middleware import check_middleware
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed
-from rpcnet.processes import ProcessPool, ProcessStatistics
+from rpcnet.processes import ProcessPool
 
 
 class ProcessPools:
@@ -57,7 +58,7 @@ class ProcessPools:
         loaded: list[object] = []
         for pool in self.pools:
             try:
-                services = await make_services(pool.app, import_application(pool.app))
+                services = await make_services(pool.app, import_named(pool.app))
                 middleware = check_middleware(import_list(pool.middleware))
             except ApplicationConfigError as error:
                 raise ConfigError(str(error)) from None
@@ -102,6 +103,10 @@ class ProcessPools:
         for supervisor in self._supervisors:
             await supervisor.begin(node)
 
-    def statistics(self) -> tuple[ProcessStatistics, ...]:
-        """Return the state of all workers."""
-        return tuple(process for supervisor in self._supervisors for process in supervisor.statistics())
+    def add_counters(self, counters: dict[str, Any]) -> None:
+        """Add the state and the counters of the workers to those of their node."""
+        for supervisor in self._supervisors:
+            counters["processes"] += tuple(supervisor.statistics())
+            counters["batches"].update(supervisor.batches())
+            for service, count in supervisor.waiting_calls().items():
+                counters["waiting_calls"][service] += count

@@ -354,7 +354,7 @@ class ServerAssembly:
     def counters(self) -> dict[str, Any]:
         """Return the counters that servers and nodes have in common."""
         endpoint = self.running.endpoint
-        return {
+        counters = {
             "port": endpoint.port_statistics(),
             "pump": endpoint.pump.statistics(),
             "quic": endpoint.quic_statistics(),
@@ -363,6 +363,9 @@ class ServerAssembly:
             "shed_calls": endpoint.calls.shed,
             "waiting_calls": self.table.waiting_calls(endpoint.calls.waiting),
             "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
-            "processes": () if self._workers is None else self._workers.statistics(),
+            "processes": (),
             "served": self.table.metered(endpoint.calls.meter),
         }
+        if self._workers is not None:
+            self._workers.add_counters(counters)
+        return counters

@@ -76,8 +76,21 @@ def split_name(spec: str) -> tuple[str, str]:
     return module_name, path
 
 
+def search_current_directory() -> None:
+    """Put the current directory on ``sys.path``, as ``python -m`` does."""
+    directory = os.getcwd()  # noqa: PTH109 - sys.path holds strings
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
+
+
 def import_application(spec: str) -> object:
-    """Import the object that ``"module:attribute"`` names; the current directory is searched first.
+    """Search the current directory first, and import an object; see :func:`import_named`."""
+    search_current_directory()
+    return import_named(spec)
+
+
+def import_named(spec: str) -> object:
+    """Import the object that ``"module:attribute"`` names.
 
     Args:
         spec: a module and an attribute of it; both may have dots.
@@ -99,18 +112,14 @@ def import_application(spec: str) -> object:
 
 
 def _import(name: str) -> ModuleType:
-    directory = os.getcwd()  # noqa: PTH109 - sys.path holds strings
-    if directory not in sys.path:
-        sys.path.insert(0, directory)
     try:
         with _users_code():
             return importlib.import_module(name)
     except ApplicationFailure as failure:
         missing = failure.__cause__.name if isinstance(failure.__cause__, ModuleNotFoundError) else None
         if missing is not None and f"{name}.".startswith(f"{missing}."):
-            raise ApplicationConfigError(
-                f"{name!r}: there is no module {missing!r} in {directory}, nor elsewhere on sys.path"
-            ) from None
+            where = f"in {Path.cwd()}, nor elsewhere on" if str(Path.cwd()) in sys.path else "on"
+            raise ApplicationConfigError(f"{name!r}: there is no module {missing!r} {where} sys.path") from None
         raise
 
 
@@ -155,7 +164,7 @@ async def make_services(spec: str, found: object) -> list[object]:
 
 def import_list(spec: str | None) -> Any:
     """Import what a name stands for, such as a list of middleware; nothing for None."""
-    return () if spec is None else import_application(spec)
+    return () if spec is None else import_named(spec)
 
 
 def _service(origin: str, found: object) -> object:

@@ -29,7 +29,7 @@ from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
-    import_application,
+    import_named,
     make_services,
     users_traceback,
 )
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str]) -> int:
     sys.path[:] = settings["path"]
     send_log(log_channel, settings["log_levels"])
     try:
-        found = import_application(app)
+        found = import_named(app)
         run_serving(partial(_serve, app, found, settings, channel, TicketHolder(descriptors[2])), found)
     except (ApplicationConfigError, rpcnet.ConfigError) as error:
         channel.tell(Message.FAILED, (True, printable(error)))

@@ -15,6 +15,8 @@ from ._tables import duration, listed, print_table, table, text_of
 
 __all__ = ["info"]
 
+_PROCESS = "{pool}: {state}, pid {pid}, calls {calls}, restarts {restarts}"
+
 
 @asking
 def info(question: Question) -> None:
@@ -55,6 +57,8 @@ def _about(report: rpcnet.NodeReport) -> Iterator[tuple[str, object]]:
     yield "tags", listed(report.tags)
     yield "services", " ".join(report.services)
     yield "calls", report.active_calls
+    for process in report.statistics.get("processes", ()):  # older nodes have none
+        yield f"worker {process['index']}", _PROCESS.format_map({**process, "pid": process["pid"] or "none"})
     members = f"{cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, {cluster.left} left"
     yield "cluster", f"{members}; {cluster.partition.value}, {'writable' if cluster.writable else 'not writable'}"
     counts, seconds = report.statistics.get("membership", {}), report.statistics.get("membership_seconds")
@@ -78,5 +82,5 @@ def _counters(counters: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[s
     for name, value in counters.items():
         if isinstance(value, Mapping):
             yield from _counters(value, f"{prefix}{name}.")
-        elif value and not isinstance(value, str):
+        elif value and not isinstance(value, str) and f"{prefix}{name}" != "processes":
             yield f"{prefix}{name}", value

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Annotated
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated, Any
 
 import typer
 from rich.table import Table
@@ -61,9 +61,14 @@ async def read_members(admin: rpcnet.Admin, where: str = "") -> list[rpcnet.Memb
         return [member async for member in found]
 
 
-def members_table(found: Iterable[rpcnet.MemberReport], calls: CallBook | None = None) -> Table:
-    """Return a table of the members, with call statistics if available."""
+def members_table(
+    found: Iterable[rpcnet.MemberReport],
+    calls: CallBook | None = None,
+    processes: Mapping[str, Sequence[Mapping[str, Any]]] | None = None,
+) -> Table:
+    """Return a table of the members, with call statistics and worker processes, by node id, if available."""
     numbers = ("phi", "load", *(() if calls is None else ("calls/s", "p99")), "rtt")
+    numbers += ("workers", "restarts") if processes else ()
     shown = table("name", "address", "state", *numbers, "since", "tags", "services", right=numbers)
     for member in found:
         cells = (
@@ -74,12 +79,20 @@ def members_table(found: Iterable[rpcnet.MemberReport], calls: CallBook | None =
             member.load,
             *(() if calls is None else _rates(calls.of_worker(member.id))),
             milliseconds(member.rtt),
+            *(_workers(processes.get(member.id, ())) if processes else ()),
             duration(member.age),
             listed(member.tags),
             " ".join(member.services),
         )
         shown.add_row(*map(text_of, cells))
     return shown
+
+
+def _workers(processes: Sequence[Mapping[str, Any]]) -> tuple[object, object]:
+    """Return how many workers of a node are ready, out of all, and their restarts; empty if it has none."""
+    restarts = {(process["pool"], process["index"]): process["restarts"] for process in processes}
+    ready = sum(process["state"] == "ready" for process in processes)
+    return (f"{ready}/{len(restarts)}", sum(restarts.values())) if processes else ("", "")
 
 
 def _rates(rates: Rates | None) -> tuple[str, str]:

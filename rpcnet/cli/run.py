@@ -29,7 +29,13 @@ import trio
 import typer
 
 import rpcnet
-from rpcnet._services.application import ApplicationConfigError, Server, import_application, make_application
+from rpcnet._services.application import (
+    ApplicationConfigError,
+    Server,
+    import_application,
+    make_application,
+    search_current_directory,
+)
 
 from ._node_options import NodeOptions, running_node
 from ._running import receive_signals
@@ -110,6 +116,7 @@ def _load(application: str, workers: str | None, kill_after: float | None) -> ob
         if kill_after is not None:
             raise ApplicationConfigError("--kill-after: needs --workers, because only a process can be killed")
         return import_application(application)
+    search_current_directory()  # workers get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
     limits: dict[str, Any] = {} if kill_after is None else {"kill_after": kill_after}
     return rpcnet.ProcessPool(application, workers=count, **limits)

@@ -104,6 +104,12 @@ class World:
         methods[method] = MethodReport(statuses, durations)
 
 
+PROCESSES = [
+    {"pool": "shop:Orders", "index": 0, "pid": 4242, "state": "ready", "calls": 1, "restarts": 0},
+    {"pool": "shop:Orders", "index": 1, "pid": None, "state": "down", "calls": 0, "restarts": 2},
+]
+
+
 class WorldAdmin(Admin):
     """The answers of one node."""
 
@@ -138,7 +144,12 @@ class WorldAdmin(Admin):
             tags=here.tags,
             services=here.services,
             cluster=health,
-            statistics={"gossip_queue": 0, "restarts": {"membership": 0}, "port": {"datagrams_received": 104_233}},
+            statistics={
+                "gossip_queue": 0,
+                "restarts": {"membership": 0},
+                "port": {"datagrams_received": 104_233},
+                **({"processes": PROCESSES} if here.name == "newcomer" else {}),
+            },
         )
 
     @rpc(idempotent=True)

@@ -173,6 +173,17 @@ class Work:
         return await rpcnet.current_call().node.stub(Witness, wait_for_worker=60).caller()
 
     @rpcnet.rpc
+    def ask_witness_from_thread(self) -> tuple[str, float, dict[str, str]]:
+        import rpcnet.ext.sync  # noqa: PLC0415 - the other workers start faster without it
+
+        return rpcnet.ext.sync.current_node().stub(Witness, wait_for_worker=60).caller()
+
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=3, max_wait=60)
+    def batch_size(self, item: list[int]) -> list[int]:
+        return [len(item)] * len(item)
+
+    @rpcnet.rpc
     async def about_node(self, name: str) -> str:
         try:
             return str(getattr(rpcnet.current_call().node, name))
@@ -204,6 +215,13 @@ class Looping:
 
         await asyncio.sleep(0)
         yield asyncio.current_task() is not None
+
+    @rpcnet.rpc
+    async def node_name(self) -> str:
+        import asyncio  # noqa: PLC0415 - as above
+
+        await asyncio.sleep(0.001)
+        return rpcnet.current_call().node.name
 
 
 async def _note_in_worker(call: rpcnet.ServerCall, proceed: rpcnet.Proceed) -> object:

@@ -3,8 +3,17 @@
 from __future__ import annotations
 
 import secrets
+import sys
 
 import pytest
+
+
+@pytest.fixture(autouse=True)
+def cached_bytecode(tmp_path_factory, monkeypatch):
+    """Keep each worker from compiling rpcnet again, which takes four times as long as the rest of its start."""
+    if sys.dont_write_bytecode:
+        monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+        monkeypatch.setenv("PYTHONPYCACHEPREFIX", str(tmp_path_factory.getbasetemp() / "bytecode"))
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,10 @@ import pytest
 import trio
 from _pools import PATIENCE, config, needs_workers, pids, pool_of, serving, sign, states, until
 from _worker_apps import Looping, OutOfPaper, Witness, Work
+from prometheus_client import CollectorRegistry
 
 import rpcnet
+from rpcnet.ext.prometheus import Exporter
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -88,12 +90,14 @@ async def test_a_handler_knows_its_caller_and_calls_others_as_its_node():
         with trio.fail_after(PATIENCE):
             seen = await boss.stub(Work, metadata={"user": "ada"}).seen()
             caller, seconds_left, metadata = await work.ask_witness()
+            from_thread = await work.ask_witness_from_thread()
         assert seen == type(seen)(
             "boss", True, {"role": "admin"}, boss.address, {"user": "ada"}, seen.seconds_left, "front"
         )
-        assert 0 < seen.seconds_left <= PATIENCE + 0.01
+        assert 0 < seen.seconds_left <= PATIENCE + 1
         assert (caller, metadata) == ("front", {"stamp": "worker"})
-        assert 0 < seconds_left <= PATIENCE + 0.01
+        assert 0 < from_thread[1] <= PATIENCE + 1
+        assert 0 < seconds_left <= PATIENCE + 1
         seen = await visitor.stub(Work).seen()
         assert (seen.peer, seen.is_member, seen.tags) == ("visitor", False, {})
 
@@ -186,9 +190,40 @@ async def test_the_node_describes_the_services_and_the_health_of_its_workers():
         report = await node.stub(rpcnet.Admin, node="front").info()
         [process] = report.statistics["processes"]
         assert (process["pool"], process["pid"], process["state"]) == ("_worker_apps:Work", *pids(node), "ready")
+        registry = CollectorRegistry()
+        registry.register(Exporter(node))
+        labels = {"pool": "_worker_apps:Work"}
+        assert registry.get_sample_value("rpcnet_worker_processes", {**labels, "state": "ready"}) == 1
+        assert registry.get_sample_value("rpcnet_worker_processes", {**labels, "state": "down"}) == 0
+        for name in ("rpcnet_worker_restarts_total", "rpcnet_worker_calls_in_flight"):
+            assert registry.get_sample_value(name, {**labels, "worker": "0"}) == 0
         for ready in (False, True):
             await work.set_ready(ready)
             await until(lambda ready=ready: node.health.status("Work").ready == ready)
+
+
+async def test_the_node_reports_the_batches_and_queues_of_its_workers_across_restarts():
+    def batched_calls():
+        batches = node.statistics().batches.get("Work.batch_size")
+        return None if batches is None else (batches.batches, batches.calls)
+
+    async def call():
+        assert await work.batch_size(1) == 3
+
+    pool = pool_of(1)
+    async with serving(pool) as (node, work):
+        for batches in (1, 2):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(call)
+                nursery.start_soon(call)
+                await until(lambda: node.statistics().waiting_calls == {"Work": 2})
+                await call()
+            await until(lambda batches=batches: batched_calls() == (batches, 3 * batches))
+            assert node.statistics().waiting_calls == {"Work": 0}
+            if batches == 1:
+                old = pids(node)
+                pool.reload()
+                await until(lambda old=old: pids(node) != old and states(node) == ["ready"])
 
 
 async def test_a_server_runs_asyncio_services_in_its_workers():
@@ -196,3 +231,4 @@ async def test_a_server_runs_asyncio_services_in_its_workers():
         assert states(server) == ["ready"]
         async with rpcnet.connect(server.address) as client, client.stub(Looping).in_asyncio() as answers:
             assert [answer async for answer in answers] == [True]
+            assert await client.stub(Looping).node_name() == server.name

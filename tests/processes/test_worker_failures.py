@@ -70,6 +70,7 @@ async def test_calls_that_a_dead_worker_has_not_started_wait_for_the_next_one():
                 await sign("held")
                 nursery.start_soon(behind)
                 await until(lambda: node.statistics().processes[0].calls == 2)
+                assert node.statistics().waiting_calls == {"Work": 1}
                 os.kill(pid, signal.SIGKILL)
                 await until(lambda: not node.health.status("Work").ready)
         assert answers == [(0, *pids(node))]
@@ -158,6 +159,19 @@ async def test_a_reload_that_fails_leaves_the_workers_running(signs, caplog, cau
         await until(lambda: "has stopped; the remaining workers keep running" in caplog.text)
         assert message in caplog.text
         assert pids(node) == old == [(await work.who())[1]]
+
+
+async def test_a_second_reload_gives_up_a_start_that_hangs(signs):
+    pool = pool_of(1)
+    async with serving(pool) as (node, _):
+        (signs / "slow").touch()
+        pool.reload()
+        await until(lambda: len(pids(node)) == 2 and all(pids(node)))
+        earlier = set(pids(node))
+        pool.reload()
+        await until(lambda: set(pids(node)) - earlier)
+        (signs / "slow").unlink()
+        await until(lambda: states(node) == ["ready"] and not earlier & set(pids(node)))
 
 
 async def test_a_service_that_cannot_start_is_raised_with_its_traceback(signs):

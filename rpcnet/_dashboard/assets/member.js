@@ -30,10 +30,14 @@ export class MemberPage {
     this.list = make("ol", { id: "member-events" });
     this.counters = make("div", { class: "counters" }, make("p", { class: "note" }, "Asking it."));
     const part = (title, ...content) => make("section", {}, make("h2", {}, title), ...content);
+    this.processes = make("dl", { class: "facts", id: "member-processes" });
+    this.processPart = part("Worker processes", this.processes);
+    this.processPart.hidden = true;
     this.place.replaceChildren(
       make("a", { href: "#/", class: "back" }, "← All members"),
       make("section", { class: "verdict" }, this.title, this.state),
       this.facts,
+      this.processPart,
       part("Calls it serves", this.charts),
       part("What happened to it", this.list),
       part("What it counts", this.counters),
@@ -91,8 +95,11 @@ export class MemberPage {
     const response = await ask(`api/members/${member.record.id}`).catch(() => null);
     const report = await response?.json().catch(() => null);
     if (name !== this.name || !report) return;
+    const { processes = [], ...statistics } = report.statistics ?? {};
+    this.processPart.hidden = !processes.length;
+    list(this.processes, processes.map(processRow));
     if (report.error) this.counters.replaceChildren(make("p", { class: "note" }, `It does not tell: ${report.error}`));
-    else this.count({ about: { version: report.version, python: report.python, draining: report.draining }, ...report.statistics, served: served(report.statistics.served) });
+    else this.count({ about: { version: report.version, python: report.python, draining: report.draining }, ...statistics, served: served(statistics.served) });
   }
 
   /** Show all counters by group; a group that was opened stays open. */
@@ -113,6 +120,11 @@ function served(methods = {}) {
     const failed = calls - (statuses[0] ?? 0);
     return [name, `${tidy(calls)} calls, ${duration(seconds / calls)} each${failed ? `, ${tidy(failed)} failed` : ""}`];
   }));
+}
+
+function processRow({ pool, index, pid, state, calls, restarts }) {
+  const counted = (count, word) => `${tidy(count)} ${word}${count === 1 ? "" : "s"}`;
+  return [`${pool} ${index}`, `${state}${pid ? `, pid ${pid}` : ""}, ${counted(calls, "call")}, ${counted(restarts, "restart")}`];
 }
 
 const isGroup = (value) => value !== null && typeof value === "object" && !Array.isArray(value);

@@ -51,9 +51,11 @@ class Message(enum.IntEnum):
     """To the node: the services that the application has marked as not ready."""
     LOG = 6
     """To the node: the fields of a log record."""
-    DRAIN = 7
+    COUNTERS = 7
+    """To the node: the waiting calls by service, and the statistics of batches by method."""
+    DRAIN = 8
     """To the worker: no further calls follow."""
-    STOP = 8
+    STOP = 9
     """To the worker: leave the services and exit."""
 
 

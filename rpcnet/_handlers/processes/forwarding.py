@@ -106,8 +106,9 @@ class Forwarder:
                 return END_OF_RESULTS if self._method.shape.streams_results else EncodedResult(body)
 
     async def _attempt(self, call: IncomingCall) -> bytes:
-        worker = await self._pool.choose(self._method.service_name)
-        stream = worker.start_call(self._number, partial(self._header, call), call.body, self._config.max_request_bytes)
+        service, room = self._method.service_name, self._config.max_request_bytes
+        worker = await self._pool.choose(service)
+        stream = worker.start_call(service, self._number, partial(self._header, call), call.body, room)
         if stream is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {worker}", never_ran=True)
         try:

@@ -20,7 +20,9 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +35,7 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 
 from .channel import CallHeader, Channel, Message, message_of
+from .counters import Batches, read_batches
 from .logs import log_received
 from .tickets import TicketIssuer
 
@@ -75,6 +78,8 @@ class WorkerProcess:
         self._channel: Channel
         self._tickets: TicketIssuer
         self._first_unclaimed = 0
+        self._service_of: dict[int, str] = {}
+        self._waiting_inside: Mapping[str, int] = {}
         self.state = State.STARTING
         self.calls: dict[int, CallStream] = {}
         """The calls that it has not answered, by id."""
@@ -89,6 +94,8 @@ class WorkerProcess:
         """Since when it is known not to start the calls that wait for it."""
         self.last_call = 0
         """The pool's count of calls when it got its last one."""
+        self.batches: Batches = {}
+        """As last reported."""
         self.kill_at = math.inf
         self.was_told_to_stop = False
         self.failure = ""
@@ -127,6 +134,8 @@ class WorkerProcess:
                 return
             reap(process.pid)  # before the settings, without which the worker exits by itself
             try:
+                if self.failure:  # it was killed while it was spawned
+                    return
                 self.tell(Message.START, settings)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._channel.keep_sending)
@@ -198,10 +207,13 @@ class WorkerProcess:
 
     # --- calls
 
-    def start_call(self, number: int, header: Callable[[int], CallHeader], body: bytes, room: int) -> CallStream | None:
+    def start_call(
+        self, service: str, number: int, header: Callable[[int], CallHeader], body: bytes, room: int
+    ) -> CallStream | None:
         """Send a call and return this side's end of it; None if too much waits for the worker already.
 
         Args:
+            service: the name of the service.
             number: of the method in the worker's table.
             header: returns the header for a ticket.
             body: the encoded arguments.
@@ -215,6 +227,7 @@ class WorkerProcess:
         call_id, encoded = ticket % _CALL_IDS, cbor2.dumps(header(ticket))
         self._channel.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=len(encoded).to_bytes(4) + encoded)
         stream = self.calls[call_id] = self._channel.open_stream(call_id, credit=0, window=self._window)
+        self._service_of[call_id] = service
         return stream
 
     def cancel(self, stream: CallStream) -> None:
@@ -226,6 +239,13 @@ class WorkerProcess:
     def has_backlog(self) -> bool:
         """Whether there are calls that it has not started."""
         return bool(self.calls) and self._tickets.unclaimed > 0
+
+    def waiting_calls(self) -> Counter[str]:
+        """Return by service how many calls it has not started, or has last reported as waiting."""
+        if not self.calls:
+            return Counter()
+        unclaimed = islice(reversed(self._service_of.values()), self._tickets.unclaimed)
+        return Counter(unclaimed) + Counter(self._waiting_inside)
 
     def check_progress(self, now: float) -> None:
         """Note a stall if a call that waited at the last check is still the next one."""
@@ -245,6 +265,7 @@ class WorkerProcess:
 
     def _forget(self, call_id: int) -> CallStream | None:
         self.cancelled.pop(call_id, None)
+        self._service_of.pop(call_id, None)
         return self.calls.pop(call_id, None)
 
     def _take(self, frames: list[Frame]) -> None:
@@ -271,6 +292,8 @@ class WorkerProcess:
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.LOG:
             log_received(argument)
+        elif message is Message.COUNTERS:
+            self._waiting_inside, self.batches = argument[0], read_batches(argument[1])
         else:
             self._on_message(self, message, argument)
 

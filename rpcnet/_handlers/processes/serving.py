@@ -16,6 +16,7 @@ from random import Random
 from threading import get_ident
 from typing import Any, cast
 
+import attrs
 import cbor2
 import trio
 
@@ -35,6 +36,8 @@ from rpcnet.errors import CallCancelled, StatusError, Unavailable
 
 from .channel import CallHeader, Channel, Message, message_of
 from .tickets import TicketHolder
+
+_REPORT_INTERVAL = 0.25
 
 
 class ForwardedSession:
@@ -122,6 +125,7 @@ class WorkerServer:
         self._on_message = on_message
         self._queue = CallQueue()
         self._calls: dict[int, IncomingCall] = {}
+        self._idle = trio.lowlevel.ParkingLot()
 
     async def run(self) -> None:
         """Serve until the node closes the channel, or until cancelled; then end the handlers."""
@@ -135,10 +139,24 @@ class WorkerServer:
 
             try:
                 nursery.start_soon(self._channel.keep_sending)
+                nursery.start_soon(self._report_counters)
                 await self._channel.keep_receiving(take)
             finally:
                 with trio.CancelScope(shield=True):
                     await dispatcher.end()
+                self._send_counters()
+
+    async def _report_counters(self) -> None:
+        """Send the counters regularly while there are calls."""
+        while True:
+            if not self._calls:
+                await self._idle.park()
+            await trio.sleep(_REPORT_INTERVAL)
+            self._send_counters()
+
+    def _send_counters(self) -> None:
+        batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in self._table.batchers.items()}
+        self._channel.tell(Message.COUNTERS, (self._table.waiting_calls(()), batches))  # the node counts the queue
 
     def _dispatcher(self, nursery: trio.Nursery) -> Dispatcher:
         config = self._config
@@ -180,6 +198,8 @@ class WorkerServer:
         call.own_stream, call.metadata = True, header.metadata
         call.deadline = header.deadline - time.monotonic() + trio.current_time()
         self._queue.accept((call,))
+        if self._idle:
+            self._idle.unpark()
 
     def open_stream(self, call_id: int, window: int) -> CallStream:
         """Return this side's end of a streaming call."""

@@ -21,6 +21,7 @@ import math
 import os
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import Any
 
@@ -35,6 +36,7 @@ from rpcnet.processes import ProcessPool, ProcessStatistics
 
 from . import reaper
 from .channel import Message
+from .counters import Batches, total, without_waiting
 from .described import Described, changes
 from .logs import log_levels
 from .process import State, WorkerProcess
@@ -101,22 +103,31 @@ class PoolSupervisor:
         self._node: Mapping[str, object] | None = None
         self._changes, self._idle = ParkingLot(), ParkingLot()
         self._calls = 0
+        self._waiting = Counter[str]()
+        self._ended_batches: Batches = {}
         self._wants_reload = self._is_closing = False
 
     def statistics(self) -> list[ProcessStatistics]:
         """Return the state of each process, and of each worker that has none."""
-        return [
-            ProcessStatistics(
-                pool=self.settings.app,
-                index=slot.index,
-                pid=None if process is None else process.pid,
-                state=_state_of(process),
-                calls=0 if process is None else len(process.calls),
-                restarts=slot.restarts,
+        found = []
+        for slot in self._slots:
+            down = ProcessStatistics(
+                pool=self.settings.app, index=slot.index, pid=None, state="down", calls=0, restarts=slot.restarts
             )
-            for slot in self._slots
-            for process in [each for each in self._processes if each.index == slot.index] or [None]
-        ]
+            found += [
+                attrs.evolve(down, pid=process.pid, state=_state_of(process), calls=len(process.calls))
+                for process in self._processes
+                if process.index == slot.index
+            ] or [down]
+        return found
+
+    def waiting_calls(self) -> Counter[str]:
+        """Return by service how many calls wait for a worker or inside one."""
+        return sum((process.waiting_calls() for process in self._processes), +self._waiting)
+
+    def batches(self) -> Batches:
+        """Return the statistics of batches, including those of earlier processes."""
+        return total([self._ended_batches, *(process.batches for process in self._processes)])
 
     # --- the life of the pool
 
@@ -270,6 +281,7 @@ class PoolSupervisor:
             await process.run(settings, reap)
         finally:
             self._processes.remove(process)
+            self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
             self._note_change()
         if process.ready_since is not None and not (process.was_told_to_stop and process.has_exited_normally):
             log.error("%s %s", process, process.failure)
@@ -279,6 +291,8 @@ class PoolSupervisor:
             return
         if message is Message.FAILED:
             process.is_misconfigured, process.failure = argument
+            self._limit(process)  # a thread of the application may keep it from exiting
+            self._retire(process)
         elif message is Message.ENTERED:
             self._check_services(process, argument)
         elif message is Message.HEALTH:
@@ -303,6 +317,9 @@ class PoolSupervisor:
     def reload(self) -> None:
         """Replace the workers one by one, in the background."""
         self._wants_reload = True
+        for process in self._processes:  # a successor has older code, and its start may hang
+            if not process.has_entered and self._slots[process.index].is_serving:
+                process.kill("was given up for a newer reload")
         self._changes.unpark_all()
 
     @enable_ki_protection
@@ -310,12 +327,17 @@ class PoolSupervisor:
         while True:
             await self._until(lambda: self._wants_reload and self._node is not None)
             self._wants_reload = False
-            for slot in self._slots:
-                if not await self._replace(slot):
-                    log.error("the reload of %s has stopped; the remaining workers keep running", self.settings.app)
-                    break
-            else:
-                log.info("the workers of %s were reloaded", self.settings.app)
+            await self._replace_all()
+
+    async def _replace_all(self) -> None:
+        for slot in self._slots:
+            has_worked = await self._replace(slot)
+            if self._wants_reload:
+                return
+            if not has_worked:
+                log.error("the reload of %s has stopped; the remaining workers keep running", self.settings.app)
+                return
+        log.info("the workers of %s were reloaded", self.settings.app)
 
     async def _replace(self, slot: _Slot) -> bool:
         """Start a new process in a slot, and return whether that has worked."""
@@ -334,16 +356,24 @@ class PoolSupervisor:
         Raises:
             Unavailable: none became ready in time.
         """
-        if (process := self._least_busy(service)) is None:
-            timeout = self.config.rpc.queue_timeout
-            with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
-                await self._until(lambda: self._least_busy(service) is not None or self._draining.is_set())
-            if (process := self._least_busy(service)) is None:
-                raise Unavailable(f"no worker process of {self.settings.app} is running", never_ran=True)
+        process = self._least_busy(service) or await self._wait_for_worker(service)
         self._calls += 1
         process.last_call = self._calls
         if self._idle:
             self._idle.unpark()
+        return process
+
+    async def _wait_for_worker(self, service: str) -> WorkerProcess:
+        timeout = self.config.rpc.queue_timeout
+        self._waiting[service] += 1
+        try:
+            with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
+                await self._until(lambda: self._least_busy(service) is not None or self._draining.is_set())
+        finally:
+            self._waiting[service] -= 1
+        process = self._least_busy(service)
+        if process is None:
+            raise Unavailable(f"no worker process of {self.settings.app} is running", never_ran=True)
         return process
 
     def _least_busy(self, service: str) -> WorkerProcess | None:
@@ -402,12 +432,10 @@ class PoolSupervisor:
 
 
 def _needs_watching(process: WorkerProcess) -> bool:
-    return bool(process.calls) or process.state is State.STOPPING or process.was_told_to_stop
+    return bool(process.calls) or process.state is State.STOPPING or process.kill_at < math.inf
 
 
-def _state_of(process: WorkerProcess | None) -> str:
-    if process is None:
-        return "down"
+def _state_of(process: WorkerProcess) -> str:
     return "stalled" if process.state is State.READY and process.stalled_since is not None else process.state.value
 
 

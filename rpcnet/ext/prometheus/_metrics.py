@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Generic, TypeVar
@@ -23,6 +24,7 @@ from rpcnet._core.calls.batch_meter import BATCH_SIZES
 from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
 from rpcnet._net.security.sealing import REFUSALS
 from rpcnet._version import __version__
+from rpcnet.processes import PROCESS_STATES
 from rpcnet.server import ServerStatistics
 from rpcnet.statistics import NodeStatistics
 from rpcnet.views import ClusterHealth
@@ -143,6 +145,19 @@ def _dropped(statistics: Statistics) -> dict[str, int]:
     }
 
 
+def _worker_states(statistics: Statistics) -> Reading:
+    counts = Counter((process.pool, process.state) for process in statistics.processes)
+    pools = dict.fromkeys(process.pool for process in statistics.processes)
+    return [((pool, state), counts[pool, state]) for pool in pools for state in PROCESS_STATES]
+
+
+def _worker_calls(statistics: Statistics) -> Reading:
+    calls = Counter[tuple[str, str]]()
+    for process in statistics.processes:  # a worker that is being replaced has two
+        calls[process.pool, str(process.index)] += process.calls
+    return calls.items()
+
+
 COMMON: tuple[Metric[Statistics], ...] = (
     Metric(
         "rpcnet_server_calls_total",
@@ -216,6 +231,19 @@ COMMON: tuple[Metric[Statistics], ...] = (
         ("result",),
     ),
     Metric("rpcnet_task_restarts_total", "Restarts of internal tasks after a failure.", _each(_restarts), ("task",)),
+    Metric("rpcnet_worker_processes", "Worker processes, by pool and state.", _worker_states, ("pool", "state")),
+    Metric(
+        "rpcnet_worker_calls_in_flight",
+        "Calls in progress in each worker process.",
+        _worker_calls,
+        ("pool", "worker"),
+    ),
+    Metric(
+        "rpcnet_worker_restarts_total",
+        "Restarts of a worker process that ended or was stuck.",
+        lambda s: {(each.pool, str(each.index)): each.restarts for each in s.processes}.items(),
+        ("pool", "worker"),
+    ),
 )
 """The metrics of both nodes and servers."""
 

@@ -135,7 +135,7 @@ def current_node() -> ClusterClient:
         RuntimeError: this is not a handler of a node, or the node is simulated.
     """
     node = rpcnet.current_call().node
-    if not hasattr(type(node), "client"):
+    if not hasattr(node, "client"):
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
     return ClusterClient(ServingNode(node.client), None, None)
 

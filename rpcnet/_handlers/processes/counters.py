@@ -1,0 +1,46 @@
+"""Adds up the counters of worker processes, so that their node reports them as its own."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import attrs
+
+from rpcnet._core.calls.batch_meter import BatchStatistics
+
+Batches = Mapping[str, BatchStatistics]
+"""By method."""
+
+
+def read_batches(reported: Mapping[str, Mapping[str, Any]]) -> Batches:
+    """Return the statistics that a worker has sent."""
+    return {
+        name: BatchStatistics(**{**fields, "sizes": tuple(fields["sizes"]), "waits": tuple(fields["waits"])})
+        for name, fields in reported.items()
+    }
+
+
+def without_waiting(batches: Batches) -> Batches:
+    """Return what remains of the statistics of a worker that has ended."""
+    return {name: attrs.evolve(statistics, waiting=0) for name, statistics in batches.items()}
+
+
+def total(parts: Iterable[Batches]) -> Batches:
+    """Return the sum of the statistics of several processes."""
+    found: dict[str, BatchStatistics] = {}
+    for part in parts:
+        for name, statistics in part.items():
+            found[name] = _sum(found[name], statistics) if name in found else statistics
+    return found
+
+
+def _sum(one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
+    return BatchStatistics(
+        sizes=tuple(map(operator.add, one.sizes, other.sizes)),
+        calls=one.calls + other.calls,
+        waits=tuple(map(operator.add, one.waits, other.waits)),
+        wait_seconds=one.wait_seconds + other.wait_seconds,
+        waiting=one.waiting + other.waiting,
+    )
