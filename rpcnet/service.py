@@ -38,7 +38,7 @@ from ._services.definitions import (
 from ._services.direct import direct, is_covered, written
 from ._services.plain_lifetime import count_entries
 from ._services.signatures import Mark, both, check_name, check_override, define, is_ours, names_in
-from ._util.checks import is_whole_number
+from ._util.checks import check_whole
 from .errors import ApplicationError, ConfigError
 from .selectors import Selector
 
@@ -235,8 +235,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any) -> type:
     chosen = cls.__name__ if name is None else name
     if not is_ours(cls) or chosen != f"{BUILTIN_PREFIX}{cls.__name__}":
         check_name(chosen, f"service {cls.__name__}: name")
-    if not is_whole_number(version) or version < 1:
-        raise ConfigError(f"service {cls.__name__}: version = {version!r}: must be a whole number from 1")
+    check_whole(f"service {cls.__name__}: version", version, 1)
     if asyncio is None:
         asyncio = getattr(getattr(cls, _DEFINITION, None), "asyncio", False)
     if not isinstance(asyncio, bool):

@@ -26,7 +26,7 @@ import trio
 
 from rpcnet._net.rpc.cancelled_calls import Cleanup
 from rpcnet._util.blocks import Block
-from rpcnet._util.checks import is_number, is_whole_number
+from rpcnet._util.checks import check_whole, is_number
 from rpcnet._util.threads import check_run, check_thread
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
@@ -296,8 +296,7 @@ def check_concurrency(concurrency: object) -> None:
     Raises:
         ConfigError: it is not a valid number.
     """
-    if not is_whole_number(concurrency) or concurrency < 1:
-        raise ConfigError(f"concurrency = {concurrency!r}: must be a whole number from 1")
+    check_whole("concurrency", concurrency, 1)
 
 
 def open_cluster_nursery(

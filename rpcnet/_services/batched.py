@@ -20,6 +20,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, overload
 
 import attrs
 
+from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal
 
@@ -90,8 +91,7 @@ def batched(method: None = None, /, *, max_size: int = 32, max_wait: float = 0.0
     """
     if method is not None:
         raise ConfigError("batched: write @batched() or @batched(max_size=32), with parentheses")
-    if type(max_size) is not int or max_size < 1:
-        raise ConfigError(f"batched: max_size = {max_size!r}: must be a whole number from 1")
+    check_whole("batched: max_size", max_size, 1)
     if type(max_wait) not in (int, float) or not 0 <= max_wait < float("inf"):
         raise ConfigError(f"batched: max_wait = {max_wait!r}: must be a number of seconds from 0")
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from _store import Store
+from _small_server import Store
 
 import rpcnet
 
@@ -31,7 +31,7 @@ MARGIN = 8 << 20
 @pytest.fixture
 def store() -> Iterator[str]:
     """Start a server with a small heap; return its address."""
-    program = Path(__file__).with_name("_store.py")
+    program = Path(__file__).with_name("_small_server.py")
     with subprocess.Popen(
         [sys.executable, str(program), str(HEAP)],
         stdin=subprocess.PIPE,

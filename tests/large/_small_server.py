@@ -1,4 +1,4 @@
-"""A server with little memory: ``python _store.py LIMIT_BYTES`` serves until its standard input ends.
+"""A server with little memory: ``python _small_server.py LIMIT_BYTES`` serves until its standard input ends.
 
 When it serves, it limits its own heap (``RLIMIT_DATA``) to what it has then and ``LIMIT_BYTES`` more, or to
 ``LIMIT_BYTES`` in all if it has less. It says its address and the limit on one line.
