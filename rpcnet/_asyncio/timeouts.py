@@ -1,17 +1,25 @@
-"""Timeouts of asyncio tasks whose deadline is sent with their calls."""
+"""Timeouts of asyncio tasks whose deadline is sent with their calls.
+
+Most calls end long before their timeout, and a timer of the loop costs a good part of a call. So all timeouts that
+begin within ``_ARM_AFTER`` seconds share one timer, and only those that are left then get their own.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+import math
+import threading
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Any
+
+_ARM_AFTER = 0.05
 
 deadlines: dict[object, float] = {}
 """The deadlines of the asyncio tasks that are inside :func:`timeout`, in the time of their loop."""
 
 
-@asynccontextmanager
-async def timeout(delay: float) -> AsyncGenerator[None, None]:
+def timeout(delay: float) -> AbstractAsyncContextManager[None]:
     """Limit the duration of a block, like ``asyncio.timeout``, and pass the deadline on to calls made in it.
 
     ``asyncio.timeout`` also cancels a call in time. But only a known deadline is sent with the call, so that the server
@@ -22,17 +30,83 @@ async def timeout(delay: float) -> AsyncGenerator[None, None]:
 
     Raises:
         TimeoutError: the block took too long.
+        ValueError: the delay is not a number.
     """
-    task, until = asyncio.current_task(), asyncio.get_running_loop().time() + delay
-    if task is None:
-        raise RuntimeError("timeout() is for asyncio tasks")
-    before = deadlines.get(task)
-    deadlines[task] = until if before is None else min(until, before)
-    try:
-        async with asyncio.timeout_at(until):
-            yield
-    finally:
-        if before is None:
-            del deadlines[task]
+    if math.isnan(delay):
+        raise ValueError("timeout(nan): must be a number of seconds")
+    return _Timeout(delay)
+
+
+class _Timeout:
+    """One block of :func:`timeout`."""
+
+    _task: asyncio.Task[Any] | None = None
+    _timer: asyncio.TimerHandle | None = None
+    _batch: dict[_Timeout, asyncio.Task[Any]] | None = None
+    _has_expired = False
+
+    def __init__(self, delay: float) -> None:
+        self._delay = delay
+
+    async def __aenter__(self) -> None:
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task(loop)
+        if task is None:
+            raise RuntimeError("timeout() is for asyncio tasks")
+        if self._task is not None:
+            raise RuntimeError("a timeout can be entered once; create a new one")
+        self._task, self._cancelling = task, task.cancelling()
+        self._until = until = loop.time() + self._delay
+        self._outer = outer = deadlines.get(task)
+        deadlines[task] = until if outer is None or until < outer else outer
+        if self._delay <= _ARM_AFTER:
+            self.arm(task)
         else:
-            deadlines[task] = before
+            self._batch = _unarmed.batch if _unarmed.loop is loop else _unarmed.begin(loop)
+            self._batch[self] = task
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        task = self._task
+        if self._outer is None:
+            deadlines.pop(task, None)
+        else:
+            deadlines[task] = self._outer
+        if self._batch is not None:
+            del self._batch[self]
+        if self._timer is not None:
+            self._timer.cancel()
+        is_only_reason = self._has_expired and task is not None and task.uncancel() <= self._cancelling
+        if is_only_reason and isinstance(error, asyncio.CancelledError):
+            raise TimeoutError from error
+
+    def arm(self, task: asyncio.Task[Any]) -> None:
+        """Set a timer for this timeout alone."""
+        self._timer = task.get_loop().call_at(self._until, self._expire, task)
+
+    def _expire(self, task: asyncio.Task[Any]) -> None:
+        self._has_expired = True
+        task.cancel()
+
+
+class _Unarmed(threading.local):
+    """The timeouts that share the latest timer of this thread."""
+
+    loop: asyncio.AbstractEventLoop | None = None
+    batch: dict[_Timeout, asyncio.Task[Any]]
+
+    def begin(self, loop: asyncio.AbstractEventLoop) -> dict[_Timeout, asyncio.Task[Any]]:
+        """Start a new batch, and return it."""
+        self.loop, self.batch = loop, {}
+        loop.call_later(_ARM_AFTER, self._arm, self.batch)
+        return self.batch
+
+    def _arm(self, batch: dict[_Timeout, asyncio.Task[Any]]) -> None:
+        if batch is getattr(self, "batch", None):
+            self.loop = None
+        for each, task in batch.items():
+            each.arm(task)
+
+
+_unarmed = _Unarmed()

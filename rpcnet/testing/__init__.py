@@ -8,6 +8,8 @@ a cluster of a thousand nodes takes less than a minute. ``SCENARIOS`` holds the 
 
 The same seed gives the same trace.
 
+``local_cluster`` and ``open_local_cluster`` start real nodes instead, for plain functions and for asyncio tests.
+
 ``check_service``, ``check_balancing``, ``check_seed_source``, ``check_datagram_port`` and ``check_environment`` test
 your own service, balancing strategy, seed source, port or environment against the rules of its interface. Install a
 custom port or environment with ``use_environment``.
@@ -46,6 +48,7 @@ from ._conformance.port import check_datagram_port
 from ._conformance.seeds import check_seed_source
 from ._conformance.service import check_service
 from ._determinism import Difference, NotDeterministic, first_difference
+from ._local import BlockingLocalCluster, LocalCluster, local_cluster, open_local_cluster
 from ._run import run
 from ._schedules import (
     Bounce,
@@ -63,6 +66,7 @@ from ._watchdog import ScenarioStuck
 __all__ = [
     "SCENARIOS",
     "Block",
+    "BlockingLocalCluster",
     "Bounce",
     "BusyLoop",
     "ClockDrift",
@@ -80,6 +84,7 @@ __all__ = [
     "Leave",
     "Link",
     "LinkSettings",
+    "LocalCluster",
     "Loss",
     "Message",
     "NotDeterministic",
@@ -109,6 +114,8 @@ __all__ = [
     "check_service",
     "current_environment",
     "first_difference",
+    "local_cluster",
+    "open_local_cluster",
     "plot",
     "run",
     "scenario_from_json",

@@ -1,0 +1,191 @@
+"""Real nodes on the loopback interface, for tests that are written without Trio.
+
+The rules of this file:
+
+* The block is entered when every node sees all others. Calls go through a client that is not a member, so any node can
+  be stopped.
+* The nodes of an async block run in the loop of the test. Those of a blocking one run in a thread, which ends with it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+
+import trio
+
+import rpcnet
+from rpcnet._handlers.serving_loop import run_serving
+from rpcnet._util.checks import is_whole_number
+from rpcnet._util.middleware import sole_error
+from rpcnet._util.threads import in_asyncio_task
+
+if TYPE_CHECKING:
+    from rpcnet.ext import sync
+
+S = TypeVar("S")
+Services: TypeAlias = Callable[[str], Iterable[object]]
+_START_TIMEOUT = 60.0
+
+
+class _Nodes:
+    """The nodes, each in a Trio task of its own."""
+
+    def __init__(self, count: int, services: Services, options: dict[str, Any]) -> None:
+        if not is_whole_number(count) or count < 1:
+            raise rpcnet.ConfigError(f"count = {count!r}: must be a whole number from 1")
+        if not callable(services):
+            raise rpcnet.ConfigError("services: must be a function, as in services=lambda name: [Greeter()]")
+        self.services = [list(services(f"n{index}")) for index in range(count)]
+        self.options = options
+        self.nodes: list[rpcnet.Node] = []
+        self.addresses: list[str] = []
+        self._stopping = [trio.Event() for _ in range(count)]
+        self._stopped = [trio.Event() for _ in range(count)]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None, None]:
+        """Run the nodes for the duration of a block. A single error is raised without a group."""
+        try:
+            async with trio.open_nursery() as nursery:
+                for index in range(len(self.services)):
+                    await nursery.start(self._run, index)
+                with trio.fail_after(_START_TIMEOUT):
+                    for node in self.nodes:
+                        await node.registry.wait_for(len(self.nodes))
+                yield
+                for event in self._stopping:
+                    event.set()
+        except BaseExceptionGroup as group:
+            error = sole_error(group)
+        else:
+            return
+        raise error
+
+    async def stop(self, index: int) -> None:
+        self._stopping[index].set()
+        await self._stopped[index].wait()
+
+    async def _run(self, index: int, *, task_status: trio.TaskStatus[None]) -> None:
+        seeds, services = self.addresses[:1], self.services[index]
+        async with rpcnet.Node(f"n{index}", seeds=seeds, services=services, **self.options) as node:
+            self.nodes.append(node)
+            self.addresses.append(node.address)
+            task_status.started()
+            await self._stopping[index].wait()
+        self._stopped[index].set()
+
+
+class LocalCluster:
+    """Real nodes in the loop of a test, and a client of them; see :func:`open_local_cluster`."""
+
+    def __init__(self, nodes: _Nodes, client: rpcnet.ClusterClient, wrap: Callable[[rpcnet.Node], Any]) -> None:
+        self._nodes = nodes
+        self.nodes: Sequence[rpcnet.Node] = tuple(map(wrap, nodes.nodes))
+        """The nodes, including those that have been stopped."""
+        self.addresses: Sequence[str] = tuple(nodes.addresses)
+        """The addresses of the nodes, as seeds for the code under test."""
+        self.client: rpcnet.ClusterClient = client
+        """A client that is not a member."""
+
+    def stub(self, service: Callable[..., S], **options: Any) -> S:
+        """Return a stub of the client, with the options of :meth:`rpcnet.ClusterClient.stub`."""
+        return self.client.stub(service, **options)
+
+    async def stop(self, index: int) -> None:
+        """Let a node drain and leave, and wait until it has ended."""
+        await self._nodes.stop(index)
+
+
+def open_local_cluster(
+    count: int, *, services: Services = lambda _: (), **options: Any
+) -> AbstractAsyncContextManager[LocalCluster]:
+    """Run real nodes on ``127.0.0.1`` for the duration of an ``async with`` block, in asyncio or in Trio.
+
+    Args:
+        count: how many. They are named n0, n1 and so on.
+        services: takes the name of a node, and returns its service objects.
+        options: further arguments of every :class:`rpcnet.Node`; the client gets ``security`` too.
+
+    Raises:
+        ConfigError: an argument is wrong.
+    """
+    nodes = _Nodes(count, services, options)
+
+    @asynccontextmanager
+    async def opened(wrap: Callable[[rpcnet.Node], Any]) -> AsyncGenerator[LocalCluster, None]:
+        async with nodes.running(), rpcnet.connect_cluster(nodes.addresses, security=options.get("security")) as client:
+            yield LocalCluster(nodes, client, wrap)
+
+    if not in_asyncio_task():
+        return opened(lambda node: node)
+    from rpcnet._asyncio import guest, managers, views  # noqa: PLC0415 - Trio programs do not import asyncio
+
+    return managers.HostedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
+
+
+class BlockingLocalCluster:
+    """Real nodes in another thread, and a blocking client of them; see :func:`local_cluster`."""
+
+    def __init__(self, nodes: _Nodes, token: trio.lowlevel.TrioToken, client: sync.ClusterClient) -> None:
+        self._nodes, self._token = nodes, token
+        self.addresses: Sequence[str] = tuple(nodes.addresses)
+        """The addresses of the nodes, as seeds for the code under test."""
+        self.client: sync.ClusterClient = client
+        """A blocking client that is not a member."""
+
+    def stub(self, service: Callable[..., object], **options: Any) -> Any:
+        """Return a blocking stub of the client, with the options of :meth:`rpcnet.ext.sync.ClusterClient.stub`."""
+        return self.client.stub(service, **options)
+
+    def stop(self, index: int) -> None:
+        """Let a node drain and leave, and wait until it has ended."""
+        trio.from_thread.run(self._nodes.stop, index, trio_token=self._token)
+
+
+@contextmanager
+def local_cluster(count: int, *, services: Services = lambda _: (), **options: Any) -> Iterator[BlockingLocalCluster]:
+    """Run real nodes on ``127.0.0.1`` for the duration of a ``with`` block, in another thread.
+
+    The arguments are those of :func:`open_local_cluster`. If a node fails, the end of the block raises its error.
+    """
+    from rpcnet.ext.sync import connect_cluster  # noqa: PLC0415 - only for tests that use it
+
+    nodes = _Nodes(count, services, options)
+    with _in_thread(nodes) as token, connect_cluster(nodes.addresses, security=options.get("security")) as client:
+        yield BlockingLocalCluster(nodes, token, client)
+
+
+@contextmanager
+def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
+    """Run the nodes in a thread for the duration of a block."""
+    started: Future[trio.lowlevel.TrioToken] = Future()
+    ended: Future[None] = Future()
+    leave = trio.Event()
+
+    async def serve() -> None:
+        async with nodes.running():
+            started.set_result(trio.lowlevel.current_trio_token())
+            await leave.wait()
+
+    def run() -> None:
+        try:
+            ended.set_result(run_serving(serve, nodes.services))
+        except BaseException as error:  # noqa: BLE001 - raised in the thread of the test
+            (ended if started.done() else started).set_exception(error)
+
+    thread = threading.Thread(target=run, name="rpcnet local cluster", daemon=True)
+    thread.start()
+    if started.exception() is not None:
+        thread.join()
+    token = started.result()
+    try:
+        yield token
+    finally:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(leave.set)
+        thread.join()
+        ended.result()
