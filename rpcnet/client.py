@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
+from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 import attrs
 
 from ._clients.all_workers import call_each
 from ._clients.by_name import MethodsByName
-from ._clients.cluster_caller import ClientHost, ClusterCaller
+from ._clients.cluster_caller import ClusterCaller
 from ._clients.former_attributes import former_attribute
 from ._clients.middleware import ClientCall
 from ._clients.nursery import ClusterNursery, open_cluster_nursery
@@ -26,11 +27,13 @@ from ._core.balancing.in_flight_limiter import LoadLimit
 from ._core.balancing.resilience import RetryPolicy
 from ._core.balancing.warm_policy import WarmPolicy
 from ._core.calls.bodies import encode_metadata
-from ._tasks.channels.subscriptions import EventStream
+from ._net.endpoint import Endpoint
+from ._tasks.channels.subscriptions import EventStream, Listeners
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
 from ._util.middleware import Middleware
 from ._util.threads import check_run
+from .config import RpcConfig
 from .errors import RpcNetError
 from .events import ClusterEvent, NodeInfo
 from .selectors import Selector
@@ -42,6 +45,26 @@ __all__ = ["ClientHost", "ClientOwner", "ClusterClient"]
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+
+@attrs.frozen(eq=False)
+class ClientHost:
+    """What a client needs from its node."""
+
+    registry: NodeRegistry
+    """Where workers are looked up."""
+    listeners: Listeners
+    """Notified when a node changes."""
+    endpoint: Endpoint
+    """Owns the connections."""
+    config: RpcConfig
+    """Limits."""
+    rng: Random
+    """The client's own random generator."""
+    rtt: Callable[[str], float | None] = attrs.field(default=lambda _node_id: None)
+    """Estimates the round-trip time to a node."""
+    own_tags: Callable[[], Mapping[str, str]] = dict
+    """Returns the tags of the node; empty if there is no node."""
 
 
 class ClientOwner(Protocol):

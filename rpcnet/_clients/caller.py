@@ -264,7 +264,7 @@ class Caller(ABC, Generic[P]):
             return await bridge.call(self.call, target, *args, **kwargs)
         deadline = own_deadline if served is None else min(own_deadline, served.deadline)
         ended = bridge.loop.create_future()
-        attempt = self.start_attempt(target, body, deadline, lambda _: ended.done() or ended.set_result(None))
+        attempt = self.start_attempt(target, body, deadline, lambda _: None if ended.done() else ended.set_result(None))
         try:
             if attempt.is_in_flight:
                 await ended

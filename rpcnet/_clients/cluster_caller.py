@@ -14,9 +14,9 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import attrs
 import trio
@@ -28,12 +28,11 @@ from rpcnet._core.balancing.in_flight_limiter import InFlightLimiter, LoadLimit,
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
 from rpcnet._core.contracts.compatibility import Compatibility, count_arguments, explain
 from rpcnet._core.registry.readiness import ready_first
-from rpcnet._core.registry.snapshots import best_of
+from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._tasks.channels.subscriptions import Listeners
+from rpcnet._tasks.channels.subscriptions import EventStream, Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.middleware import Middleware
-from rpcnet.config import RpcConfig
 from rpcnet.errors import NoWorkers, ResourceExhausted, StatusError
 from rpcnet.events import NodeInfo
 
@@ -41,9 +40,6 @@ from .contracts import Incompatible, no_compatible_workers
 from .hedging import HedgingCaller
 from .middleware import ClientCall
 from .targets import Request, Target
-
-if TYPE_CHECKING:
-    from rpcnet.views import NodeRegistry
 
 _MAX_COUNTED_NODES = 4096
 
@@ -54,24 +50,29 @@ class _Counts:
     failed: int = 0
 
 
-@attrs.frozen(eq=False)
-class ClientHost:
-    """What a client needs from its node."""
+class Registry(Protocol):
+    """The part of :class:`NodeRegistry` that the choice of a worker needs."""
 
-    registry: NodeRegistry
-    """Where workers are looked up."""
-    listeners: Listeners
-    """Notified when a node changes."""
-    endpoint: Endpoint
-    """Owns the connections."""
-    config: RpcConfig
-    """Limits."""
-    rng: Random
-    """The client's own random generator."""
-    rtt: Callable[[str], float | None] = attrs.field(default=lambda _node_id: None)
-    """Estimates the round-trip time to a node."""
-    own_tags: Callable[[], Mapping[str, str]] = dict
-    """Returns the tags of the node; empty if there is no node."""
+    def snapshot(self) -> RegistrySnapshot: ...
+    def crowded(self, now: float) -> Mapping[str, float]: ...
+    def subscribe(self) -> AbstractAsyncContextManager[EventStream]: ...
+
+
+class Host(Protocol):
+    """What a caller needs from its node; see ``ClientHost``."""
+
+    @property
+    def registry(self) -> Registry: ...
+    @property
+    def listeners(self) -> Listeners: ...
+    @property
+    def endpoint(self) -> Endpoint: ...
+    @property
+    def rng(self) -> Random: ...
+    @property
+    def rtt(self) -> Callable[[str], float | None]: ...
+    @property
+    def own_tags(self) -> Callable[[], Mapping[str, str]]: ...
 
 
 class ClusterCaller(HedgingCaller[NodeInfo]):
@@ -79,7 +80,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
 
     def __init__(
         self,
-        host: ClientHost,
+        host: Host,
         *,
         balancing: LoadBalancingStrategy | None,
         retry: RetryPolicy | None,
@@ -159,12 +160,13 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         return WorkerView(nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads)
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
-        if target.node is not None or self._compatibility.known:
+        if target.node is not None:
+            nodes = self._matching(target, body)
+            return next(iter(nodes if self.limiter is None else self.limiter.free(nodes)), None)
+        if self._compatibility.known:
             nodes = self._matching(target, body)
         else:
             nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
-        if target.node is not None:
-            return next(iter(self._with_capacity(nodes)), None)
         if self.breakers is not None:
             nodes = self.breakers.candidates(nodes, trio.current_time())
         if self.limiter is not None:
@@ -175,9 +177,6 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
             avoids = self._endpoint.avoids
             nodes = tuple([node for node in nodes if not avoids(node.address, node.name)]) or nodes
         return self.choose_among(nodes, target.key) if nodes else None
-
-    def _with_capacity(self, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
-        return nodes if self.limiter is None else self.limiter.free(nodes)
 
     def compatible(self, target: Target, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
         """Return those of the nodes whose version is compatible, as far as is known."""
@@ -241,7 +240,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
             NoWorkers: there is none at the deadline.
         """
         with trio.move_on_at(until):
-            async with self._host.registry.subscribe() as events:
+            async with self._registry.subscribe() as events:
                 while not self._matching(target, body):
                     if await anext(events, None) is None:
                         break  # the node has stopped
@@ -267,7 +266,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
     def _no_workers(self, target: Target, n_arguments: int) -> NoWorkers:
         """Return why a call has no worker: none matches, or none has a compatible version."""
         if target.node is not None:
-            known = self._host.registry.get(target.node)
+            known = self._registry.snapshot().get(target.node)
             why = "it is unknown" if known is None else f"its state is {known.state.value}"
             return NoWorkers(f"cannot call {target.full_name} on node {target.node!r}: {why}")
         where = f" where {str(target.where)!r}" if str(target.where) else ""
