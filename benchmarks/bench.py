@@ -9,60 +9,29 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import os
-import resource
 import secrets
 import signal
 import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
-import attrs
+import ordinary
 import rust_peer
 from budgets import verdicts
 from certificates import make_certificates
-from measure import busy_seconds, steal
+from measure import Moment
 from network import NoNetwork, Side, two_hosts
 from report import medians, save, table
 from session import Result, Session
 from workloads import ETHERNET, LOOPBACK, NATIVE, PARTS, PATHS, PEERS, RUST, WORKLOADS, Workload
 
+ORDINARY = "ordinary"
+"""The part that ``ordinary.py`` measures, with its own peers and tables."""
+ALL_PARTS = (ORDINARY, *PARTS)
 SOAK_GROWTH_BYTES = 4 << 20
 """Either side of a soak may grow by this much in the last nine tenths of its calls: 4.7 bytes a call."""
-
-
-@attrs.frozen
-class _Moment:
-    """What the machine and this session's processes had used."""
-
-    at: float
-    stolen: int
-    ticks: int
-    busy_seconds: float
-    own_seconds: float
-
-    @classmethod
-    def now(cls) -> _Moment:
-        stolen, ticks = steal()
-        own = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-        return cls(time.monotonic(), stolen, ticks, busy_seconds(), sum(used.ru_utime + used.ru_stime for used in own))
-
-
-def conditions_between(before: _Moment, after: _Moment, options: argparse.Namespace) -> dict[str, Any]:
-    """Return how the session was run, and what others took of the processors meanwhile."""
-    elapsed = (after.at - before.at) * (os.cpu_count() or 1)
-    others = (after.busy_seconds - before.busy_seconds) - (after.own_seconds - before.own_seconds)
-    return {
-        "parts": options.only,
-        "rounds": options.rounds,
-        "seconds": options.seconds,
-        "stolen_share": (after.stolen - before.stolen) / max(after.ticks - before.ticks, 1),
-        "others_share": max(others, 0.0) / max(elapsed, 1e-9),
-        "session_seconds": after.at - before.at,
-    }
 
 
 def check_soak(results: Sequence[Result]) -> list[str]:
@@ -86,13 +55,15 @@ def check_soak(results: Sequence[Result]) -> list[str]:
 def parse() -> argparse.Namespace:
     """Return what is asked for."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default=",".join(PARTS), help=f"parts, with commas between: {','.join(PARTS)}")
+    parser.add_argument(
+        "--only", default=",".join(ALL_PARTS), help=f"parts, with commas between: {','.join(ALL_PARTS)}"
+    )
     parser.add_argument("--peers", default=",".join(PEERS), help=f"peers, with commas between: {','.join(PEERS)}")
     parser.add_argument("--rounds", type=int, default=3, help="turns of each peer")
     parser.add_argument("--seconds", type=float, default=2.0, help="of measuring, per turn, after a warm-up of one")
     parser.add_argument("--no-save", action="store_true", help="print the table only")
     options = parser.parse_args()
-    for name, known in (("only", PARTS), ("peers", tuple(PEERS))):
+    for name, known in (("only", ALL_PARTS), ("peers", tuple(PEERS))):
         chosen = [word.strip() for word in getattr(options, name).split(",")]
         if unknown := sorted(set(chosen) - set(known)):
             parser.error(f"--{name}: no {', '.join(unknown)}; there are {', '.join(known)}")
@@ -148,9 +119,14 @@ def main() -> None:
     """Measure, print the table, write the file."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # so that the networks are removed
     options = parse()
-    before = _Moment.now()
+    if ORDINARY in options.only:
+        ordinary.main(["--rounds", str(options.rounds), *(["--no-save"] if options.no_save else [])])
+        if options.only == [ORDINARY]:
+            return
+    before = Moment.now()
     results = run(options)
-    conditions = conditions_between(before, _Moment.now(), options)
+    conditions = {"parts": options.only, "rounds": options.rounds, "seconds": options.seconds}
+    conditions |= before.conditions_since()
     lines = verdicts(medians(results))
     print(table(results))
     if lines:

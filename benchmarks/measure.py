@@ -25,6 +25,7 @@ import attrs
 __all__ = [
     "Load",
     "Meter",
+    "Moment",
     "Side",
     "Usage",
     "busy_seconds",
@@ -221,6 +222,35 @@ def busy_seconds() -> float:
         return 0.0
     user, nice, system, _idle, _waiting, hard, soft, _stolen = ticks
     return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK")
+
+
+@attrs.frozen
+class Moment:
+    """What the machine, and this process with its children, had used."""
+
+    at: float
+    stolen: int
+    ticks: int
+    busy_seconds: float
+    own_seconds: float
+
+    @classmethod
+    def now(cls) -> Moment:
+        """Return the present figures."""
+        stolen, ticks = steal()
+        own = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+        return cls(time.monotonic(), stolen, ticks, busy_seconds(), sum(used.ru_utime + used.ru_stime for used in own))
+
+    def conditions_since(self) -> dict[str, float]:
+        """Return the time since this moment, and the share of the processors that others took meanwhile."""
+        after = Moment.now()
+        elapsed = (after.at - self.at) * (os.cpu_count() or 1)
+        others = (after.busy_seconds - self.busy_seconds) - (after.own_seconds - self.own_seconds)
+        return {
+            "stolen_share": (after.stolen - self.stolen) / max(after.ticks - self.ticks, 1),
+            "others_share": max(others, 0.0) / max(elapsed, 1e-9),
+            "session_seconds": after.at - self.at,
+        }
 
 
 def versions(packages: Iterable[str]) -> dict[str, str]:

@@ -116,6 +116,9 @@ class Loop(Protocol):
     async def together(self, functions: Sequence[Callable[[], Awaitable[None]]]) -> None:
         """Run all at the same time, until all have ended."""
 
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        """Run a blocking function in a thread."""
+
 
 class Peer(Protocol):
     """One library under test."""
@@ -165,6 +168,10 @@ class AsyncioLoop:
         async with asyncio.TaskGroup() as group:
             for function in functions:
                 group.create_task(one(function))
+
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        """Run a blocking function in a thread."""
+        return await asyncio.to_thread(function)
 
 
 class Gate:

@@ -13,7 +13,7 @@ from measure import Load, machine, versions
 from session import Result
 from workloads import NATIVE, PEERS
 
-__all__ = ["medians", "save", "table"]
+__all__ = ["medians", "save", "table", "write_results"]
 
 RESULTS = Path(__file__).resolve().parent / "results"
 SATURATED = 0.9
@@ -95,17 +95,21 @@ def save(results: Sequence[Result], conditions: dict[str, Any], verdicts: Sequen
         verdicts: what was said of the budgets.
     """
     packages = sorted({package for result in results for package in PEERS[result.peer].packages})
-    described = machine()
     data = {
-        "machine": described,
+        "machine": machine(),
         "versions": versions(packages),
         **conditions,
         "budgets": list(verdicts),
         "results": [_result(result) for result in results],
     }
+    return write_results("bench", data)
+
+
+def write_results(name: str, data: dict[str, Any]) -> Path:
+    """Write the data of a session to ``results/<name>-<date>.json``, and return that file."""
     RESULTS.mkdir(exist_ok=True)
-    stamp = str(described["date"]).replace(":", "").removesuffix("+0000")
-    path = RESULTS / f"bench-{stamp}.json"
+    stamp = str(data["machine"]["date"]).replace(":", "").removesuffix("+0000")
+    path = RESULTS / f"{name}-{stamp}.json"
     path.write_text(json.dumps(data, indent=1) + "\n", encoding="utf-8")
     return path
 

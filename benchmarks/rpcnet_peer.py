@@ -46,6 +46,10 @@ class TrioLoop:
             for function in functions:
                 nursery.start_soon(function)
 
+    async def in_thread(self, function: Callable[[], T]) -> T:
+        """Run a blocking function in a thread."""
+        return await trio.to_thread.run_sync(function)
+
 
 @rpcnet.service
 class Echo:

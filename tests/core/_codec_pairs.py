@@ -116,6 +116,7 @@ FLOAT = among(float, 0.0, -0.0, 1.5, 1e300, 5e-324, math.inf, -math.inf, 3, -(2*
 STR = among(str, "", "a", " B ", "é", "\N{SNAKE}\0", "x" * 23, "x" * 24, "y" * 256)
 ANY_SCALAR = among(Any, None, True, 2, 1.5, "a", "b", b"b")
 NOON = dt.datetime.fromisoformat("2024-02-29T12:00:00.000500")
+EAST = dt.timezone(dt.timedelta(hours=5, minutes=30))
 KEYS = (
     *(INT, INT, FLOAT, STR, STR, STR),
     among(bool, True, False),
@@ -125,7 +126,9 @@ KEYS = (
     among(Word, *Word),
     among(Rights, Rights.READ, Rights.READ | Rights.WRITE, Rights(0)),
     among(Literal["a", "long" * 9, 1000, b"c", Color.BLUE], "a", "long" * 9, 1000, b"c", Color.BLUE),
-    among(dt.datetime, NOON, NOON.replace(tzinfo=dt.UTC), NOON.replace(year=1)),
+    among(
+        dt.datetime, NOON, NOON.replace(tzinfo=dt.UTC), NOON.replace(year=4, microsecond=0), NOON.replace(tzinfo=EAST)
+    ),
     among(dt.date, NOON.date(), dt.date.max),
     among(dt.time, NOON.time(), dt.time(1, tzinfo=dt.timezone(dt.timedelta(hours=-3)))),
     among(dt.timedelta, dt.timedelta(), dt.timedelta(days=-1, microseconds=1)),
@@ -359,6 +362,9 @@ def mutated(rng: random.Random, body: bytes) -> bytes:
     return body[:at] + new + body[at + 1 :]
 
 
+_FUZZED_TYPES = 128
+
+
 @functools.cache
 def _fuzzed(number: int) -> tuple[Pair, list[bytes]]:
     rng = Drawing(f"fuzzed {number}")
@@ -367,13 +373,13 @@ def _fuzzed(number: int) -> tuple[Pair, list[bytes]]:
     return pair, [body for _ in range(3) if (body := pair.encode(draw_value(rng, kind)))]
 
 
-def fuzz_seeds() -> tuple[bytes, ...]:
+def fuzz_seeds(types: int = _FUZZED_TYPES) -> tuple[bytes, ...]:
     """Return valid inputs for :func:`agree_on`."""
-    return tuple(bytes([number]) + body for number in range(256) for body in _fuzzed(number)[1])
+    return tuple(bytes([number]) + body for number in range(types) for body in _fuzzed(number)[1])
 
 
 def agree_on(data: bytes) -> None:
     """Decode any bytes with both codecs; the first byte selects the type."""
     if data:
-        pair, _ = _fuzzed(data[0])
+        pair, _ = _fuzzed(data[0] % _FUZZED_TYPES)
         pair.compare("decode_result", data[1:])

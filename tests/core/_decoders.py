@@ -43,8 +43,7 @@ from rpcnet._core.calls.bodies import (
     split_metadata,
 )
 from rpcnet._core.calls.framing import HEADER_BYTES, FrameKind, FrameReader, encode_frame
-from rpcnet._core.contracts.conversion import Conversions
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import AskerExchange, answer, decode_bodies, encode_fetch
 from rpcnet._core.membership.members import MAX_INLINE_BYTES, MemberRecord, Vitals
@@ -154,7 +153,7 @@ def codec(annotation: Any) -> MethodCodec:
         requests_name="items",
         requests_index=2,
     )
-    return MethodCodec(definition, Conversions(64), max_depth=64, max_bytes=LIMIT)
+    return compile_method(definition, max_depth=64, max_bytes=LIMIT)
 
 
 CODECS = tuple(codec(annotation) for annotation, _ in SAMPLES)

@@ -1,0 +1,183 @@
+"""Ordinary calls with gRPC, protobuf and mutual TLS. The variant is ``aio`` or ``blocking``, on both sides.
+
+The message classes come from a descriptor, as in generated code, so that no compiler is needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+from google.protobuf import descriptor_pb2, message_factory
+from ordinary_calls import (
+    HOST,
+    ROWS,
+    TIMEOUT,
+    Arguments,
+    Classes,
+    OrderValues,
+    announce,
+    call_in_tasks,
+    call_in_threads,
+    read_order,
+    value_of,
+)
+from peering import AsyncioLoop
+
+THREADS = 40
+_SCHEMA = {
+    "Key": ["string key", "int64 version"],
+    "Value": ["string value"],
+    "Item": ["string sku", "int64 quantity", "double price"],
+    "Order": ["int64 number", "string customer", "Item items", "Order.LabelsEntry labels"],
+    "Count": ["int64 count"],
+    "Row": ["int64 number", "string name", "string email", "double score", "bool is_active", "int64 visits"],
+    "Rows": ["Row rows"],
+}
+"""The fields of each message. Those that are messages are repeated."""
+
+
+def _add_fields(message: Any, fields: Sequence[str]) -> None:
+    for number, (kind, name) in enumerate(map(str.split, fields), 1):
+        if kind.islower():
+            message.field.add(name=name, number=number, type=f"TYPE_{kind.upper()}", label="LABEL_OPTIONAL")
+        else:
+            message.field.add(name=name, number=number, type_name=f".{kind}", label="LABEL_REPEATED")
+
+
+def _message_classes() -> SimpleNamespace:
+    file = descriptor_pb2.FileDescriptorProto(name="store.proto", syntax="proto3")
+    for name, fields in _SCHEMA.items():
+        message = file.message_type.add(name=name)
+        _add_fields(message, fields)
+        if name == "Order":
+            entry = message.nested_type.add(name="LabelsEntry", options={"map_entry": True})
+            _add_fields(entry, ["string key", "string value"])
+    return SimpleNamespace(**message_factory.GetMessages([file]))
+
+
+pb = _message_classes()
+
+
+class Messages(Classes):
+    """Builds repeated fields in place, which is faster than passing lists."""
+
+    def build_order(self, values: OrderValues) -> Any:
+        """Return an order."""
+        number, customer, lines, labels = values
+        order = self.order(number=number, customer=customer, labels=labels)
+        add = order.items.add
+        for sku, quantity, price in lines:
+            add(sku=sku, quantity=quantity, price=price)
+        return order
+
+    def build_rows(self, count: int) -> Any:
+        """Return a message with so many rows."""
+        message = pb.Rows()
+        add = message.rows.add
+        for number, name, email, score, is_active, visits in ROWS[:count]:
+            add(number=number, name=name, email=email, score=score, is_active=is_active, visits=visits)
+        return message
+
+
+MESSAGES = Messages(pb.Item, pb.Order, pb.Row)
+METHODS: dict[str, tuple[Any, Any, Callable[[Any, Any], Any]]] = {
+    "get": (pb.Key, pb.Value, lambda request, _: pb.Value(value=value_of(request.key, request.version))),
+    "order": (pb.Order, pb.Order, lambda request, _: MESSAGES.build_order(read_order(request))),
+    "rows": (pb.Count, pb.Rows, lambda request, _: MESSAGES.build_rows(request.count)),
+}
+"""The request, the response and the handler of each method."""
+REQUESTS: dict[str, Callable[..., Any]] = {
+    "get": lambda key, version: pb.Key(key=key, version=version),
+    "order": lambda order: order,
+    "rows": lambda count: pb.Count(count=count),
+}
+ANSWERS: dict[str, Callable[[Any], Any]] = {
+    "get": lambda response: response.value,
+    "order": lambda response: response,
+    "rows": lambda response: response.rows,
+}
+
+
+def _as_coroutine(handle: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    async def handler(request: Any, context: Any) -> Any:
+        return handle(request, context)
+
+    return handler
+
+
+def _listen(server: Any, files: dict[str, bytes], adapt: Callable[[Any], Any]) -> int:
+    handlers = {
+        name: grpc.unary_unary_rpc_method_handler(adapt(handle), request.FromString, response.SerializeToString)
+        for name, (request, response, handle) in METHODS.items()
+    }
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Store", handlers)])
+    server.add_registered_method_handlers("Store", handlers)
+    keys = [(files["server.key"], files["server.pem"])]
+    return server.add_secure_port(f"{HOST}:0", grpc.ssl_server_credentials(keys, files["ca.pem"], True))  # noqa: FBT003
+
+
+def _stubs(channel: Any) -> dict[str, Any]:
+    return {
+        name: channel.unary_unary(
+            f"/Store/{name}", request.SerializeToString, response.FromString, _registered_method=True
+        )
+        for name, (request, response, _) in METHODS.items()
+    }
+
+
+async def serve_aio(files: dict[str, bytes]) -> None:
+    server = grpc.aio.server()
+    port = _listen(server, files, _as_coroutine)
+    await server.start()
+    announce(port)
+    await server.wait_for_termination()
+
+
+def serve_blocking(files: dict[str, bytes]) -> None:
+    server = grpc.server(ThreadPoolExecutor(THREADS))
+    port = _listen(server, files, lambda handle: handle)
+    server.start()
+    announce(port)
+    server.wait_for_termination()
+
+
+async def call_aio(address: str, credentials: Any) -> None:
+    async def call(method: str, arguments: Sequence[Any]) -> Any:
+        return ANSWERS[method](await stubs[method](REQUESTS[method](*arguments), timeout=TIMEOUT))
+
+    async with grpc.aio.secure_channel(address, credentials) as channel:
+        stubs = _stubs(channel)
+        await call_in_tasks(AsyncioLoop(), MESSAGES, call)
+
+
+def call_blocking(address: str, credentials: Any) -> None:
+    def call(method: str, arguments: Sequence[Any]) -> Any:
+        return ANSWERS[method](stubs[method](REQUESTS[method](*arguments), timeout=TIMEOUT))
+
+    with grpc.secure_channel(address, credentials) as channel:
+        stubs = _stubs(channel)
+        call_in_threads(MESSAGES, call)
+
+
+def main(arguments: Arguments) -> None:
+    files = {path.name: path.read_bytes() for path in arguments.directory.iterdir()}
+    credentials = grpc.ssl_channel_credentials(files["ca.pem"], files["client.key"], files["client.pem"])
+    match arguments.role, arguments.variant:
+        case "serve", "aio":
+            asyncio.run(serve_aio(files))
+        case "serve", _:
+            serve_blocking(files)
+        case _, "aio":
+            asyncio.run(call_aio(arguments.address, credentials))
+        case _:
+            call_blocking(arguments.address, credentials)
+
+
+if __name__ == "__main__":
+    main(Arguments(*sys.argv[1:]))
