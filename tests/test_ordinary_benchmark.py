@@ -17,7 +17,10 @@ from ordinary_report import CANDIDATES, CELLS, Turn, rates, rounded, table
 SESSION = {
     "machine": {"processor": "A processor", "usable_cores": 2, "date": "2026-12-20T10:00:00+00:00"},
     "versions": {"python": "3.11.7", "grpcio": "1.85.0"},
-    **{"engine": "native", "rounds": 3, "seconds": 1.0, "others_share": 0.01},
+    "engine": "native",
+    "rounds": 3,
+    "seconds": 1.0,
+    "others_share": 0.01,
 }
 
 
@@ -90,5 +93,5 @@ def test_publishing_writes_the_plot_and_replaces_only_the_measured_part(tmp_path
     measured, _, tail = rest.partition("<!-- end of measured calls -->")
     assert "**1.0x** (617)" in measured
     assert (before.startswith(head), before.endswith(tail)) == (True, True)
-    bars = ET.parse(tmp_path / "plots" / "ordinary.svg").findall("{*}rect")[1:]  # noqa: S314 - written above
+    bars = ET.parse(tmp_path / "plots" / "ordinary.svg").findall("{*}rect")[1:]
     assert len(bars) == (len(CANDIDATES) - 1) * len(CELLS)

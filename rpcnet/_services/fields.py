@@ -289,8 +289,7 @@ def empty_object(cls: type) -> Callable[[], Any]:
     """Return a function that creates an object without fields, bypassing the constructor."""
     made_by = (vars(base).get("__new__") for base in cls.__mro__)
     new = functools.partial(next(each for each in made_by if isinstance(each, types.BuiltinFunctionType)), cls)
-    constructors = (getattr(getattr(cls, name, None), "__code__", None) for name in ("__init__", "__attrs_init__"))
-    if not any(code is not None and _HASH in (*code.co_consts, *code.co_names) for code in constructors):
+    if not caches_hash(cls):
         return new
 
     def make() -> Any:
@@ -299,6 +298,12 @@ def empty_object(cls: type) -> Callable[[], Any]:
         return made
 
     return make
+
+
+def caches_hash(cls: type) -> bool:
+    """Return whether the constructor of an attrs class also prepares the cache for its hash."""
+    constructors = (getattr(getattr(cls, name, None), "__code__", None) for name in ("__init__", "__attrs_init__"))
+    return any(code is not None and _HASH in (*code.co_consts, *code.co_names) for code in constructors)
 
 
 def _is_generated(function: Any) -> bool:

@@ -1,4 +1,4 @@
-"""What is fuzzed: every decoder of the suite's fuzz tests, both ends of a connection, and calls of the native engine.
+"""What is fuzzed: every decoder of the suite's fuzz tests, both ends of a connection, and the native engine and codec.
 
 A target takes any bytes. What it raises is a finding.
 """
@@ -54,6 +54,16 @@ def _native_calls(program: bytes) -> None:
     survive(program)
 
 
+def _native_targets() -> dict[str, Target]:
+    from _codec_pairs import agree_on, fuzz_seeds  # noqa: PLC0415 - as above
+
+    return {
+        "native-engine": Target(_native_calls, _PROGRAMS, max_bytes=600, weight=5),
+        # The Python codec reads the same bytes, and so guides the fuzzer, which cannot see into the native one.
+        "native-codec": Target(agree_on, fuzz_seeds(), max_bytes=2048, weight=5),
+    }
+
+
 TARGETS: Mapping[str, Target] = {
     **{
         name.replace(" ", "-"): Target(decoder.survive, decoder.seeds, max_bytes=2048)
@@ -61,10 +71,6 @@ TARGETS: Mapping[str, Target] = {
     },
     "server-session": Target(functools.partial(_play, against_a_server), _PROGRAMS, max_bytes=600, weight=5),
     "client-session": Target(functools.partial(_play, against_a_client), _PROGRAMS, max_bytes=600, weight=5),
-    **(
-        {"native-engine": Target(_native_calls, _PROGRAMS, max_bytes=600, weight=5)}
-        if find_spec("rpcnet._net.quic._native")
-        else {}
-    ),
+    **(_native_targets() if find_spec("rpcnet._net.quic._native") else {}),
 }
 """Everything that is fuzzed, by name."""

@@ -5,7 +5,7 @@ mod classes;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PySet, PyString};
 
-use super::keys::{Collisions, SentKeys};
+use super::keys::{Collisions, RecentKeys, SentKeys};
 use super::pace::Pace;
 use super::plan::{Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Reader};
@@ -23,6 +23,8 @@ pub struct Decoder<'a, 'py> {
     depth: usize,
     /// The fields of the open objects, in the order of their classes; None for those that were not sent.
     fields: Vec<Option<Object<'py>>>,
+    /// None until a dict is complete: a message with one dict gains nothing from it.
+    keys: Option<RecentKeys<'a, 'py>>,
 }
 
 impl<'a, 'py> Decoder<'a, 'py> {
@@ -35,6 +37,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
             input: Reader::new(body),
             depth: 0,
             fields: Vec::new(),
+            keys: None,
         }
     }
 
@@ -66,7 +69,11 @@ impl<'a, 'py> Decoder<'a, 'py> {
                 .ok_or(Stop::Declined)?
                 .bind(py)
                 .clone(),
-            Node::Leaf(leaf) => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
+            Node::Uuid(uuid) => match self.input.item()? {
+                Item::Bytes(bytes) => uuid.create(py, bytes)?,
+                _ => return Err(Stop::Declined),
+            },
+            Node::Leaf(leaf) | Node::Datetime { leaf, .. } => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
             Node::Checked {
                 inner,
                 check: Some(check),
@@ -227,7 +234,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
                 if let Some(sent) = &sent {
                     sent.add(this.scalar(item)?)?;
                 }
-                let name = this.value(key)?;
+                let name = this.key(key, item)?;
                 if let Some(collisions) = &mut collisions {
                     collisions.add(name.hash()?)?;
                 }
@@ -235,7 +242,21 @@ impl<'a, 'py> Decoder<'a, 'py> {
             }
             require(dict.len() == length)
         })?;
+        self.keys.get_or_insert_default();
         Ok(dict.into_any())
+    }
+
+    /// Reads a key, given the item that comes next.
+    fn key(&mut self, node: &'a Node, item: Item<'a>) -> Outcome<Object<'py>> {
+        match (node, item, &mut self.keys) {
+            (Node::Plain(Kind::Text) | Node::AnyScalar, Item::Text(text), Some(keys))
+                if text.len() <= RecentKeys::MAX_BYTES =>
+            {
+                self.input.item()?;
+                Ok(keys.string(self.py, text)?.into_any())
+            }
+            _ => self.value(node),
+        }
     }
 
     fn collisions(&self, length: usize, is_simple: bool) -> Option<Collisions> {

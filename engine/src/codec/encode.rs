@@ -7,6 +7,7 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, 
 
 use super::decode::Decoder;
 use super::keys::SentKeys;
+use super::leaves::{datetime_text, Uuid};
 use super::pace::Pace;
 use super::plan::{Choice, Leaf, Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Writer};
@@ -67,6 +68,17 @@ impl<'a, 'py> Encoder<'a, 'py> {
             Node::Any => self.any(value),
             Node::Choice(choice) => self.choice(choice, value),
             Node::Leaf(leaf) => self.leaf(leaf, value),
+            Node::Datetime { leaf, utc } => {
+                require(is_one_of(&leaf.classes, value))?;
+                match datetime_text(value, utc)? {
+                    Some(text) => self.output.item(Item::Text(&text)),
+                    None => self.leaf(leaf, value),
+                }
+            }
+            Node::Uuid(uuid) => {
+                require(is_one_of(std::slice::from_ref(&uuid.class), value))?;
+                self.plain(Kind::Bytes, &Uuid::bytes(value)?)
+            }
             Node::Checked { inner, .. } => self.value(&plan[*inner], value),
             Node::List {
                 element,

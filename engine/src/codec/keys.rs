@@ -1,9 +1,9 @@
-//! Checks on the keys of a dict and the elements of a set.
+//! The keys of a dict and the elements of a set.
 
 use std::collections::HashMap;
 
 use pyo3::prelude::*;
-use pyo3::types::PySet;
+use pyo3::types::{PySet, PyString};
 
 use super::{require, Outcome};
 
@@ -41,6 +41,28 @@ impl Collisions {
         let count = self.counts.entry(hash).or_default();
         *count += 1;
         require(*count <= self.limit)
+    }
+}
+
+/// Reuses the strings of recent keys, because the dicts in one message mostly have the same ones.
+#[derive(Default)]
+pub struct RecentKeys<'a, 'py> {
+    slots: Vec<Option<(&'a [u8], Bound<'py, PyString>)>>,
+}
+
+impl<'a, 'py> RecentKeys<'a, 'py> {
+    const SLOTS: usize = 128;
+    pub const MAX_BYTES: usize = 32;
+
+    pub fn string(&mut self, py: Python<'py>, text: &'a [u8]) -> Outcome<Bound<'py, PyString>> {
+        self.slots.resize(Self::SLOTS, None);
+        let hash = text
+            .iter()
+            .fold(0usize, |hash, &byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+        Ok(match &mut self.slots[hash % Self::SLOTS] {
+            Some((known, string)) if *known == text => string.clone(),
+            slot => slot.insert((text, PyString::from_bytes(py, text)?)).1.clone(),
+        })
     }
 }
 

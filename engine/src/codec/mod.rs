@@ -8,9 +8,11 @@
 //! * It holds the interpreter lock. During a long conversion it calls a Python function at intervals, which lets other
 //!   threads run and may end the work.
 
+mod blank;
 mod decode;
 mod encode;
 mod keys;
+mod leaves;
 mod pace;
 mod plan;
 mod wire;

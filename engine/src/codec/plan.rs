@@ -5,8 +5,10 @@ use std::ops::Index;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PySet, PyString};
+use pyo3::types::{PyBytes, PyDict, PySet, PyString, PyType};
 
+use super::blank::Blank;
+use super::leaves::Uuid;
 use super::wire::{Item, Kind, Writer};
 
 type Object = Py<PyAny>;
@@ -22,6 +24,11 @@ pub enum Node {
     Any,
     Choice(Choice),
     Leaf(Leaf),
+    Datetime {
+        leaf: Leaf,
+        utc: Object,
+    },
+    Uuid(Uuid),
     Checked {
         inner: NodeId,
         check: Option<Object>,
@@ -90,6 +97,7 @@ pub enum Storage {
 pub struct Attributes {
     pub can_read: bool,
     pub check: Option<Object>,
+    pub blank: Option<Blank>,
     pub constructor: Option<Object>,
     pub build: Option<Object>,
 }
@@ -102,11 +110,8 @@ pub struct Model {
 }
 
 pub struct Direct {
-    pub new: Object,
-    pub set_dict: Object,
-    pub set_given: Object,
-    pub set_extra: Object,
-    pub set_private: Object,
+    pub blank: Blank,
+    pub defaults: Py<PyDict>,
     pub names: Py<PySet>,
 }
 
@@ -187,11 +192,15 @@ impl PlanReader {
             "AnyScalar" => Node::AnyScalar,
             "AnyData" => Node::Any,
             "Choice" => Node::Choice(choice(plan)?),
-            "Leaf" => Node::Leaf(Leaf {
-                classes: get(plan, "classes")?,
-                wire: kind(&plan.getattr("wire")?)?,
-                write: get(plan, "write")?,
-                read: get(plan, "read")?,
+            "Leaf" => Node::Leaf(leaf(plan)?),
+            "Datetime" => Node::Datetime {
+                leaf: leaf(&plan.getattr("leaf")?)?,
+                utc: get(plan, "utc")?,
+            },
+            "Uuid" => Node::Uuid(Uuid {
+                class: get(plan, "blank")?,
+                blank: Blank::of(get(plan, "blank")?)?,
+                safety: get(plan, "safety")?,
             }),
             "Checked" => Node::Checked {
                 inner: self.child(plan, "inner")?,
@@ -271,6 +280,9 @@ fn storage(plan: &Bound<'_, PyAny>) -> PyResult<Storage> {
         "Attributes" => Storage::Attributes(Attributes {
             can_read: get(plan, "can_read")?,
             check: get(plan, "check")?,
+            blank: get::<Option<Bound<'_, PyType>>>(plan, "blank")?
+                .map(Blank::of)
+                .transpose()?,
             constructor: get(plan, "constructor")?,
             build: get(plan, "build")?,
         }),
@@ -290,12 +302,18 @@ fn storage(plan: &Bound<'_, PyAny>) -> PyResult<Storage> {
 
 fn direct(plan: &Bound<'_, PyAny>) -> PyResult<Direct> {
     Ok(Direct {
-        new: get(plan, "new")?,
-        set_dict: get(plan, "set_dict")?,
-        set_given: get(plan, "set_given")?,
-        set_extra: get(plan, "set_extra")?,
-        set_private: get(plan, "set_private")?,
+        blank: Blank::of(get(plan, "blank")?)?,
+        defaults: get(plan, "defaults")?,
         names: get(plan, "names")?,
+    })
+}
+
+fn leaf(plan: &Bound<'_, PyAny>) -> PyResult<Leaf> {
+    Ok(Leaf {
+        classes: get(plan, "classes")?,
+        wire: kind(&plan.getattr("wire")?)?,
+        write: get(plan, "write")?,
+        read: get(plan, "read")?,
     })
 }
 

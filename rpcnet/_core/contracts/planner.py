@@ -10,10 +10,12 @@ The rules of this file:
 from __future__ import annotations
 
 import collections.abc
+import datetime as dt
 import enum
 import functools
 import inspect
 import types
+import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
@@ -36,7 +38,7 @@ from rpcnet._services.annotations import (
     wire_types,
 )
 from rpcnet._services.constraints import Constraint, constraints_of
-from rpcnet._services.fields import Field, Model, empty_object, is_default
+from rpcnet._services.fields import Field, Model, caches_hash, is_default
 from rpcnet._services.models import is_root_model, is_typed_dict, model_of, same_classes
 from rpcnet._services.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of
@@ -52,7 +54,6 @@ _WIRE_TYPES = (*PLAIN_TYPES, list, dict)
 _EMPTY = (list, dict, set, frozenset, tuple, bytearray)
 """Factories that have no effect."""
 _SLOTS = (types.MemberDescriptorType, type(collections.namedtuple("Pair", "first").first))  # type: ignore[attr-defined]  # noqa: PYI024
-_MODEL_SLOTS = ("__dict__", "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
 
 
 class Planner:
@@ -80,13 +81,17 @@ class Planner:
             return self.of(annotation)
         return functools.reduce(_checked, constraints_of(annotation), plans.AnyScalar())  # type: ignore[return-value]
 
-    def _make(self, described: Description) -> Plan:  # noqa: PLR0912 - a table
+    def _make(self, described: Description) -> Plan:
         kind, arguments = described.type, described.arguments
         match described.form:
             case Form.ANY:
                 return plans.AnyData()
             case Form.PLAIN:
                 return plans.Plain(kind)
+            case Form.LEAF if kind is uuid.UUID:
+                return plans.Uuid()
+            case Form.LEAF if kind is dt.datetime:
+                return plans.Datetime(self._leaf(kind))
             case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
                 return self._leaf(kind)
             case Form.ENUM if issubclass(kind, enum.Flag) and kind._missing_.__module__ == "enum":
@@ -95,6 +100,11 @@ class Planner:
                 return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
             case Form.LITERAL:
                 return plans.Choice([(value, cbor2.dumps(sent_literal(value))) for value in arguments])
+        return self._composite(described)
+
+    def _composite(self, described: Description) -> Plan:
+        kind, arguments = described.type, described.arguments
+        match described.form:
             case Form.LIST if kind in (list, collections.abc.Sequence):
                 return plans.List(self.of(arguments[0]), takes_list=True, takes_tuple=kind is not list)
             case Form.RUN:
@@ -111,7 +121,7 @@ class Planner:
                 return self._class(described)
         return plans.Unsupported()
 
-    def _leaf(self, kind: type) -> Plan:
+    def _leaf(self, kind: type) -> plans.Leaf:
         conversion = self._conversions.of(kind)
         unpack = conversion.unpack
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
@@ -153,7 +163,7 @@ class Planner:
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
                 return plans.Attributes(can_read)
-            return plans.Attributes(can_read, model.build, _constructor(cls, model.fields))
+            return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
         validation = Validation.CODE if has_code else validation_of(cls)
         if validation is Validation.CODE:
             return None
@@ -163,7 +173,7 @@ class Planner:
             return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
         can_read = _has_plain_attributes(cls, model.fields)
         if validation is Validation.TYPES:
-            return plans.Attributes(can_read, lambda found: cls(**found), _constructor(cls, model.fields))
+            return plans.Attributes(can_read, lambda found: cls(**found), constructor=_constructor(cls, model.fields))
         if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
             return None  # the library may create the objects inside again
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
@@ -212,10 +222,19 @@ def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:
     return cls if names == [field.argument for field in fields.values()] else None
 
 
-def _direct(cls: type, model: Model) -> plans.Direct:
-    base = next(base for base in cls.__mro__ if _MODEL_SLOTS[1] in vars(base))
-    set_dict, set_given, set_extra, set_private = (vars(base)[name].__set__ for name in _MODEL_SLOTS)
-    return plans.Direct(empty_object(cls), set_dict, set_given, set_extra, set_private, set(model.fields))
+def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
+    """Return the class if its generated constructor takes exactly its fields, and stores nothing else."""
+    is_plain = _has_plain_new(cls) and not caches_hash(cls)
+    return cls if is_plain and set(signature_of(cls).parameters) == {one.argument for one in fields.values()} else None
+
+
+def _has_plain_new(cls: Any) -> bool:
+    return cls.__new__ is object.__new__
+
+
+def _direct(cls: type, model: Model) -> plans.Direct | None:
+    defaults = {name: field.default for name, field in model.fields.items()}
+    return plans.Direct(cls, defaults, set(defaults)) if _has_plain_new(cls) else None
 
 
 def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:

@@ -4,11 +4,14 @@ The rules of this file:
 
 * A plan says how to convert the usual values of one annotation. The codec declines all others; see ``native.py``.
 * No function in a plan runs code of the application, or has a lasting effect. If one raises, the codec declines.
+* ``blank`` is a class whose objects the codec creates with ``object.__new__`` and ``object.__setattr__``.
 * ``wire`` is the Python type that stands for a type of CBOR: one of the plain types, ``list`` or ``dict``.
 """
 
 from __future__ import annotations
 
+import datetime as dt
+import uuid
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -68,6 +71,22 @@ class Leaf(Plan):
     wire: type
     write: Function
     read: Function
+
+
+@attrs.frozen
+class Datetime(Plan):
+    """A datetime. The codec writes those that are naive or in UTC itself."""
+
+    leaf: Leaf
+    utc: dt.tzinfo = dt.UTC
+
+
+@attrs.frozen
+class Uuid(Plan):
+    """A UUID."""
+
+    blank: type = uuid.UUID
+    safety: uuid.SafeUUID = uuid.SafeUUID.unknown
 
 
 @attrs.frozen
@@ -160,8 +179,10 @@ class Attributes:
     """Whether objects can be sent."""
     build: Function | None = None
     """Creates an object from a dict of the fields that arrived; None if objects cannot be received."""
+    blank: type | None = None
+    """The class, if its constructor only stores the fields."""
     constructor: Function | None = None
-    """Does the same faster, with all fields as positional arguments."""
+    """Takes all fields as positional arguments, which is also faster than ``build``."""
     check: Function | None = None
     """Raises an error at the sender if an object would not arrive as it is."""
 
@@ -173,13 +194,11 @@ class Items:
 
 @attrs.frozen
 class Direct:
-    """The steps that create a pydantic model without validation. The setters take the object and the value."""
+    """Creates a pydantic model without validation."""
 
-    new: Function
-    set_dict: Function
-    set_given: Function
-    set_extra: Function
-    set_private: Function
+    blank: type
+    defaults: dict[str, Any]
+    """All fields in their order. Those that arrive replace their value in a copy."""
     names: set[str]
     """The names of all fields."""
 

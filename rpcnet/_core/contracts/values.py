@@ -168,9 +168,7 @@ class MethodCodec:
         "_conversions",
         "_engine",
         "_errors",
-        "_exact",
         "_has_buffers",
-        "_is_plain",
         "_lists_unset",
         "_max_bytes",
         "_max_depth",
@@ -205,8 +203,6 @@ class MethodCodec:
         self._native_arguments, self._native_request, self._native_result = native.of(definition)
         self._sizer = conversions.sizer
         self._conversions = [conversions.of(parameter.annotation) for parameter in definition.parameters]
-        self._exact = [conversion.exact for conversion in self._conversions]
-        self._is_plain = all(self._exact)
         self._signature = [(parameter.name, parameter) for parameter in definition.parameters]
         self._required = definition.least_arguments
         self._result = conversions.of(definition.result)
@@ -501,8 +497,6 @@ class MethodCodec:
         return self._invalid(otherwise)
 
     def _pack(self, bound: tuple[object, ...]) -> Sequence[object]:
-        if self._is_plain and self._are_exact(bound):
-            return bound
         return [
             value if type(value) in conversion.exact else self._convert(index, conversion.pack, value)
             for index, (value, conversion) in enumerate(zip(bound, self._conversions, strict=False))
@@ -511,19 +505,10 @@ class MethodCodec:
     def _unpack(self, values: Any) -> list[object]:
         if type(values) is not list or not self._required <= len(values) <= len(self._conversions):
             raise self._wrong_count(values)
-        if self._is_plain and self._are_exact(values):
-            return values
         return [
             value if type(value) in conversion.exact else self._convert(index, conversion.unpack, value, None)
             for index, (value, conversion) in enumerate(zip(values, self._conversions, strict=False))
         ]
-
-    def _are_exact(self, values: Sequence[object]) -> bool:
-        """Return whether all values are sent unchanged; there must not be more values than parameters."""
-        for value, exact in zip(values, self._exact, strict=False):  # noqa: SIM110 - a generator takes twice as long
-            if type(value) not in exact:
-                return False
-        return True
 
     def _convert(self, index: int, function: Callable[..., Any], *arguments: Any) -> Any:
         name = self.definition.parameters[index].name

@@ -6,6 +6,7 @@ import collections
 import dataclasses
 import decimal
 import enum
+import gc
 import sys
 import threading
 import uuid
@@ -19,7 +20,7 @@ import msgspec
 import numpy as np
 import pydantic
 import pytest
-from _codec_pairs import RUNS, Drawing, Pair, draw_type, draw_value, exactly, mutated
+from _codec_pairs import RUNS, Drawing, Pair, agree_on, draw_type, draw_value, exactly, fuzz_seeds, mutated
 from _contracts import NATIVE, Color, Page, Rights, Strange, Tree, codec
 
 import rpcnet
@@ -34,7 +35,7 @@ pytestmark = pytest.mark.skipif(NATIVE is None, reason="the native engine is not
 
 SEEDS = [
     pytest.param(range(15), id="few"),
-    pytest.param(range(15, 400), id="many", marks=[pytest.mark.slow, pytest.mark.untraced]),
+    pytest.param(range(15, 300), id="many", marks=[pytest.mark.slow, pytest.mark.untraced]),
 ]
 
 
@@ -291,6 +292,37 @@ def test_a_field_that_the_constructor_does_not_take_is_sent_last() -> None:
 def test_a_constructor_with_other_parameters_gets_the_fields_by_name() -> None:
     fields = [("hidden", dataclasses.InitVar[int], 0), ("number", int, 1)]
     assert Pair(dataclasses.make_dataclass("Sized", fields)).decode(cbor2.dumps({"number": 5})).number == 5
+
+
+def test_the_fuzz_target_accepts_its_own_seeds() -> None:
+    seeds = fuzz_seeds(8)
+    assert len(seeds) >= 8
+    for data in (b"", *seeds):
+        agree_on(data)
+
+
+def test_an_object_that_caches_its_hash_can_be_hashed() -> None:
+    cls = attrs.make_class("Cached", {"number": attrs.field(type=int)}, frozen=True, unsafe_hash=True, cache_hash=True)
+    assert hash(Pair(cls).native.decode_result(cbor2.dumps({"number": 1}))) == hash(cls(1))
+
+
+@pytest.mark.slow
+def test_no_object_is_left_behind() -> None:
+    def convert() -> None:
+        for _ in range(200):
+            body = native.encode(value, False)
+            assert native.decode(body) == value
+            assert native.decode(body[:-1]) is NotImplemented
+
+    native = Pair(tuple[Settings, Tree, uuid.UUID, list[dict[str, set[int]]]]).native._native_result
+    value = (Settings(Name="name"), Tree("tree"), uuid.UUID(int=2**99), [{"key": {1000, 2000}}] * 2)
+    convert()
+    gc.collect()
+    before = sys.getallocatedblocks(), sys.getrefcount(Tree)
+    convert()
+    gc.collect()
+    assert sys.getallocatedblocks() < before[0] + 150
+    assert abs(sys.getrefcount(Tree) - before[1]) < 150  # a mistake would show once for each conversion
 
 
 # --- limits

@@ -81,17 +81,24 @@ impl<'a, 'py> Decoder<'a, 'py> {
         fields.all(|(field, value)| value.is_some() || field.if_missing == Missing::UseDefault)
     }
 
-    fn construct(&mut self, class: &Class, attributes: &Attributes, start: usize) -> Outcome<Object<'py>> {
+    fn construct(&self, class: &Class, attributes: &Attributes, start: usize) -> Outcome<Object<'py>> {
         let py = self.py;
-        match (&attributes.constructor, &attributes.build) {
-            (Some(constructor), _) if self.is_complete(class, start) => {
-                let values = self.fields.drain(start..).zip(&class.fields);
-                let values = values.map(|(value, field)| value.unwrap_or_else(|| field.default.bind(py).clone()));
-                Ok(constructor.bind(py).call1(PyTuple::new(py, values)?)?)
+        if self.is_complete(class, start) {
+            let values = self.fields[start..].iter().zip(&class.fields);
+            let values = values.map(|(value, field)| value.as_ref().unwrap_or(field.default.bind(py)));
+            if let Some(blank) = &attributes.blank {
+                let object = blank.create(py)?;
+                values
+                    .zip(&class.fields)
+                    .try_for_each(|(value, field)| object.set(field.name.bind(py), value))?;
+                return Ok(object.0);
             }
-            (_, Some(build)) => Ok(build.bind(py).call1((self.sent_fields(class, start)?,))?),
-            (_, None) => Err(Stop::Declined),
+            if let Some(constructor) = &attributes.constructor {
+                return Ok(constructor.bind(py).call1(PyTuple::new(py, values)?)?);
+            }
         }
+        let build = attributes.build.as_ref().ok_or(Stop::Declined)?;
+        Ok(build.bind(py).call1((self.sent_fields(class, start)?,))?)
     }
 
     fn model(&self, class: &Class, model: &Model, start: usize, unset: &[&Field]) -> Outcome<Object<'py>> {
@@ -112,19 +119,19 @@ impl<'a, 'py> Decoder<'a, 'py> {
     /// Creates a model in the way that `pickle` does.
     fn without_validation(&self, class: &Class, direct: &Direct, start: usize) -> Outcome<Object<'py>> {
         let py = self.py;
-        let stored = PyDict::new(py);
+        let stored = direct.defaults.bind(py).copy()?;
         let given = direct.names.bind(py).call_method0(intern!(py, "copy"))?;
         for (field, value) in class.fields.iter().zip(&self.fields[start..]) {
-            stored.set_item(&field.name, value.as_ref().unwrap_or(field.default.bind(py)))?;
-            if value.is_none() {
-                given.cast_exact::<PySet>()?.discard(&field.name)?;
+            match value {
+                Some(value) => stored.set_item(&field.name, value)?,
+                None => require(given.cast_exact::<PySet>()?.discard(&field.name)?)?,
             }
         }
-        let object = direct.new.bind(py).call0()?;
-        direct.set_dict.bind(py).call1((&object, stored))?;
-        direct.set_given.bind(py).call1((&object, given))?;
-        direct.set_extra.bind(py).call1((&object, py.None()))?;
-        direct.set_private.bind(py).call1((&object, py.None()))?;
-        Ok(object)
+        let (object, none) = (direct.blank.create(py)?, py.None().into_bound(py));
+        object.set(intern!(py, "__dict__"), &stored)?;
+        object.set(intern!(py, "__pydantic_fields_set__"), &given)?;
+        object.set(intern!(py, "__pydantic_extra__"), &none)?;
+        object.set(intern!(py, "__pydantic_private__"), &none)?;
+        Ok(object.0)
     }
 }

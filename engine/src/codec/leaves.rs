@@ -1,0 +1,96 @@
+//! The most common dates and identifiers, whose conversion in Python takes longer than that of a whole object.
+
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::PyString;
+
+use super::blank::Blank;
+use super::{Outcome, Stop};
+
+/// The fields of a `datetime`, from the year to the microsecond.
+type Moment = [u32; 7];
+
+/// Returns what `isoformat` gives for a `datetime` that is naive or has the zone `utc`; None for any other.
+pub fn datetime_text(value: &Bound<'_, PyAny>, utc: &Py<PyAny>) -> Outcome<Option<Vec<u8>>> {
+    let py = value.py();
+    let zone = value.getattr(intern!(py, "tzinfo"))?;
+    if !zone.is_none() && !zone.is(utc) {
+        return Ok(None);
+    }
+    let field = |name: &Bound<'_, PyString>| value.getattr(name)?.extract::<u32>();
+    let moment = [
+        field(intern!(py, "year"))?,
+        field(intern!(py, "month"))?,
+        field(intern!(py, "day"))?,
+        field(intern!(py, "hour"))?,
+        field(intern!(py, "minute"))?,
+        field(intern!(py, "second"))?,
+        field(intern!(py, "microsecond"))?,
+    ];
+    Ok(Some(iso_text(moment, !zone.is_none())))
+}
+
+fn iso_text(moment: Moment, is_utc: bool) -> Vec<u8> {
+    const FIELDS: [(&[u8], u32); 7] = [
+        (b"", 4),
+        (b"-", 2),
+        (b"-", 2),
+        (b"T", 2),
+        (b":", 2),
+        (b":", 2),
+        (b".", 6),
+    ];
+    let shown = if moment[6] == 0 { &moment[..6] } else { &moment[..] };
+    let mut text = Vec::with_capacity(32);
+    for (number, (before, digits)) in shown.iter().zip(FIELDS) {
+        text.extend_from_slice(before);
+        text.extend(
+            (0..digits)
+                .rev()
+                .map(|place| b'0' + (number / 10u32.pow(place) % 10) as u8),
+        );
+    }
+    if is_utc {
+        text.extend_from_slice(b"+00:00");
+    }
+    text
+}
+
+/// Converts a `UUID`, which holds its value as the attribute `int`.
+pub struct Uuid {
+    pub class: Py<PyAny>,
+    pub blank: Blank,
+    /// `SafeUUID.unknown`
+    pub safety: Py<PyAny>,
+}
+
+impl Uuid {
+    pub fn bytes<'py>(value: &Bound<'py, PyAny>) -> Outcome<Bound<'py, PyAny>> {
+        let py = value.py();
+        Ok(value
+            .getattr(intern!(py, "int"))?
+            .call_method1(intern!(py, "to_bytes"), (16,))?)
+    }
+
+    pub fn create<'py>(&self, py: Python<'py>, bytes: &[u8]) -> Outcome<Bound<'py, PyAny>> {
+        let number = u128::from_be_bytes(bytes.try_into().map_err(|_| Stop::Declined)?);
+        let object = self.blank.create(py)?;
+        object.set(intern!(py, "int"), pyo3::types::PyInt::new(py, number).as_any())?;
+        object.set(intern!(py, "is_safe"), self.safety.bind(py))?;
+        Ok(object.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_datetime_is_written_as_by_isoformat() {
+        assert_eq!(iso_text([1, 2, 3, 4, 5, 6, 0], false), b"0001-02-03T04:05:06");
+        assert_eq!(
+            iso_text([9999, 12, 31, 23, 59, 59, 70], true),
+            b"9999-12-31T23:59:59.000070+00:00"
+        );
+    }
+}
