@@ -219,7 +219,9 @@ class Player:
         process = self._fork(commands[0]) if may_fork else self._start("bash", "-c", f"exec {text}")
         self._serving.append(process)
         assert process.stdout is not None
-        return process.stdout.readline().replace(self._port, self._shown).replace(self._http, _HTTP)
+        while (line := process.stdout.readline()).startswith("starting:"):  # only on a slow machine
+            pass
+        return line.replace(self._port, self._shown).replace(self._http, _HTTP)
 
     def _fork(self, words: list[str]) -> Forked:
         return Forked(words, self._directory, self._variables)

@@ -56,7 +56,7 @@ def test_a_simulated_cluster_runs_the_handlers_in_the_node(signs):
     async def scenario(cluster):
         pool = pool_of(2, middleware="_worker_apps:middleware")
         _, caller = await cluster.start(2, services=lambda _: [pool])
-        work = caller.stub(Work, wait_for_worker=PATIENCE)
+        work = caller.node.stub(Work, wait_for_worker=PATIENCE)
         assert await work.who() == (-1, os.getpid())
         assert await work.echo(b"caller") == b"caller and worker"
         pool.reload()
