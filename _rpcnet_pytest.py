@@ -1,15 +1,15 @@
-"""rpcnet's plugin for pytest: what pytest has to know before a test asks for anything of it.
+"""The part of rpcnet's pytest plugin that pytest loads at its start.
 
 The rules of this file:
 
-* pytest loads it for everybody who has rpcnet installed, in every session. So it stands outside of the package, whose
-  import takes a second and would come before coverage is measured, and imports pytest alone. What runs tests is
-  ``rpcnet.testing.pytest_plugin``, which is imported when a test that needs it runs.
-* It touches no test but those that take one of its fixtures.
-* An async test that takes ``simulated_cluster`` becomes a plain function before another plugin sees it, so that those
-  for Trio, asyncio and anyio let it be. ``@given`` stays outermost: each example is a run of its own.
-* The fixtures have the scope of a session, since what they give lives as long; each test has a cluster of its own.
-* Its hooks work with old versions of pytest, too; its fixtures say which version they need.
+* pytest loads it in every session wherever rpcnet is installed. It therefore lives outside the package and imports only
+  pytest: importing rpcnet takes a second, and would happen before coverage starts. ``rpcnet.testing.pytest_plugin``
+  runs the tests, and is imported when the first one needs it.
+* It affects only tests that use one of its fixtures.
+* An async test that uses ``simulated_cluster`` becomes a plain function before other plugins see it, so that those for
+  Trio, asyncio and anyio ignore it. ``@given`` stays outermost, so each example is a separate run.
+* The fixtures have session scope, because their values live that long. Each test still gets its own cluster.
+* The hooks also work with old versions of pytest. The fixtures report which version they need.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ _MARKER = "rpcnet(seed=0, seeds=1, limit=3600.0, nodes=0): how a test runs in a 
 _KINDS: dict[str, tuple[type, ...]] = {"seed": (int,), "seeds": (int,), "limit": (int, float), "nodes": (int,)}
 
 _MAX_SEEDS = 100_000
-"""Of one test: each is an item that pytest keeps from beginning to end."""
+"""The maximum for one test, because pytest keeps an item per seed for the whole session."""
 
 _running: ContextVar[pytest.Item] = ContextVar("_running")
 
 
-# --- what there is to ask for
+# --- options and fixtures
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -59,7 +59,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare the marker, and hand options on that hold for every run, whoever calls it."""
+    """Register the marker, and pass on the options that apply to every run."""
     config.addinivalue_line("markers", _MARKER)
     first, count = config.getoption("--rpcnet-seed"), config.getoption("--rpcnet-seeds")
     if first is not None and first < 0:
@@ -77,7 +77,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def simulated_cluster(tmp_path_factory: pytest.TempPathFactory) -> SimulatedCluster:
-    """A simulated cluster in virtual time, for an async test, which runs inside of it."""
+    """A simulated cluster in virtual time. The async test that uses it runs inside the simulation."""
     from rpcnet.testing.pytest_plugin import ClusterToCome  # noqa: PLC0415 - see above
 
     return ClusterToCome(tmp_path_factory)  # type: ignore[return-value] # the test gets the cluster
@@ -85,7 +85,7 @@ def simulated_cluster(tmp_path_factory: pytest.TempPathFactory) -> SimulatedClus
 
 @pytest.fixture(scope="session")
 def rpcnet_seed(request: pytest.FixtureRequest) -> int:
-    """The seed of the test, for those that call rpcnet.testing.run themselves."""
+    """The seed of the test, for tests that call rpcnet.testing.run themselves."""
     return int(getattr(request, "param", 0))
 
 
@@ -94,10 +94,10 @@ def rpcnet_seed(request: pytest.FixtureRequest) -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Make a test of each seed."""
+    """Generate a test for each seed."""
     names = metafunc.fixturenames
     if _CLUSTER in names and "anyio_backend" in names:
-        names.remove("anyio_backend")  # anyio asks for it for every async test, in its automatic mode
+        names.remove("anyio_backend")  # in its automatic mode, anyio requests this fixture for every async test
     if (_CLUSTER in names or _SEED in names) and not _has_own_seeds(metafunc.definition):
         if not hasattr(pytest, "HIDDEN_PARAM"):
             raise pytest.UsageError(f"the fixtures of rpcnet need pytest 8.4 or newer; this is {pytest.__version__}")
@@ -113,7 +113,7 @@ def _seed_id(seed: int) -> str:
 
 
 def _has_own_seeds(node: pytest.Item) -> bool:
-    """Tell whether a test names its seeds with ``parametrize``."""
+    """Return whether a test sets its seeds with ``parametrize``."""
     for mark in node.iter_markers("parametrize"):
         names = mark.args[0] if mark.args else mark.kwargs.get("argnames", "")
         if _SEED in ([name.strip() for name in names.split(",")] if isinstance(names, str) else names):
@@ -122,7 +122,7 @@ def _has_own_seeds(node: pytest.Item) -> bool:
 
 
 def _seeds(node: pytest.Item) -> range:
-    """Return the seeds of a test; what is said on the command line comes before what its marker says."""
+    """Return the seeds of a test; the command line overrides the marker."""
     asked = _asked(node)
     first, count = node.config.getoption("--rpcnet-seed"), node.config.getoption("--rpcnet-seeds")
     if count is None:
@@ -132,7 +132,7 @@ def _seeds(node: pytest.Item) -> range:
 
 
 def _asked(node: pytest.Item) -> dict[str, Any]:
-    """Return what the markers of a test say; the nearest one counts."""
+    """Return the options from the markers of a test; the closest marker wins."""
     asked: dict[str, Any] = {}
     for mark in node.iter_markers("rpcnet"):
         said = ", ".join([*map(repr, mark.args), *(f"{name}={value!r}" for name, value in mark.kwargs.items())])
@@ -159,7 +159,7 @@ def _seed_of(item: pytest.Item) -> int:
 
 @pytest.hookimpl(hookwrapper=True, trylast=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, None]:
-    """Take over the async tests that take a simulated cluster."""
+    """Convert the async tests that use a simulated cluster to plain functions."""
     made = yield
     found = None if made.excinfo else made.get_result()
     for item in found if isinstance(found, list) else ():
@@ -193,7 +193,7 @@ def _simulated(test: Callable[..., Any]) -> Callable[..., None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Refuse what cannot run in a simulated cluster."""
+    """Reject a test that cannot run in a simulated cluster."""
     if not isinstance(item, pytest.Function) or _CLUSTER not in item.fixturenames:
         return
     given = getattr(item.obj, "hypothesis", None)
@@ -208,7 +208,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def _async_fixtures(item: pytest.Function) -> Iterator[str]:
-    """Yield the async fixtures that a test asks for, itself or through others."""
+    """Yield the async fixtures that a test uses, directly or indirectly."""
     info: Any = item._fixtureinfo  # noqa: SLF001 - every plugin of this kind reads it; pytest offers no other way
     wanted = [*info.argnames, *(name for mark in item.iter_markers("usefixtures") for name in mark.args)]
     for name in wanted:
@@ -220,18 +220,18 @@ def _async_fixtures(item: pytest.Function) -> Iterator[str]:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
-    """Let the test know which one it is."""
+    """Record which test is running."""
     token = _running.set(item)
     yield
     _running.reset(token)
 
 
-# --- what is said when a test fails
+# --- reports of failed tests
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Say of a test that failed how to repeat it."""
+    """Add the command that repeats a failed test to its report."""
     made = yield
     report = None if made.excinfo else made.get_result()
     if report is None or not report.failed or {_CLUSTER, _SEED}.isdisjoint(getattr(item, "fixturenames", ())):
@@ -244,7 +244,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def _command(item: pytest.Item) -> str:
-    """Return what repeats one test with its seed, and no other; with what else is known to decide something."""
+    """Return the command that repeats only this test, with its seed and the other settings that affect it."""
     file, _, name = item.nodeid.partition("::")
     seed, more = _seed_of(item), list[str]()
     if not _has_own_seeds(item):

@@ -77,7 +77,7 @@ async def test_an_error_in_the_application_ends_only_its_connection(caplog: pyte
 
 
 async def test_a_reader_that_accepts_no_data_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http, "_PATIENCE", 0.05)
+    monkeypatch.setattr(_http, "_TIMEOUT", 0.05)
     ended = trio.Event()
 
     async def send_much(scope: Any, receive: Any, send: Any) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
 
 from .descriptions import show, signature
-from .misfit import Misfit
+from .invalid import InvalidInput
 from .values import Values, read_json
 
 
@@ -26,23 +26,23 @@ def arguments(method: MethodDescription, values: Values, words: Sequence[str], d
         data: JSON: an object by name or an array by position.
 
     Raises:
-        Misfit: they do not fit the method; the message names method and parameter.
+        InvalidInput: they do not fit the method; the message names method and parameter.
     """
     try:
         given = {} if data is None else _from_data(data, values, method)
         _add_words(given, words, values, method)
         return in_order(given, method.parameters)
-    except Misfit as misfit:
-        raise Misfit(f"{method.full_name}: {misfit}") from None
+    except InvalidInput as invalid:
+        raise InvalidInput(f"{method.full_name}: {invalid}") from None
 
 
 def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, method: MethodDescription) -> None:
     for word in words:
         name, equals, text = word.partition("=")
         if not equals:
-            raise Misfit(f"{word!r}: write key=value")
+            raise InvalidInput(f"{word!r}: write key=value")
         if name in given:
-            raise Misfit("is given twice", f".{name}")
+            raise InvalidInput("is given twice", f".{name}")
         given[name] = _typed_argument(values.from_text, text, name, method)
 
 
@@ -50,16 +50,16 @@ def _from_data(data: str, values: Values, method: MethodDescription) -> dict[str
     found = read_json(data)
     if isinstance(found, list):
         if len(found) > len(method.parameters):
-            raise Misfit(f"takes {len(method.parameters)} arguments, got {len(found)}")
+            raise InvalidInput(f"takes {len(method.parameters)} arguments, got {len(found)}")
         found = {field.name: value for field, value in zip(method.parameters, found, strict=False)}
     if not isinstance(found, dict):
-        raise Misfit("the data must be an object by name, or an array by position")
+        raise InvalidInput("the data must be an object by name, or an array by position")
     return {name: _typed_argument(values.from_json, value, name, method) for name, value in found.items()}
 
 
 def _typed_argument(convert: Any, value: Any, name: str, method: MethodDescription) -> Any:
     if method.requests is not None and name == method.requests_name:
-        raise Misfit("is a stream: it comes from standard input, a JSON value per line", f".{name}")
+        raise InvalidInput("is a stream: it comes from standard input, a JSON value per line", f".{name}")
     return convert_argument(convert, value, name, method)
 
 
@@ -69,22 +69,22 @@ def convert_argument(
     """Convert the value of one parameter with ``Values.from_json`` or ``Values.from_text``.
 
     Raises:
-        Misfit: there is no such parameter, or the value does not fit it.
+        InvalidInput: there is no such parameter, or the value does not fit it.
     """
     parameter = next((parameter for parameter in method.parameters if parameter.name == name), None)
     if parameter is None:
-        raise Misfit(f"has no parameter {name!r}; it is {signature(method)}")
+        raise InvalidInput(f"has no parameter {name!r}; it is {signature(method)}")
     try:
         return convert(value, parameter.type)
-    except Misfit as misfit:
-        raise misfit.inside(f".{name}") from None
+    except InvalidInput as invalid:
+        raise invalid.inside(f".{name}") from None
 
 
 def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription]) -> list[Any]:
     """Return arguments in the order of the parameters, without omitted trailing ones.
 
     Raises:
-        Misfit: one is missing; the message names it.
+        InvalidInput: one is missing; the message names it.
     """
     last = max((number for number, parameter in enumerate(parameters) if parameter.name in given), default=-1)
     ordered: list[Any] = []
@@ -92,9 +92,9 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription]) -> l
         if parameter.name in given:
             ordered.append(given[parameter.name])
         elif parameter.required:
-            raise Misfit(f"is missing: {show(parameter.type)}", f".{parameter.name}")
+            raise InvalidInput(f"is missing: {show(parameter.type)}", f".{parameter.name}")
         elif number < last and parameter.default is ABSENT:
-            raise Misfit("must be given too: its default is known to the node alone", f".{parameter.name}")
+            raise InvalidInput("must be given too: its default is known to the node alone", f".{parameter.name}")
         elif number < last:
             ordered.append(parameter.default)
     return ordered

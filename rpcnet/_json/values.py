@@ -41,12 +41,12 @@ from rpcnet._services.arrays import ELEMENTS, is_array
 from rpcnet._services.fields import UNSET_KEY
 
 from .descriptions import show
-from .misfit import Misfit
+from .invalid import InvalidInput
 
-__all__ = ["Misfit", "Values", "plain", "read_json"]
+__all__ = ["InvalidInput", "Values", "plain", "read_json"]
 
 
-class TooDeep(Misfit):
+class TooDeep(InvalidInput):
     """JSON is nested too deeply to be read. Other invalid JSON is treated as plain text; this is an error."""
 
 
@@ -58,7 +58,7 @@ def read_json(text: str, max_depth: int | None = None) -> Any:
         max_depth: how deep lists and objects may nest; None for Python's own limit.
 
     Raises:
-        Misfit: it is not valid JSON, nests too deeply, or an object has a key twice.
+        InvalidInput: it is not valid JSON, nests too deeply, or an object has a key twice.
     """
     too_deep = "JSON that nests too deeply" + ("" if max_depth is None else f"; the limit is {max_depth} levels")
     try:
@@ -66,9 +66,9 @@ def read_json(text: str, max_depth: int | None = None) -> Any:
     except RecursionError:
         raise TooDeep(too_deep) from None
     except ValueError as error:
-        raise Misfit(f"not valid JSON: {error}") from None
+        raise InvalidInput(f"not valid JSON: {error}") from None
     except ArithmeticError:
-        raise Misfit("not valid JSON: the exponent of a number is too large") from None
+        raise InvalidInput("not valid JSON: the exponent of a number is too large") from None
     if max_depth is not None and text.count("[") + text.count("{") > max_depth and _is_deeper(found, max_depth):
         raise TooDeep(too_deep)
     return found
@@ -140,7 +140,7 @@ class Values:
         """Convert a command-line argument to the value to send.
 
         Raises:
-            Misfit: neither the JSON in it nor the text itself fits.
+            InvalidInput: neither the JSON in it nor the text itself fits.
         """
         if kind.exact_type == "str" and not text.lstrip().startswith('"'):
             return text  # even if it looks like JSON of another type
@@ -148,23 +148,23 @@ class Values:
             found = read_json(text)
         except TooDeep:
             raise
-        except Misfit:
+        except InvalidInput:
             return self.from_json(text, kind)
         try:
             return self.from_json(found, kind)
         except TooDeep:
             raise
-        except Misfit as misfit:
+        except InvalidInput as invalid:
             try:
                 return self.from_json(text, kind)
-            except Misfit:
-                raise misfit from None
+            except InvalidInput:
+                raise invalid from None
 
     def from_json(self, value: Any, kind: TypeDescription) -> Any:
         """Convert JSON data to the value to send.
 
         Raises:
-            Misfit: it does not fit the type.
+            InvalidInput: it does not fit the type.
         """
         try:
             return self._from_json(value, kind)
@@ -179,7 +179,7 @@ class Values:
             case "tuple":
                 items = _of_type(list, value, kind)
                 if len(items) != len(kind.items):
-                    raise Misfit(f"expected {len(kind.items)} elements, got {len(items)}")
+                    raise InvalidInput(f"expected {len(kind.items)} elements, got {len(items)}")
                 pairs = zip(items, kind.items, strict=True)
                 return [_at(f"[{number}]", self._from_json, *pair) for number, pair in enumerate(pairs)]
             case "dict":
@@ -204,7 +204,7 @@ class Values:
     def _key(self, text: str, kind: TypeDescription) -> Any:
         try:
             return self._from_json(text, kind)
-        except Misfit:
+        except InvalidInput:
             return _at(f"[{text!r:.40}]", self.from_text, text, kind)
 
     def _class_from_json(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
@@ -212,10 +212,10 @@ class Values:
         fields = {field.name: field for field in self._side.named(kind).fields}
         for name in found:
             if name not in fields:
-                raise Misfit(f"{kind.name} has no field {name!r}; it has {', '.join(fields) or 'none'}")
+                raise InvalidInput(f"{kind.name} has no field {name!r}; it has {', '.join(fields) or 'none'}")
         for name, field in fields.items():
             if field.required and name not in found:
-                raise Misfit(f"{kind.name} needs the field {name!r}: {show(field.type)}")
+                raise InvalidInput(f"{kind.name} needs the field {name!r}: {show(field.type)}")
         return {name: _at(f".{name}", self._from_json, item, fields[name].type) for name, item in found.items()}
 
     def _choice(self, value: Any, kind: TypeDescription) -> Any:
@@ -230,7 +230,7 @@ class Values:
         if isinstance(value, str) and kind.name and value in self._side.named(kind).values:
             return self._side.named(kind).values[value]
         choices = ", ".join(json.dumps(plain(member)) for member in members)
-        raise Misfit(f"expected {show(kind)}, one of {choices}, got {_got(value)}")
+        raise InvalidInput(f"expected {show(kind)}, one of {choices}, got {_got(value)}")
 
     def _flag(self, value: Any, kind: TypeDescription) -> int:
         names = self._side.named(kind).values
@@ -241,7 +241,7 @@ class Values:
             total = functools.reduce(operator.or_, numbers) if numbers and len(numbers) == len(bits) else None
         if type(total) is int and self._side.takes(kind, total):
             return total
-        raise Misfit(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
+        raise InvalidInput(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
 
     def _union_from_json(self, value: Any, kind: TypeDescription) -> Any:
         if self._attempts is None and type(value) in (list, dict):
@@ -259,7 +259,7 @@ class Values:
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
         if len(fitting) != 1:
             which = "fits" if fitting else "does not fit"
-            raise Misfit(
+            raise InvalidInput(
                 f"{_got(value)} {which} {' and '.join(fitting) or show(kind)}: write [name, value], "
                 f"the name being one of {', '.join(tagged)}"
             )
@@ -269,7 +269,7 @@ class Values:
         for member in sorted(kind.items, key=lambda member: _LOOSE.get(member.exact_type, 0)):
             for wire in self._attempt(value, member):
                 return wire
-        raise _misfit(value, kind)
+        raise _wrong_type(value, kind)
 
     def _attempt(self, value: Any, kind: TypeDescription) -> list[Any]:
         """Return a list with the converted value, or an empty list if the value does not fit.
@@ -281,7 +281,7 @@ class Values:
         if key not in attempts:
             try:
                 attempts[key] = value, [self._from_json(value, kind)]  # with the value, whose id must not be reused
-            except Misfit:
+            except InvalidInput:
                 attempts[key] = value, []
         return attempts[key][1]
 
@@ -357,8 +357,8 @@ _WIRE_TYPES: dict[str, tuple[type, ...]] = {
 def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return function(*arguments)
-    except Misfit as misfit:
-        raise misfit.inside(step) from None
+    except InvalidInput as invalid:
+        raise invalid.inside(step) from None
 
 
 def _key_text(key: Any) -> str:
@@ -371,13 +371,13 @@ def _got(value: Any) -> str:
     return (str(value) if isinstance(value, decimal.Decimal) else json.dumps(value, default=str))[:60]
 
 
-def _misfit(value: Any, kind: TypeDescription) -> Misfit:
-    return Misfit(f"expected {show(kind)}, got {_got(value)}")
+def _wrong_type(value: Any, kind: TypeDescription) -> InvalidInput:
+    return InvalidInput(f"expected {show(kind)}, got {_got(value)}")
 
 
 def _of_type(wanted: type, value: Any, kind: TypeDescription) -> Any:
     if type(value) is not wanted:
-        raise _misfit(value, kind)
+        raise _wrong_type(value, kind)
     return value
 
 
@@ -390,19 +390,19 @@ def _float(value: Any, kind: TypeDescription) -> float:
     if isinstance(value, str) and value in _NOT_FINITE.values():
         return float(value)
     if type(value) not in (int, float, decimal.Decimal):
-        raise _misfit(value, kind)
+        raise _wrong_type(value, kind)
     try:
         number = float(value)
     except OverflowError:
-        raise Misfit("expected float, got an int that is too large for one") from None
+        raise InvalidInput("expected float, got an int that is too large for one") from None
     if math.isinf(number) and isinstance(value, decimal.Decimal):
-        raise Misfit("expected float, got a number that is too large for one")
+        raise InvalidInput("expected float, got a number that is too large for one")
     return number
 
 
 def _decimal(value: Any, kind: TypeDescription) -> str:
     if type(value) not in (int, str, decimal.Decimal):
-        raise _misfit(value, kind)
+        raise _wrong_type(value, kind)
     return str(decimal.Decimal(value))
 
 
@@ -410,27 +410,27 @@ def _duration(value: Any, kind: TypeDescription) -> str:
     try:
         return duration_text(read_duration(_of_type(str, value, kind)))
     except (ValueError, ArithmeticError):
-        raise Misfit(f"expected timedelta, such as PT1H30M, got {_got(value)}") from None
+        raise InvalidInput(f"expected timedelta, such as PT1H30M, got {_got(value)}") from None
 
 
 def _bytes(value: Any, kind: TypeDescription) -> bytes:
     try:
         return base64.b64decode(_of_type(str, value, kind), validate=True)
     except ValueError:
-        raise Misfit(f"expected bytes in base64, got {_got(value)}") from None
+        raise InvalidInput(f"expected bytes in base64, got {_got(value)}") from None
 
 
 def _array(value: Any, kind: TypeDescription, *, rounds: bool) -> Any:
     try:
         numpy = importlib.import_module("numpy")
     except ImportError:
-        raise Misfit("an array needs numpy: pip install numpy") from None
+        raise InvalidInput("an array needs numpy: pip install numpy") from None
     try:
         typed = numpy.array(value, object)
         numbers = [_element(one) for one in typed.flat]
         usual = numpy.array(numbers).dtype.name
     except (ValueError, TypeError, OverflowError, RuntimeError):
-        raise _misfit(value, kind) from None
+        raise _wrong_type(value, kind) from None
     elements = sorted(kind.elements or ("int64", "uint64", "float64"), key=lambda name: -numpy.dtype(name).itemsize)
     for element in (usual, *elements) if usual in (kind.elements or ELEMENTS) else elements:
         errors = numpy.errstate(all="raise", under="ignore")
@@ -439,7 +439,7 @@ def _array(value: Any, kind: TypeDescription, *, rounds: bool) -> Any:
             is_rounded = rounds and found.dtype.kind == "f" and not any(isinstance(one, str) for one in numbers)
             if is_rounded or found.dtype.kind in "mM" or found.tolist() == numbers or all(map(_holds, found, numbers)):
                 return found.reshape(typed.shape)
-    raise Misfit(f"expected {show(kind)}, got elements that it cannot hold")
+    raise InvalidInput(f"expected {show(kind)}, got elements that it cannot hold")
 
 
 def _element(value: Any) -> Any:
@@ -482,7 +482,7 @@ def _read_with(read: Callable[[Any, TypeDescription], Any]) -> Callable[[Any, Ty
         try:
             return read(value, kind)
         except (ValueError, ArithmeticError):
-            raise _misfit(value, kind) from None
+            raise _wrong_type(value, kind) from None
 
     return convert
 

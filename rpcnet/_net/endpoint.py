@@ -185,7 +185,7 @@ class Endpoint:
         self._keys = KeyExchange(self._sealer, security, name, environment.wall_clock) if is_node else None
         self.membership: MembershipPort = self._open_membership()
         deliver, refused = self.membership.deliver_datagram, self._on_refused
-        self.pump: PortPump = PortPump(port, self._quic, self._sealer, deliver, refused, connected=self._far_ends)
+        self.pump: PortPump = PortPump(port, self._quic, self._sealer, deliver, refused, connected=self._peer_addresses)
         """Reads the port and flushes output."""
         self.pump.answer_health = _health_answers(security, health)
         self._dialler = Dialler(
@@ -374,7 +374,7 @@ class Endpoint:
         if not self.is_used:
             await self._unused.park()
 
-    def _far_ends(self) -> Iterator[Address]:
+    def _peer_addresses(self) -> Iterator[Address]:
         """Iterate over the addresses of peers that this side has dialled or verified."""
         return (address for session in self.sessions() if (address := session.far_end) is not None)
 
@@ -409,16 +409,16 @@ class Endpoint:
                 if dialled.is_two_way and isinstance(dialled.link.handler, TwoWay):
                     dialled.link.handler.open_back()  # if there was none, this says GOAWAY
 
-    async def wait_answered(self, patience: float) -> None:
+    async def wait_answered(self, max_silence: float) -> None:
         """Wait until all callers from before the drain have their answers. A checkpoint.
 
         Args:
-            patience: seconds to wait for peers that acknowledge nothing.
+            max_silence: seconds to wait for peers that acknowledge nothing.
         """
         self.pump.flush()
         async with trio.open_nursery() as nursery:
             for session in self._owed:
-                nursery.start_soon(session.wait_sent, patience)
+                nursery.start_soon(session.wait_sent, max_silence)
 
     def close_connections(self) -> None:
         """Close all connections: send queued data and a goodbye, without waiting."""

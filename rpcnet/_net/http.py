@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message
 
 _MOST_CONNECTIONS = 64
-_PATIENCE = 10.0
+_TIMEOUT = 10.0
 """Seconds that the other end may accept no data."""
 _IDLE_SECONDS = 30.0
 """Seconds that a connection may be open without a complete request."""
@@ -115,7 +115,7 @@ class _Connection:
         return event
 
     async def _write(self, event: h11.Event) -> None:
-        with trio.fail_after(_PATIENCE):
+        with trio.fail_after(_TIMEOUT):
             await self.stream.send_all(self.http.send(event) or b"")
 
     async def _answer(self, request: h11.Request) -> None:

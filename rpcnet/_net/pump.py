@@ -118,7 +118,7 @@ class PortPump:
         self._reader_taken = False
         self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None
-        self._expects_writers = self._is_patient = False
+        self._expects_writers = self._waits_for_writers = False
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
         self.thread: int = get_ident()
@@ -213,7 +213,7 @@ class PortPump:
         """Stop being busy, and send what was written meanwhile."""
         self.busy = False
         if self._expects_writers:
-            self._expects_writers, self._is_patient = False, True
+            self._expects_writers, self._waits_for_writers = False, True
             self._wake_flusher()
         elif self._writers:
             self.flush()
@@ -393,8 +393,8 @@ class PortPump:
             if not self.has_output:
                 self._parked_flusher = current_task()
                 await wait_task_rescheduled(self._abort_flusher)
-            if self._is_patient:
-                self._is_patient = False
+            if self._waits_for_writers:
+                self._waits_for_writers = False
                 if self.has_output:  # otherwise, a writer has flushed already
                     await trio.lowlevel.checkpoint()
             self._flush_any()

@@ -23,7 +23,7 @@ import typer
 
 import rpcnet
 from rpcnet._json.descriptions import Unreadable
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet.selectors import Selector
 
 from ._lines import print_json, print_text, wait_reader_gone
@@ -126,12 +126,12 @@ class Question:
     def _run(self, reach: Callable[[], Awaitable[None]], *, needs_reader: bool = True) -> NoReturn:
         keep_log_quiet()
         try:
-            code = trio.run(self._until_signal, partial(self._in_time, reach), needs_reader)
+            code = trio.run(self._until_signal, partial(self._with_timeout, reach), needs_reader)
         except BrokenPipeError:
             code = BROKEN_PIPE_CODE
         except KeyboardInterrupt:
             code = 128 + signal.SIGINT
-        except (rpcnet.RpcNetError, Declared, Misfit, Unreadable, OSError) as error:
+        except (rpcnet.RpcNetError, Declared, InvalidInput, Unreadable, OSError) as error:
             code = report_error(error, as_json=self.as_json)
         raise typer.Exit(code)
 
@@ -160,7 +160,7 @@ class Question:
                 await ask()
         return code
 
-    async def _in_time(self, reach: Callable[[], Awaitable[None]]) -> None:
+    async def _with_timeout(self, reach: Callable[[], Awaitable[None]]) -> None:
         timeout = float("inf") if self.timeout is None else self.timeout
         if not timeout > 0:
             raise rpcnet.ConfigError(f"--timeout {timeout:g}: must be above 0")
@@ -220,13 +220,13 @@ class Question:
                     return [first]  # a server without a cluster
                 nodes = [node for node in client.registry.where(selector) if self.node in (None, node.name, node.id)]
                 if not nodes:
-                    raise self._nobody(client.registry.nodes(), where)
+                    raise self._no_workers_error(client.registry.nodes(), where)
                 nodes.sort(key=lambda node: (node.state is not rpcnet.NodeState.ALIVE, node.address not in seeds))
                 return [Member(node.name, partial(client.stub, node=node.id), node.services) for node in nodes]
 
             yield Members(first, find)
 
-    def _nobody(self, nodes: Sequence[rpcnet.NodeInfo], where: str | None) -> rpcnet.NoWorkers:
+    def _no_workers_error(self, nodes: Sequence[rpcnet.NodeInfo], where: str | None) -> rpcnet.NoWorkers:
         there = ", ".join(node.name for node in nodes)
         if where is None:
             return rpcnet.NoWorkers(f"no node is called {self.node!r}; there is: {there}")
@@ -238,7 +238,7 @@ class Question:
         if self.node is not None:
             named = [node for node in nodes if self.node in (node.name, node.id)]
             if not named:
-                raise self._nobody(nodes, None)
+                raise self._no_workers_error(nodes, None)
             return named[0]
         usable = [node for node in nodes if node.is_usable]
         able = [node for node in usable if any(f"{serving}.".startswith(f"{has}.") for has in node.services)] or usable

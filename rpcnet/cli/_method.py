@@ -20,7 +20,7 @@ from rpcnet._core.contracts.contracts import described_service
 from rpcnet._core.contracts.schema import MethodDescription, TypeDescription
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
-from rpcnet._json.values import Misfit, Values, read_json
+from rpcnet._json.values import InvalidInput, Values, read_json
 from rpcnet._util.text import decode_text
 from rpcnet.service import Shape
 
@@ -34,16 +34,16 @@ async def read_data(data: str) -> str:
     """Return the JSON given by ``--data``: from a file for ``@FILE``, from standard input for ``-``. A checkpoint.
 
     Raises:
-        Misfit: the file cannot be read, or is not text.
+        InvalidInput: the file cannot be read, or is not text.
     """
     if data != "-" and not data.startswith("@"):
         return data
     try:
         return decode_text(await (read_input() if data == "-" else trio.Path(data[1:]).read_bytes()))
     except OSError as error:
-        raise Misfit(f"--data {data}: {error.strerror or error}") from None
+        raise InvalidInput(f"--data {data}: {error.strerror or error}") from None
     except ValueError as error:
-        raise Misfit(f"--data {data}: {error}") from None
+        raise InvalidInput(f"--data {data}: {error}") from None
 
 
 async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, progress_of: ProgressOf) -> None:
@@ -90,12 +90,12 @@ class DescribedMethod:
             metadata: the metadata to send with calls.
 
         Raises:
-            Misfit: the name is that of a service.
+            InvalidInput: the name is that of a service.
             Unreadable: the description is invalid.
         """
         if "methods" in description:
             service = read_service(description)
-            raise Misfit(f"{name} is a service; its methods are: {', '.join(service.methods)}")
+            raise InvalidInput(f"{name} is a service; its methods are: {', '.join(service.methods)}")
         method = read_method(description, name)
         try:
             contract = described_service(description)
@@ -108,13 +108,13 @@ class DescribedMethod:
         """Return the arguments of a call, ready to be sent.
 
         Raises:
-            Misfit: they do not fit the method, or are too large to be sent.
+            InvalidInput: they do not fit the method, or are too large to be sent.
         """
         args = arguments(self.method, self.values, words, data)
         try:
             remote_method(self.function).target.codec.encode_arguments(tuple(args), {})
         except (rpcnet.InvalidArgument, rpcnet.ResourceExhausted) as error:
-            raise Misfit(error.message) from None
+            raise InvalidInput(error.message) from None
         return args
 
     async def run(self, args: list[Any], files: Transfer) -> None:
@@ -138,7 +138,7 @@ class DescribedMethod:
             raise self._declared(error) from None
         except rpcnet.InvalidArgument as error:
             if error.never_ran:  # the node has limits that its description does not include
-                raise Misfit(error.message) from None
+                raise InvalidInput(error.message) from None
             raise
 
     def _add_requests(self, args: list[Any], files: Transfer, progress_of: ProgressOf) -> None:
@@ -156,10 +156,10 @@ class DescribedMethod:
         """Return a function that makes the same call each time.
 
         Raises:
-            Misfit: the arguments do not fit, or the method has streams.
+            InvalidInput: the arguments do not fit, or the method has streams.
         """
         if Shape(self.method.shape) is not Shape.UNARY:
-            raise Misfit(f"{self.method.full_name}: has a stream, and cannot be measured")
+            raise InvalidInput(f"{self.method.full_name}: has a stream, and cannot be measured")
         return partial(self.function, *arguments(self.method, self.values, words, data))
 
     async def _requests(self, kind: TypeDescription) -> AsyncGenerator[Any, None]:
@@ -175,9 +175,9 @@ class DescribedMethod:
             return self.values.from_json(read_json(text), kind)
         except ValueError:
             problem = "is not UTF-8"
-        except Misfit as misfit:
-            problem = str(misfit)
-        raise Misfit(f"{self.method.full_name}: line {number} of standard input: {problem}")
+        except InvalidInput as invalid:
+            problem = str(invalid)
+        raise InvalidInput(f"{self.method.full_name}: line {number} of standard input: {problem}")
 
     async def _print(self, result: object) -> None:
         await print_json(self.values.to_json(result, self.method.result))

@@ -23,7 +23,7 @@ from typing import Any
 
 import attrs
 
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import ApplicationError, ConfigError, SecurityError, StatusError
 
 _NOWHERE = logging.NullHandler()
@@ -99,7 +99,7 @@ def exit_code(error: Exception) -> int:
             return exit_code(error.error)
         case StatusError():
             return _FIRST_STATUS + error.status
-        case ConfigError() | SecurityError() | Misfit():
+        case ConfigError() | SecurityError() | InvalidInput():
             return 1 if may_pass(error) else 2
     return 1
 

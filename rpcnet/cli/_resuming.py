@@ -29,7 +29,7 @@ import rpcnet
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet._json.arguments import in_order
 from rpcnet._json.descriptions import show
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet.files import partial_path
 from rpcnet.service import Shape
 
@@ -46,12 +46,12 @@ def position_of(method: MethodDescription) -> str:
     """Return the name of the parameter for the position to start from.
 
     Raises:
-        Misfit: the method has none.
+        InvalidInput: the method has none.
     """
     for parameter in method.parameters:
         if parameter.name in POSITIONS and parameter.type.type == "int":
             return parameter.name
-    raise Misfit(
+    raise InvalidInput(
         f"{method.full_name}: --continue needs a parameter for the position to start from: an int called "
         f"{', '.join(POSITIONS[:-1])} or {POSITIONS[-1]}"
     )
@@ -59,7 +59,7 @@ def position_of(method: MethodDescription) -> str:
 
 def can_resume(method: MethodDescription) -> bool:
     """Return whether a method has a parameter for the position to start from."""
-    with suppress(Misfit):
+    with suppress(InvalidInput):
         position_of(method)
         return True
     return False
@@ -83,14 +83,14 @@ class Resumption:
             The arguments and files to call the method with; None if the file has already been saved completely.
 
         Raises:
-            Misfit: the service does not tell how much it has saved.
+            InvalidInput: the service does not tell how much it has saved.
         """
         if files.target is not None:
             return await self._prepare_download(files, files.target)
         start = await self._ask("partial_size", "int")
         method = self.asked.method
         if start is None:
-            raise Misfit(
+            raise InvalidInput(
                 f"{method.full_name}: --continue needs a method {method.service}.partial_size, which returns how many "
                 "bytes of the file have been saved"
             )

@@ -11,7 +11,7 @@ import attrs
 
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet._json.descriptions import show
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import DataLoss
 from rpcnet.service import Shape
 
@@ -68,23 +68,23 @@ class Transfer:
         """Check that the method has streams of bytes for the files.
 
         Raises:
-            Misfit: it has other streams, or none; or it is not clear which file to resume.
+            InvalidInput: it has other streams, or none; or it is not clear which file to resume.
         """
         if self.resumes and (self.source is None) == (self.target is None):
-            raise Misfit("--continue resumes the transfer of one file: give either --input or --output")
+            raise InvalidInput("--continue resumes the transfer of one file: give either --input or --output")
         if self.resumes and PIPE in (self.source, self.target):
-            raise Misfit("--continue resumes the transfer of a file, not of standard input or output")
+            raise InvalidInput("--continue resumes the transfer of a file, not of standard input or output")
         if self.resumes and any(path and path.exists() and not path.is_file() for path in (self.source, self.target)):
-            raise Misfit("--continue resumes the transfer of a regular file, not of a pipe or a device")
+            raise InvalidInput("--continue resumes the transfer of a regular file, not of a pipe or a device")
         if self.source is not None and (method.requests is None or method.requests.type != "bytes"):
             takes = "no stream" if method.requests is None else f"a stream of {show(method.requests)}"
-            raise Misfit(f"{method.full_name}: --input sends a stream of bytes, and the method takes {takes}")
+            raise InvalidInput(f"{method.full_name}: --input sends a stream of bytes, and the method takes {takes}")
         if self.target is not None and not (Shape(method.shape).streams_results and method.result.type == "bytes"):
             stream = "a stream of " if Shape(method.shape).streams_results else ""
             gives = f"{stream}{show(method.result)}"
-            raise Misfit(f"{method.full_name}: --output saves a stream of bytes, and the method returns {gives}")
+            raise InvalidInput(f"{method.full_name}: --output saves a stream of bytes, and the method returns {gives}")
         if self.target is not None and not self.target.parent.is_dir():
-            raise Misfit(f"--output {self.target}: there is no folder {self.target.parent}")
+            raise InvalidInput(f"--output {self.target}: there is no folder {self.target.parent}")
 
     @contextmanager
     def shown(self, *, prints_results: bool) -> Iterator[ProgressOf]:

@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypeAlias
 import typer
 
 import rpcnet
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 
 from ._asking import Question, asking
 from ._method import DescribedMethod, read_data
@@ -100,7 +100,7 @@ def call(
         text = None if data is None else await read_data(data)
         asked, args, stub_of = await _fitting(members, method, sent, words or (), text, resumes=resumes)
         if data == "-" and asked.method.requests is not None and source in (None, PIPE):
-            raise Misfit(f"{method}: standard input has its stream of requests; write --data @FILE")
+            raise InvalidInput(f"{method}: standard input has its stream of requests; write --data @FILE")
         files = Transfer(source, target, resumes=resumes)
         files.check(asked.method)
         await _run(asked, args, files, lambda name: DescribedMethod.of(stub_of, name, sent))
@@ -132,9 +132,9 @@ async def _fitting(
     """Return the first version of the method that accepts the arguments, the arguments, and how to call its node.
 
     Raises:
-        Misfit: no version accepts them; the message is about the first version.
+        InvalidInput: no version accepts them; the message is about the first version.
     """
-    problem: Misfit | None = None
+    problem: InvalidInput | None = None
     async with aclosing(members.each_version(method)) as versions:
         async for version in versions:
             try:
@@ -142,6 +142,6 @@ async def _fitting(
                 asked = DescribedMethod.read(version.description, stub_of, method, metadata)
                 position = [f"{position_of(asked.method)}=0"] if resumes else []  # replaced when it is known
                 return asked, asked.arguments([*words, *position], data), stub_of
-            except Misfit as misfit:
-                problem = problem or misfit
-    raise problem or Misfit(f"{method}: no node has described it")
+            except InvalidInput as invalid:
+                problem = problem or invalid
+    raise problem or InvalidInput(f"{method}: no node has described it")

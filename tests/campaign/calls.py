@@ -72,7 +72,7 @@ class _Call:
     """The size of the result in bytes."""
     seconds: float
     """The duration of the handler."""
-    patience: float
+    timeout: float
     """Seconds until the caller's deadline."""
     gives_up_after: float
     """Seconds until the caller is cancelled."""
@@ -198,7 +198,7 @@ class Calls(Load):
             data=rng.randbytes(rng.choice((0, 10, 1000, 1000, 16_380, 50_000))),
             size=rng.choice((0, 10, 1000, 1000, 16_380, 50_000)),
             seconds=_FOREVER if gives_up < math.inf else rng.choice((0.0, 0.0, 0.01, 0.3, 2.0)),
-            patience=rng.choice((math.inf, 0.05, 1.0, 10.0, 30.0)),
+            timeout=rng.choice((math.inf, 0.05, 1.0, 10.0, 30.0)),
             gives_up_after=gives_up,
         )
 
@@ -207,7 +207,7 @@ class Calls(Load):
         stub = call.caller.node.stub(Workshop, node=call.target.name if call.target else None)
         method = getattr(stub, call.method)
         try:
-            with call.caller.inside(), trio.CancelScope() as scope, trio.fail_after(call.patience):
+            with call.caller.inside(), trio.CancelScope() as scope, trio.fail_after(call.timeout):
                 if call.gives_up_after < math.inf:
                     self._nursery.start_soon(_cancel_after, scope, call.gives_up_after)
                 call.outcome = await method(call.number, call.data, call.size, call.seconds)
@@ -219,7 +219,7 @@ class Calls(Load):
 
     def _check_end(self, call: _Call) -> None:
         assert call.ended is not None
-        late = call.ended - call.begun - min(call.patience, call.gives_up_after)
+        late = call.ended - call.begun - min(call.timeout, call.gives_up_after)
         if late > SLACK:
             self.world.violate("deadline", f"{call} ended {late:.3f} s after its deadline")
         objection = self._objection(call)
@@ -240,7 +240,7 @@ class Calls(Load):
         for _ in range(_LAST_CALLS if others and trio.current_time() < self.world.over_at else 0):
             call = self._draw(self.rng.choice(others), [start])
             call.gives_up_after, call.seconds = math.inf, self.rng.choice((0.0, 0.3, 2.0))
-            call.patience = self.rng.choice((math.inf, 30.0))
+            call.timeout = self.rng.choice((math.inf, 30.0))
             self._calls.append(call)
             self._nursery.start_soon(self._make, call)
 
@@ -272,7 +272,7 @@ class Calls(Load):
     def _check_liveness(self, call: _Call) -> None:
         """Check that an undisturbed call succeeded."""
         plan, target = self.world.plan, call.target
-        if target is None or target is call.caller or call.seconds + 8 > call.patience or plan.loss > 0.1:
+        if target is None or target is call.caller or call.seconds + 8 > call.timeout or plan.loss > 0.1:
             return
         if isinstance(call.outcome, rpcnet.Unavailable) and target.lost_handlers_at >= call.begun:
             return

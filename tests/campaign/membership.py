@@ -115,7 +115,7 @@ class Membership(Load):
             self.world.nursery.start_soon(self._check_cut, subscriber.start, event.node)
 
     async def _check_cut(self, observer: Start, gone: NodeInfo) -> None:
-        """Check that the connections that there are with a node that has gone are closed."""
+        """Check that the connections with a departed node are closed."""
         endpoint = observer.node._running.endpoint
         open_ones = [session for session in endpoint.sessions() if _is_with(session, gone)]
         for _ in range(_CUT_LOOKS):
@@ -129,7 +129,7 @@ class Membership(Load):
         self.world.violate("cut", text)
 
     def _judge(self, observer: Start, event: rpcnet.NodeFailed) -> None:
-        """Check that whoever was declared failed had at least some trouble lately."""
+        """Check that a node that was declared failed had a recent fault."""
         subject = self._start_of(event.node)
         if subject is None or not subject.is_up or event.node.boot_id != boot_of(subject):
             return
@@ -147,7 +147,7 @@ class Membership(Load):
         return next((start for start in self.world.current if start.name == node.name), None)
 
     async def run(self) -> None:
-        """Look at all views, again and again, until the time is over."""
+        """Check all views repeatedly until the plan ends."""
         while trio.current_time() < self.world.over_at:
             await trio.sleep(_LOOK_EVERY)
             for observer in self.world.up():
@@ -167,7 +167,7 @@ class Membership(Load):
             world.violate("live and connected", text)
 
     async def settled(self) -> None:
-        """Check that what every subscriber was told adds up to what its registry says."""
+        """Check that the events of every subscriber add up to its registry."""
         await trio.testing.wait_all_tasks_blocked()
         for subscriber in self._subscribers.values():
             if subscriber.start.is_up:
@@ -198,7 +198,7 @@ def boot_of(start: Start) -> int:
 
 
 class Tags(Load):
-    """Nodes change their tags; in the end everybody knows the latest."""
+    """Nodes change their tags, and in the end all nodes know the latest ones."""
 
     async def run(self) -> None:
         """Change tags of nodes now and then."""

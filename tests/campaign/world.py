@@ -30,7 +30,7 @@ __all__ = ["Load", "Start", "Violation", "World", "config_of"]
 
 _LOOK_EVERY = 0.5
 _HEAD_START = 0.03
-"""Seconds for which what is done to a node at the last moment is under way before the node ends."""
+"""Seconds between the last action on a node and its end, so that the action is in progress."""
 
 
 @attrs.frozen

@@ -32,7 +32,7 @@ from rpcnet._json.descriptions import (
     show,
     signature,
 )
-from rpcnet._json.values import Misfit, Values, plain, read_json
+from rpcnet._json.values import InvalidInput, Values, plain, read_json
 from rpcnet.cli._outcomes import Declared, error_data, error_line, exit_code
 
 INT, STR, FLOAT, BYTES, NONE, ANY = map(TypeDescription, ("int", "str", "float", "bytes", "none", "any"))
@@ -185,20 +185,20 @@ def test_text_is_converted_to_the_type(text: str, kind: TypeDescription, wire: o
 def test_text_that_does_not_fit_is_rejected_with_place_expected_and_actual_value(
     text: str, kind: TypeDescription, words: str
 ) -> None:
-    with pytest.raises(Misfit) as caught:
+    with pytest.raises(InvalidInput) as caught:
         VALUES.from_text(text, kind)
     assert words in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["{", '{"a": 1, "a": 2}', "[" * 100_000, "nul"])
 def test_data_must_be_json(text: str) -> None:
-    with pytest.raises(Misfit, match="JSON"):
+    with pytest.raises(InvalidInput, match="JSON"):
         read_json(text)
 
 
 def test_a_value_that_two_members_fit_must_be_named() -> None:
     both = TypeDescription("union", items=(several("list", INT), several("set", INT)), tags=("list", "set"))
-    with pytest.raises(Misfit, match=r"fits list and set: write \[name, value\]"):
+    with pytest.raises(InvalidInput, match=r"fits list and set: write \[name, value\]"):
         VALUES.from_text("[1]", both)
     assert VALUES.from_text('["set", [1]]', both) == ["set", [1]]
 
@@ -341,7 +341,7 @@ def test_arguments_are_sent_by_position(words: list[str], data: str | None, expe
 def test_an_invalid_argument_is_reported_with_method_and_parameter(
     words: list[str], data: str | None, problem: str
 ) -> None:
-    with pytest.raises(Misfit) as caught:
+    with pytest.raises(InvalidInput) as caught:
         arguments(SUBMIT, VALUES, words, data)
     assert problem in str(caught.value)
 
@@ -349,18 +349,18 @@ def test_an_invalid_argument_is_reported_with_method_and_parameter(
 def test_deeply_nested_arguments_are_rejected() -> None:
     method = method_of("s.m", needed("a", ANY))
     depth = 700 if sys.version_info < (3, 12) else 1400  # since then, a comprehension takes no frame of its own
-    with pytest.raises(Misfit, match=r"s\.m: .*too deeply"):
+    with pytest.raises(InvalidInput, match=r"s\.m: .*too deeply"):
         arguments(method, VALUES, [], f'{{"a": {"[" * depth}{"]" * depth}}}')
 
 
 def test_a_stream_is_not_given_as_an_argument() -> None:
-    with pytest.raises(Misfit, match=r"printing\.upload: pages: is a stream: it comes from standard input"):
+    with pytest.raises(InvalidInput, match=r"printing\.upload: pages: is a stream: it comes from standard input"):
         arguments(UPLOAD, VALUES, ["title=x", "pages=y"])
 
 
 def test_an_argument_with_an_unknown_default_cannot_be_omitted_before_others() -> None:
     method = method_of("s.m", optional("a", INT), optional("b", INT))
-    with pytest.raises(Misfit, match=r"s\.m: a: must be given too"):
+    with pytest.raises(InvalidInput, match=r"s\.m: a: must be given too"):
         arguments(method, VALUES, ["b=1"])
     assert arguments(method, VALUES, ["a=1"]) == [1]
 
@@ -447,7 +447,7 @@ def test_a_declared_error_is_reported_with_its_name_and_fields() -> None:
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (Misfit("expected int"), 2),
+        (InvalidInput("expected int"), 2),
         (rpcnet.ConfigError("a setting"), 2),
         (rpcnet.SecurityError("a file"), 2),
         (rpcnet.JoinError("no seed"), 1),
@@ -503,7 +503,7 @@ def test_arrays_are_nested_lists() -> None:
     assert sent.dtype == np.uint8
     assert values.to_json(sent, array) == [[1, 2], [3, 4]]
     assert signature(method_of("s.m", needed("image", array))) == "m(image: array[uint8, (*, 2)]) -> None"
-    with pytest.raises(Misfit, match=r"expected array\[uint8, \(\*, 2\)\], got a list"):
+    with pytest.raises(InvalidInput, match=r"expected array\[uint8, \(\*, 2\)\], got a list"):
         values.from_text("[[1], [3, 4]]", array)
     assert plain([np.array([math.nan]), np.array(["2030-01-02"], "M8[D]")]) == [["NaN"], ["2030-01-02"]]
 
@@ -553,12 +553,12 @@ def test_an_array_gets_a_type_that_holds_its_numbers(text: str, elements: tuple[
     ],
 )
 def test_numbers_that_an_array_cannot_hold_are_rejected(text: str, elements: tuple[str, ...]) -> None:
-    with pytest.raises(Misfit, match="expected "):
+    with pytest.raises(InvalidInput, match="expected "):
         array_from(text, elements)
 
 
 def test_an_array_needs_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "numpy", None)
     array = TypeDescription("str", format="array")
-    with pytest.raises(Misfit, match=r"an array needs numpy: pip install numpy"):
+    with pytest.raises(InvalidInput, match=r"an array needs numpy: pip install numpy"):
         Values(method_of("s.m", needed("image", array))).from_text("[1]", array)

@@ -14,7 +14,7 @@ with atheris.instrument_imports(include=["rpcnet"]):
 
 
 def main() -> None:
-    """Give the process to libFuzzer."""
+    """Hand the process over to libFuzzer."""
     name, *options = sys.argv[1:]
     run = TARGETS[name].run
     atheris.Setup([sys.argv[0], *options], run)

@@ -1,8 +1,8 @@
 """Fuzz every target, one after the other; the exit code says whether anything was found.
 
 ``FUZZ_SECONDS`` is the total time, by default 600. ``make fuzz ARGS="NAME ..."`` runs only the named targets.
-Corpora are kept in ``.fuzz/corpus`` and grow from run to run; what was found is in ``.fuzz/found``, as the bytes that
-do it. A run whose memory grows above ``_MEMORY_MIB``, or that hangs for ``_HANG_SECONDS``, has found something as well.
+Corpora are kept in ``.fuzz/corpus`` and grow from run to run; failing inputs are saved in ``.fuzz/found``. A run whose
+memory grows above ``_MEMORY_MIB``, or that hangs for ``_HANG_SECONDS``, also counts as a failure.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def fuzz(name: str, target: Target, seconds: int) -> bool:
 
 
 def main(names: list[str]) -> int:
-    """Share the time out, and fuzz."""
+    """Divide the time among the targets, and fuzz them."""
     chosen = {name: target for name, target in TARGETS.items() if not names or name in names}
     seconds = int(os.environ.get("FUZZ_SECONDS", "600"))
     share = seconds / sum(target.weight for target in chosen.values())

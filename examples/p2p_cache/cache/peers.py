@@ -167,11 +167,11 @@ class Peers:
 
         async def ask_one(node_id: str, what: T) -> None:
             failures[node_id] = rpcnet.DeadlineExceeded(f"{node_id} did not answer in time")
-            patience = self.call_timeout if timeout is None else timeout
-            with trio.move_on_after(patience) as scope:
+            seconds = self.call_timeout if timeout is None else timeout
+            with trio.move_on_after(seconds) as scope:
 
                 def progress() -> None:
-                    scope.deadline = trio.current_time() + patience
+                    scope.deadline = trio.current_time() + seconds
 
                 try:
                     results[node_id] = await call(self.at(node_id), what, progress)

@@ -71,7 +71,7 @@ class CircuitBreaker:
 class Verdict(enum.Enum):
     """What the outcome of an attempt says about its node."""
 
-    WELL = "well"
+    SUCCEEDED = "succeeded"
     FAILED = "failed"
     """The node is unreachable, full or too slow."""
     UNKNOWN = "unknown"
@@ -86,7 +86,7 @@ def verdict_on(error: StatusError | None) -> Verdict:
         return Verdict.UNKNOWN
     if isinstance(error, (ResourceExhausted, Unauthenticated)) and error.never_ran:
         return Verdict.FAILED
-    return Verdict.WELL
+    return Verdict.SUCCEEDED
 
 
 @attrs.define(eq=False)
@@ -155,7 +155,7 @@ class Breakers:
 
     def end(self, node: NodeInfo, verdict: Verdict, now: float) -> None:
         """Record how a call ended."""
-        if verdict is Verdict.UNKNOWN or (verdict is Verdict.WELL and not self._records):
+        if verdict is Verdict.UNKNOWN or (verdict is Verdict.SUCCEEDED and not self._records):
             return
         key = (node.id, node.boot_id)
         if verdict is Verdict.FAILED:
@@ -169,7 +169,7 @@ class Breakers:
         if record.is_ejected and not record.is_tried:
             return  # the call began before the ejection, or had no other worker to go to
         self._count(record, verdict, now)
-        if verdict is Verdict.WELL:
+        if verdict is Verdict.SUCCEEDED:
             if record.is_ejected:
                 record.is_ejected = False
                 del self._ejected[key]

@@ -73,7 +73,7 @@ class EventOrder:
         max_senders: how many senders are remembered.
         max_held: how many events wait, over all senders.
         known: the progress of an earlier instance in this process.
-        patience: returns the seconds in which gossip should deliver a missing event.
+        gossip_delay: returns the seconds in which gossip should deliver a missing event.
         interval: seconds between two requests for it.
     """
 
@@ -84,11 +84,11 @@ class EventOrder:
         max_senders: int,
         max_held: int,
         known: Mapping[str, Heard],
-        patience: Callable[[], float],
+        gossip_delay: Callable[[], float],
         interval: float,
     ) -> None:
         self._gap_timeout = gap_timeout
-        self._patience = patience
+        self._gossip_delay = gossip_delay
         self._interval = interval
         self._ask_at: dict[str, float] = {}
         self._max_senders = max_senders
@@ -128,7 +128,7 @@ class EventOrder:
         self._hold(sender, number, event, now)
         delivered += self._in_turn(sender) + self._within_bounds()
         if sender in self._held and sender not in self._ask_at:
-            self._ask_at[sender] = now + self._patience()
+            self._ask_at[sender] = now + self._gossip_delay()
         return delivered
 
     def _hold(self, sender: str, number: int, event: Event, now: float) -> None:
@@ -196,7 +196,7 @@ class EventOrder:
         for sender, at in self._ask_at.items():
             if at <= now:
                 self._ask_at[sender] = now + self._interval
-                rows += self._gaps(sender, now - self._patience() + _ROUNDING)
+                rows += self._gaps(sender, now - self._gossip_delay() + _ROUNDING)
         return rows
 
     def _gaps(self, sender: str, until: float) -> list[tuple[Identity, int]]:

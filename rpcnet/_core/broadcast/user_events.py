@@ -135,7 +135,7 @@ class UserEventMachine:
             max_senders=config.max_event_senders,
             max_held=config.max_queued_events,
             known=known.heard,
-            patience=lambda: spread_time(config, len(members())),
+            gossip_delay=lambda: spread_time(config, len(members())),
             interval=2 * config.gossip_interval,
         )
         self._repair = EventRepair(

@@ -88,7 +88,7 @@ _RECHECK_LEAD = 0.75
 _ACCUSERS_FIRST = 3.0
 _MAX_REPEATS = 2
 _LONGEST_PAUSE = 60.0
-_PATIENCES = 4.0
+_GIVE_UP_TIMEOUTS = 4.0
 _MAX_SLOWDOWN = 4
 
 
@@ -234,7 +234,7 @@ class DetectorMachine:
                 self._dissemination.observe(age, self._n_members, self._prober.loss.one_way)
             case VitalsHeard(node_id=node_id) if (known := self._peers.get(node_id)) is not None:
                 if event.coordinates is not None and is_sane(event.coordinates):
-                    self._peers.place(node_id, event.coordinates)
+                    self._peers.set_coordinates(node_id, event.coordinates)
                 if event.stall != known.stall:
                     self._peers.put(attrs.evolve(known, stall=event.stall), self._rng)
             case Stalled():
@@ -318,7 +318,7 @@ class DetectorMachine:
 
     def _reconsider(self, now: float) -> list[ClusterEvent]:
         """Start or end an isolation episode."""
-        return self._evidence.reconsider(_PATIENCES * (self._config.pause_tolerance + self._spread), now)
+        return self._evidence.reconsider(_GIVE_UP_TIMEOUTS * (self._config.pause_tolerance + self._spread), now)
 
     # --- answers
 

@@ -9,8 +9,9 @@ The rules of this file:
 * This node itself is cut off if more than half of its latest cycles to distinct targets failed, and other nodes accuse
   less than a quarter of the failed targets. This takes at least five targets (all, if there are fewer members, but at
   least two). A refused cycle counts as answered here, because the host has answered.
-* From then on it neither accuses nor convicts. After four times the patience of a suspicion, it gives up unreachable
-  members, for itself alone: all members if none has answered in the meantime, otherwise those that it failed to reach.
+* From then on it neither accuses nor convicts. After four times the minimum timeout of a suspicion, it gives up
+  unreachable members, for itself alone: all members if none has answered in the meantime, otherwise those that it
+  failed to reach.
 * The episode ends when enough probes succeed again, or when other nodes accuse the same members.
 """
 

@@ -154,26 +154,26 @@ def needed_evidence(phi: float, n_members: int) -> float:
     return min(phi, 2.0 * math.ceil(max(n_members - 1, 1) / 2))
 
 
-def joint_phi(phi: float, evidence: float, need: float, elapsed: float, patience: float) -> float:
-    """Return phi_j(t), the smooth minimum of evidence and time; ``patience`` is T_s."""
+def joint_phi(phi: float, evidence: float, need: float, elapsed: float, min_timeout: float) -> float:
+    """Return phi_j(t), the smooth minimum of evidence and time; ``min_timeout`` is T_s."""
     by_evidence = phi * evidence / need
-    by_time = phi * max(elapsed, 0.0) / patience
+    by_time = phi * max(elapsed, 0.0) / min_timeout
     # the greater power is factored out, so that a float can hold the sum even if both are tiny
     return min(by_evidence, by_time) + math.log10(2.0 / (1.0 + 10.0 ** -abs(by_evidence - by_time)))
 
 
-def conviction_time(phi: float, evidence: float, need: float, patience: float, slowness: float = 1.0) -> float:
+def conviction_time(phi: float, evidence: float, need: float, min_timeout: float, slowness: float = 1.0) -> float:
     """Return how many seconds after its start a suspicion becomes a verdict if no more evidence arrives.
 
     Args:
         phi: the phi required for a verdict.
         evidence: the sum of the accusers' evidence.
         need: the evidence that yields this phi.
-        patience: T_s on a node that is not overloaded.
+        min_timeout: T_s on a node that is not overloaded.
         slowness: S, how much more time this node gives.
     """
-    latest = 4.0 * patience
+    latest = 4.0 * min_timeout
     rest = 2.0 * 10.0**-phi - 10.0 ** (-phi * evidence / need)
     if rest <= 0.0:
         return latest
-    return min(latest, -math.log10(rest) * slowness * patience / phi)
+    return min(latest, -math.log10(rest) * slowness * min_timeout / phi)

@@ -121,7 +121,7 @@ class Peers:
                     break
         return list(found.values())
 
-    def place(self, node_id: str, coordinates: Coordinates) -> None:
+    def set_coordinates(self, node_id: str, coordinates: Coordinates) -> None:
         """Store a member's coordinates, which the caller has validated."""
         at = self._index[node_id]
         for column, value in zip(self._columns, coordinates, strict=True):

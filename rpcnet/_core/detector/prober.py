@@ -353,7 +353,7 @@ class Prober:
     def _measure(self, node_id: str, coordinates: Coordinates | None, rtt: float) -> None:
         self.round_trips.observe(node_id, rtt)  # first, because it is compared with the old coordinates
         if coordinates is not None and is_sane(coordinates):
-            self._peers.place(node_id, coordinates)
+            self._peers.set_coordinates(node_id, coordinates)
             self.position.measured(coordinates, rtt, self._rng)
 
     def refuse(self, node_id: str, now: float) -> None:

@@ -3,7 +3,8 @@
 The rules of this file:
 
 * A suspicion belongs to one (boot id, incarnation) of one node; a refutation ends it.
-* Cluster size, loss and patience are fixed when it starts, so that the failures it is about do not change it.
+* Cluster size, loss and the minimum timeout are fixed when it starts, so that the failures it is about do not change
+  it.
 * Of several reports by one accuser, the greatest counts. An accuser that fails to reach the suspect again adds half a
   point.
 * A process that is merely paused keeps its port. So when the accusers with a refusal (the suspect's host reported its
@@ -54,7 +55,7 @@ class OpenSuspicion:
     """Evidence that yields this phi."""
     spread: float
     """D: seconds in which a refutation reaches this node."""
-    patience: float
+    min_timeout: float
     """T_s: minimum seconds before a verdict, regardless of the evidence."""
     needs_two_refusals: bool
     """Whether there are other nodes that can be asked."""
@@ -83,7 +84,7 @@ class OpenSuspicion:
         self.accusers[accuser] = max(phi, self.accusers.get(accuser, 0.0))
         self.evidence = sum(self.accusers.values())
         if self.is_refused():
-            self.patience, self.slowness = self.spread, 1.0
+            self.min_timeout, self.slowness = self.spread, 1.0
 
     def is_refused(self) -> bool:
         """Whether the accusers with a refusal provide enough evidence on their own."""
@@ -93,13 +94,13 @@ class OpenSuspicion:
 
     def phi(self, now: float) -> float:
         """Return the joint phi at ``now``."""
-        patience = self.slowness * self.patience
-        return joint_phi(self.conviction, self.evidence, self.need, now - self.started_at, patience)
+        min_timeout = self.slowness * self.min_timeout
+        return joint_phi(self.conviction, self.evidence, self.need, now - self.started_at, min_timeout)
 
     @property
     def verdict_at(self) -> float:
         """When the verdict is due if no more evidence arrives."""
-        seconds = conviction_time(self.conviction, self.evidence, self.need, self.patience, self.slowness)
+        seconds = conviction_time(self.conviction, self.evidence, self.need, self.min_timeout, self.slowness)
         return self.started_at + seconds
 
 
@@ -125,7 +126,7 @@ def open_suspicion(
         conviction=conviction,
         need=needed_evidence(conviction, n_members),
         spread=spread,
-        patience=pause + spread,
+        min_timeout=pause + spread,
         needs_two_refusals=n_members > _LEAST_REFUSERS,
     )
 

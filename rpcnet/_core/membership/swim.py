@@ -269,7 +269,7 @@ class SwimMachine:
         if self.has_lost_name:
             return []
         effects: list[Effect] = []
-        speaker = self._speaker(datagram.head) if datagram.updates else None
+        speaker = self._sender_of(datagram.head) if datagram.updates else None
         has_sample = False
         for update in datagram.updates:
             if update.record.id == self.local.id and any(accusation.refused for accusation in update.accusations):
@@ -287,7 +287,7 @@ class SwimMachine:
             effects.append(Deliver(datagram.user, source))
         return effects if datagram.head is None else effects + self._handle_head(datagram, source, now)
 
-    def _speaker(self, head: Head | None) -> str | None:
+    def _sender_of(self, head: Head | None) -> str | None:
         """Return the id of the node that asks or answers; None if there is none, or if it is unknown."""
         match head:
             case None:
@@ -303,7 +303,7 @@ class SwimMachine:
     def _handle_head(self, datagram: Datagram, source: str, now: float) -> list[Effect]:
         head = datagram.head
         if isinstance(head, (ShortPing, Ping, PingReq)):
-            member = self.roster.get(self._speaker(head) or "")
+            member = self.roster.get(self._sender_of(head) or "")
             if member is not None:
                 member.source = None if source == member.record.address else source
         match head:

@@ -71,12 +71,12 @@ class _Origin:
     """Connections of verified peers."""
     handshakes: int = 0
     """Connections in mid-handshake whose address was proved."""
-    places: int = 0
+    slots: int = 0
     """All connections that started there and have not ended."""
 
 
 @attrs.define(eq=False)
-class Place:
+class Slot:
     """One accepted connection, as it counts towards the limits."""
 
     origin: _Origin
@@ -140,7 +140,7 @@ class Admission:
             return Verdict.ADMIT
         if self._unproved >= self._share or not self._unproved_rate.has_room(now):
             return Verdict.RETRY
-        is_full = origin is not None and origin.places >= config.max_connections_per_address
+        is_full = origin is not None and origin.slots >= config.max_connections_per_address
         return Verdict.RETRY if is_full else Verdict.ADMIT
 
     def _refuse(self, reason: str) -> Verdict:
@@ -159,10 +159,10 @@ class Admission:
         self._answers.left -= may
         return may
 
-    def begin(self, source: Address, now: float, *, is_proved: bool) -> Place:
+    def begin(self, source: Address, now: float, *, is_proved: bool) -> Slot:
         """Count a connection that was admitted."""
         origin = self._origin(_block(source[0]), now)
-        origin.places += 1
+        origin.slots += 1
         if is_proved:
             origin.proved.left -= 1.0
             origin.handshakes += 1
@@ -171,57 +171,57 @@ class Admission:
             self._unproved += 1
         self.accepted += 1
         self.handshaking += 1
-        return Place(origin, is_proved, bytes_left=self._bytes)
+        return Slot(origin, is_proved, bytes_left=self._bytes)
 
-    def has_room(self, place: Place, data: bytes) -> bool:
+    def has_room(self, slot: Slot, data: bytes) -> bool:
         """Return whether to process a datagram of a connection in mid-handshake.
 
         Early data may use half of the connection's share, so that the rest of the handshake always has room.
         """
         is_early = bool(data[0] & _LONG_HEADER) and data[0] & _TYPE_MASK == _EARLY_TYPE
-        return len(data) <= place.bytes_left - (self._bytes // 2 if is_early else 0)
+        return len(data) <= slot.bytes_left - (self._bytes // 2 if is_early else 0)
 
-    def take(self, place: Place, data: bytes) -> bool:
+    def take(self, slot: Slot, data: bytes) -> bool:
         """Count a datagram of a connection in mid-handshake; return whether to process it."""
-        if not self.has_room(place, data):
+        if not self.has_room(slot, data):
             return False
-        place.bytes_left -= len(data)
+        slot.bytes_left -= len(data)
         return True
 
-    def verify(self, place: Place) -> bool:
+    def verify(self, slot: Slot) -> bool:
         """Record that the peer of a connection is verified; return whether there is room for it."""
-        self._end_handshake(place)
-        place.is_verified = self.has_place(place)
-        place.origin.verified += place.is_verified
-        self._verified += place.is_verified
-        return place.is_verified
+        self._end_handshake(slot)
+        slot.is_verified = self.has_slot(slot)
+        slot.origin.verified += slot.is_verified
+        self._verified += slot.is_verified
+        return slot.is_verified
 
-    def has_place(self, place: Place) -> bool:
+    def has_slot(self, slot: Slot) -> bool:
         """Return whether there is room for another connection with a verified peer from this address."""
         config = self._config
         if self._verified >= config.max_connections:
             self._refuse(f"RpcConfig.max_connections = {config.max_connections} is reached")
-        elif place.origin.verified >= config.max_connections_per_address:
+        elif slot.origin.verified >= config.max_connections_per_address:
             limit = f"RpcConfig.max_connections_per_address = {config.max_connections_per_address}"
             self._refuse(f"{limit} is reached by this address")
         else:
             return True
         return False
 
-    def end(self, place: Place) -> None:
+    def end(self, slot: Slot) -> None:
         """Record that a connection has ended."""
-        if place.is_handshaking:
-            self._end_handshake(place)
-        place.origin.places -= 1
-        place.origin.verified -= place.is_verified
-        self._verified -= place.is_verified
+        if slot.is_handshaking:
+            self._end_handshake(slot)
+        slot.origin.slots -= 1
+        slot.origin.verified -= slot.is_verified
+        self._verified -= slot.is_verified
         self.accepted -= 1
 
-    def _end_handshake(self, place: Place) -> None:
-        place.is_handshaking = False
+    def _end_handshake(self, slot: Slot) -> None:
+        slot.is_handshaking = False
         self.handshaking -= 1
-        if place.is_proved:
-            place.origin.handshakes -= 1
+        if slot.is_proved:
+            slot.origin.handshakes -= 1
         else:
             self._unproved -= 1
 
@@ -239,7 +239,7 @@ class Admission:
     def _forget_idle(self) -> None:
         """Forget the least recently active half of the addresses, except those with connections."""
         for block in list(self._origins)[: _MAX_ORIGINS // 2]:
-            if not self._origins[block].places:
+            if not self._origins[block].slots:
                 del self._origins[block]
 
 

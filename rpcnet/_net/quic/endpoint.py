@@ -82,8 +82,8 @@ __all__ = [
 SOON = 0.001
 """An earlier timer is not worth setting if the next one is due within so many seconds."""
 _SHORTEST_SLEEP = 0.0001
-_GOODBYES = 8
-_GOODBYE_STEP = 0.05
+_MAX_CLOSE_REPEATS = 8
+_CLOSE_TIMER_STEP = 0.05
 """Closed links are forgotten in steps of so many seconds, so that many of them share one timer."""
 _LOG_INTERVAL = 10.0
 _INTERNAL_ERROR = 0x01
@@ -273,7 +273,7 @@ class QuicEndpoint(ABC):
                 self._wake(link, now)
             else:
                 if link.proof is not None:
-                    self._closed_connections.keep(link.cids, link.goodbye, now)
+                    self._closed_connections.keep(link.cids, link.close_packets, now)
                 self._forget(link)
         self.settle(now)
 
@@ -310,11 +310,11 @@ class QuicEndpoint(ABC):
             self._count.resets += 1
             self._port.send([(reset, source)])
 
-    def _refuse_connection(self, data: bytes, source: Address, now: float, *, is_patient: bool) -> None:
+    def _refuse_connection(self, data: bytes, source: Address, now: float, *, is_delayed: bool) -> None:
         """Tell a rejected client which limit it has reached; if retrying may help, only after a while."""
         reason = self._admission.reason
         self._warn(_NO_ROOM, format_address(source), reason)
-        if is_patient and not self._admission.has_waited(data[6 : 6 + data[5]], now):
+        if is_delayed and not self._admission.has_waited(data[6 : 6 + data[5]], now):
             return
         answer = refusal(data, reason) if self._admission.may_answer(now) else None
         if answer is not None:
@@ -326,7 +326,7 @@ class QuicEndpoint(ABC):
         """Return the link of a connection that another node opens."""
         link = QuicLink(make_engine, None, self._mark_dirty, deadline=now + self._config.connect_timeout)
         self._links[link] = None
-        link.place = self._admission.begin(source, now, is_proved=is_proved)
+        link.slot = self._admission.begin(source, now, is_proved=is_proved)
         return link
 
     # --- events
@@ -336,7 +336,7 @@ class QuicEndpoint(ABC):
         """Handle all events of a link's connection, and see to its next flush or timer."""
 
     @abstractmethod
-    def _hand_on(self, link: QuicLink, handler: LinkHandler, event: Any) -> None:
+    def _deliver_event(self, link: QuicLink, handler: LinkHandler, event: Any) -> None:
         """Pass one event of a stream to a handler."""
 
     def _end_unhandled(self, link: QuicLink) -> None:
@@ -348,8 +348,8 @@ class QuicEndpoint(ABC):
 
     def _begin_early(self, link: QuicLink, event: object) -> None:
         """Handle the first event of a link whose peer sends before the handshake is complete."""
-        has_place = link.place is None or self._admission.has_place(link.place)
-        name = self._early_name(link) if has_place and not link.held else None
+        has_slot = link.slot is None or self._admission.has_slot(link.slot)
+        name = self._early_name(link) if has_slot and not link.held else None
         if self._accept_early is None or name is None:
             link.held.append(event)
             return
@@ -357,7 +357,7 @@ class QuicEndpoint(ABC):
         self._count.early += 1
         link.handler = handler = self._accept_early(link)
         handler.link_early(link)
-        self._hand_on(link, handler, event)
+        self._deliver_event(link, handler, event)
 
     def _early_name(self, link: QuicLink) -> str | None:
         """Return the name behind the ticket that came with early data; None if it does not prove one any more."""
@@ -376,7 +376,7 @@ class QuicEndpoint(ABC):
             self._refuse(link, f"{format_address(link.address)} is node {proof.name!r}, not {link.expected_name!r}")
             return
         link.proof, link.peer_name, link.is_early = proof, proof.name, False
-        if link.place is not None and not self._admission.verify(link.place):
+        if link.slot is not None and not self._admission.verify(link.slot):
             reason = self._admission.reason
             self._count.refused += 1
             self._warn(_NO_ROOM, format_address(link.address), reason)
@@ -387,9 +387,9 @@ class QuicEndpoint(ABC):
         link.engine.allow_more_streams(self._config.max_calls_per_connection)
         if link.new_ticket is not None:
             self._identity.give(link.new_ticket, proof)
-        self._let_begin(link)
+        self._finish_early_data(link)
 
-    def _let_begin(self, link: QuicLink) -> None:
+    def _finish_early_data(self, link: QuicLink) -> None:
         if link.early_handler is not None and link.engine.lost_early:
             self._count.early_lost += 1
             link.early_handler.link_early_lost(link)
@@ -399,7 +399,7 @@ class QuicEndpoint(ABC):
         held, link.held = link.held, []
         for event in held:
             if link.is_ready:
-                self._hand_on(link, link.handler, event)
+                self._deliver_event(link, link.handler, event)
 
     def _refuse(self, link: QuicLink, why: str) -> None:
         self._close_unused(link, why, CLOSE_UNAUTHENTICATED, CloseKind.UNAUTHENTICATED)
@@ -440,8 +440,8 @@ class QuicEndpoint(ABC):
                 if link.closing is not None and engine.ended is None:
                     code, message = link.closing
                     engine.close(code, None, clip_message(message))
-                    link.goodbye = engine.datagrams_to_send(now)
-                    sent += self._port.send(link.goodbye)
+                    link.close_packets = engine.datagrams_to_send(now)
+                    sent += self._port.send(link.close_packets)
         except Exception:  # noqa: BLE001 - an error in the engine affects only this link
             self._break(link)
         if engine.ended is not None:
@@ -465,10 +465,10 @@ class QuicEndpoint(ABC):
             datagrams = engine.datagrams_to_send(now)
         return sent
 
-    def _repeat_goodbye(self, link: QuicLink) -> None:
-        if link.goodbye and link.goodbyes_left:
-            link.goodbyes_left -= 1
-            self._port.send(link.goodbye)
+    def _repeat_close(self, link: QuicLink) -> None:
+        if link.close_packets and link.close_repeats_left:
+            link.close_repeats_left -= 1
+            self._port.send(link.close_packets)
 
     # --- timers
 
@@ -539,10 +539,10 @@ class QuicEndpoint(ABC):
                 self._count.unauthenticated += 1
             else:
                 self._count.handshakes_failed += 1
-        if link.goodbye:
-            link.goodbyes_left = _GOODBYES
+        if link.close_packets:
+            link.close_repeats_left = _MAX_CLOSE_REPEATS
             at = link.engine.get_timer() or link.deadline
-            self._set_timer(link, math.ceil(at / _GOODBYE_STEP) * _GOODBYE_STEP)
+            self._set_timer(link, math.ceil(at / _CLOSE_TIMER_STEP) * _CLOSE_TIMER_STEP)
         else:
             self._timers.cancel(link)
             self._forget(link)
@@ -553,8 +553,8 @@ class QuicEndpoint(ABC):
     def _drop(self, link: QuicLink, reason: LinkClosed) -> None:
         link.closed = reason
         del self._links[link]
-        if link.place is not None:
-            self._admission.end(link.place)
+        if link.slot is not None:
+            self._admission.end(link.slot)
 
     def _forget(self, link: QuicLink) -> None:
         for cid in list(link.cids):

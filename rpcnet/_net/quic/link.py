@@ -35,7 +35,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import RpcNetError, SecurityError
 
-from .admission import Place
+from .admission import Slot
 from .close import LinkClosed
 from .connection import Connection, SessionTicket
 from .tickets import Memory, Proof, Ticket, TicketStore
@@ -126,22 +126,22 @@ class _LinkState:
     __slots__ = (
         "acked",
         "cids",
+        "close_packets",
+        "close_repeats_left",
         "closing",
         "deadline",
         "dial_key",
         "dirty",
         "early_handler",
         "expected_name",
-        "goodbye",
-        "goodbyes_left",
         "handler",
         "has_shrunk",
         "held",
         "memory",
         "new_ticket",
-        "place",
         "proof",
         "reason",
+        "slot",
         "ticket",
         "touched",
         "wake_at",
@@ -157,9 +157,9 @@ class _LinkState:
         """Code and message of a close that has not been sent yet."""
         self.reason: LinkClosed | None = None
         """The reason why this side closes the link, if it says more than the message to the peer."""
-        self.goodbye: list[tuple[bytes, Address]] = []
+        self.close_packets: list[tuple[bytes, Address]] = []
         """The datagrams of this side's close, to be repeated."""
-        self.goodbyes_left: int = 0
+        self.close_repeats_left: int = 0
         self.dirty: bool = False
         """Whether the link waits for a flush."""
         self.touched: bool = False
@@ -178,7 +178,7 @@ class _LinkState:
         """The ticket that was sent to the peer and is not valid yet."""
         self.proof: Proof | None = None
         """What the peer has proved; None during the handshake."""
-        self.place: Place | None = None
+        self.slot: Slot | None = None
         """The link's share of the limits on accepted connections; None if it was dialled."""
         self.memory: Memory = Memory()
         """The data stored for the peer's process, and with the tickets that arrive on this link."""
@@ -256,7 +256,7 @@ class QuicLink(_LinkState):
         """Whether the handshake is complete, the peer verified and the link not closed."""
         return self.proof is not None and self.closing is None and self.closed is None
 
-    def patience(self, now: float) -> float:
+    def usable_for(self, now: float) -> float:
         """Return for how many seconds something may still start without hearing from the peer; 0 if it may be too late.
 
         Each end closes an idle link by its own clock, and the peer may do so a little earlier.
@@ -287,10 +287,10 @@ class QuicLink(_LinkState):
     def buffered_bytes(self) -> int:
         """Bytes passed to :meth:`send` that the peer has not acknowledged, without those of reset streams."""
         if self.acked:
-            self._count_afresh()
+            self._recount()
         return self._buffered
 
-    def _count_afresh(self) -> None:
+    def _recount(self) -> None:
         self.count(self.engine.unacknowledged_bytes)
 
     def count(self, unacknowledged: int) -> None:

@@ -266,7 +266,7 @@ class NativeEndpoint(QuicEndpoint):
         closed = self._routes.get(connection_id)
         if closed is not None:
             self._count.datagrams += 1
-            self._repeat_goodbye(closed)
+            self._repeat_close(closed)
         elif not is_long and data and data[0] & 0xC0 == 0x40:
             # Only the engine knows that no connection has the id; a damaged datagram of an open one gets here too.
             self._answer_unknown(connection_id, answer, source, now)
@@ -300,7 +300,7 @@ class NativeEndpoint(QuicEndpoint):
             self._native.ignore(incoming)
             self._count.refused += 1
             if not self._is_closed:
-                self._refuse_connection(data, source, now, is_patient=verdict is Verdict.DELAY)
+                self._refuse_connection(data, source, now, is_delayed=verdict is Verdict.DELAY)
 
     def _begin(self, incoming: native.Incoming, source: Address, now: float) -> None:
         max_bytes = self._port.max_datagram_bytes(source[0])
@@ -376,17 +376,17 @@ class NativeEndpoint(QuicEndpoint):
             if keep is not None:
                 keep(NativeTicket(event))
         elif link.handler is not None and link.carries_data:
-            self._hand_on(link, link.handler, event)
+            self._deliver_event(link, link.handler, event)
         elif link.handler is None and link.closing is None:
             self._begin_early(link, event)
 
     def _on_closed(self, link: QuicLink, connection: NativeConnection) -> None:
         connection.keep_routes()
         if connection.ended is not None and not connection.ended.by_peer and not connection.ended.is_silent:
-            link.goodbye = connection.datagrams_to_send(self._clock())
-            self._port.send(link.goodbye)
+            link.close_packets = connection.datagrams_to_send(self._clock())
+            self._port.send(link.close_packets)
 
-    def _hand_on(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
+    def _deliver_event(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
         if isinstance(event, native.StreamData):
             handler.link_data(link, event.stream_id, event.data, event.is_end)
         elif isinstance(event, native.StreamReset):

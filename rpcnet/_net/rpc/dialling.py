@@ -222,7 +222,7 @@ class Dialler:
 
     def _review(self, session: ClientSession, now: float) -> bool:
         """Return whether calls may still start on a two-way connection, and schedule the next check."""
-        left = session.link.patience(now)
+        left = session.link.usable_for(now)
         session.is_open = left > self._config.idle_timeout / 3  # until the next :meth:`review_sessions`
         return left > 0
 

@@ -82,7 +82,7 @@ class SharedLinks:
         fitting = [
             session
             for link, session in reversed(links.items())
-            if link.patience(now) and _is_with(session.peer_hello, node)
+            if link.usable_for(now) and _is_with(session.peer_hello, node)
         ]
         return max(fitting, key=self._is_preferred) if fitting else None
 

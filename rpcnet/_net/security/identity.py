@@ -176,13 +176,13 @@ class Security(ABC):
             SecurityError: there are none.
         """
 
-    def reset_key(self, place: str) -> bytes:
-        """Return the key with which a process ends the connections of an earlier one at the same place.
+    def reset_key(self, location: str) -> bytes:
+        """Return the key with which a process ends the connections of an earlier one at the same location.
 
         Args:
-            place: names the host and the address; two running processes never have the same.
+            location: names the host and the address; two running processes never have the same.
         """
-        return derive_key(self._lasting_secret(), self._cluster, f"stateless reset at {place}", 32)
+        return derive_key(self._lasting_secret(), self._cluster, f"stateless reset at {location}", 32)
 
     def _lasting_secret(self) -> bytes:
         """Return a secret that the process has again after a restart, if there is one."""

@@ -112,18 +112,18 @@ def read_or_create_secret(path: Path | None = None) -> bytes:
     Raises:
         SecurityError: it cannot be read or created, or others can read it; the message names the file.
     """
-    place = secret_path() if path is None else path
+    location = secret_path() if path is None else path
     try:
-        if not os.path.lexists(place):
-            _create(place)
-        return check_strength(_read(place), f"the secret in {place}")
+        if not os.path.lexists(location):
+            _create(location)
+        return check_strength(_read(location), f"the secret in {location}")
     except OSError as error:
-        raise SecurityError(f"secret file {place}: {error.strerror or error}") from error
+        raise SecurityError(f"secret file {location}: {error.strerror or error}") from error
 
 
-def _create(place: Path) -> None:
-    place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    draft = place.with_name(f"{place.name}.{os.getpid()}.{secrets.token_hex(4)}")
+def _create(location: Path) -> None:
+    location.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    draft = location.with_name(f"{location.name}.{os.getpid()}.{secrets.token_hex(4)}")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
@@ -132,29 +132,29 @@ def _create(place: Path) -> None:
             os.fsync(file.fileno())
         try:
             if sys.platform == "win32":  # renaming never replaces a file there, and an open link cannot be removed
-                draft.rename(place)
+                draft.rename(location)
             else:
-                os.link(draft, place)
+                os.link(draft, location)
         except FileExistsError:
             return  # another process was faster; its secret is used
     finally:
         draft.unlink(missing_ok=True)
 
 
-def _read(place: Path) -> bytes:
-    if sys.platform == "win32" and place.is_symlink():
-        raise SecurityError(f"secret file {place}: must be a regular file")
-    descriptor = os.open(place, os.O_RDONLY | _O_NOFOLLOW | _O_NONBLOCK)
+def _read(location: Path) -> bytes:
+    if sys.platform == "win32" and location.is_symlink():
+        raise SecurityError(f"secret file {location}: must be a regular file")
+    descriptor = os.open(location, os.O_RDONLY | _O_NOFOLLOW | _O_NONBLOCK)
     forbidden = stat.S_IRWXG | stat.S_IRWXO
-    found = _read_checked(descriptor, f"secret file {place}", place, forbidden, allows_root=False)
+    found = _read_checked(descriptor, f"secret file {location}", location, forbidden, allows_root=False)
     return without_bom(found).strip()
 
 
-def read_private(place: Path, what: str) -> bytes:
+def read_private(location: Path, what: str) -> bytes:
     """Return the content of a file with an administrator's secret.
 
     Args:
-        place: the file, or a link to it.
+        location: the file, or a link to it.
         what: its description in errors.
 
     Raises:
@@ -163,9 +163,9 @@ def read_private(place: Path, what: str) -> bytes:
             the content.
         OSError: it cannot be read.
     """
-    descriptor = os.open(place, os.O_RDONLY | _O_NONBLOCK)
+    descriptor = os.open(location, os.O_RDONLY | _O_NONBLOCK)
     forbidden = stat.S_IRWXO | stat.S_IWGRP | stat.S_IXGRP
-    return _read_checked(descriptor, what, place, forbidden, allows_root=True)
+    return _read_checked(descriptor, what, location, forbidden, allows_root=True)
 
 
 def read_key_lines(path: Path) -> Iterator[tuple[str, str]]:
@@ -194,7 +194,7 @@ def without_bom(data: bytes) -> bytes:
         return data
 
 
-def _read_checked(descriptor: int, what: str, place: Path, forbidden: int, *, allows_root: bool) -> bytes:
+def _read_checked(descriptor: int, what: str, location: Path, forbidden: int, *, allows_root: bool) -> bytes:
     try:
         about = os.fstat(descriptor)
         if not stat.S_ISREG(about.st_mode):
@@ -203,14 +203,14 @@ def _read_checked(descriptor: int, what: str, place: Path, forbidden: int, *, al
             if about.st_uid != os.geteuid() and not (allows_root and about.st_uid == _ROOT):
                 raise SecurityError(f"{what}: must belong to the user who runs this process")
             if about.st_mode & forbidden:
-                raise SecurityError(f"{what}: must not be accessible to others; {_how_to_close(place, forbidden)}")
+                raise SecurityError(f"{what}: must not be accessible to others; {_how_to_close(location, forbidden)}")
         with open(descriptor, "rb", closefd=False) as file:
             return file.read(MAX_FILE_BYTES)
     finally:
         os.close(descriptor)
 
 
-def _how_to_close(place: Path, forbidden: int) -> str:
-    if (place.parent / "..data").is_symlink():  # how Kubernetes mounts a Secret, read-only
+def _how_to_close(location: Path, forbidden: int) -> str:
+    if (location.parent / "..data").is_symlink():  # how Kubernetes mounts a Secret, read-only
         return "mount the Secret with `defaultMode: 0440`, and set `fsGroup` for the pod"
-    return f"run `chmod {600 if forbidden & stat.S_IRGRP else 640} {place}`"
+    return f"run `chmod {600 if forbidden & stat.S_IRGRP else 640} {location}`"

@@ -150,10 +150,10 @@ class SnapshotFile:
             with trio.fail_after(_READ_TIMEOUT):
                 data = await self._environment.read_file(self._path)
         except trio.TooSlowError:
-            self._leave_alone(f"could not be read within {_READ_TIMEOUT:g} s")
+            self._disown(f"could not be read within {_READ_TIMEOUT:g} s")
             return None
         except OSError as error:
-            self._leave_alone(f"cannot be read: {error.strerror or error}")
+            self._disown(f"cannot be read: {error.strerror or error}")
             return None
         if data is None:
             log.info("snapshot file %s: does not exist yet", self._path)
@@ -161,7 +161,7 @@ class SnapshotFile:
         try:
             self.last = decode_snapshot(data, self._cluster, self._name)
         except _ForeignError as error:
-            self._leave_alone(str(error))
+            self._disown(str(error))
         except ValueError as error:
             log.warning("snapshot file %s %s; %s starts without it", self._path, error, self._name)
         return self.last
@@ -184,7 +184,7 @@ class SnapshotFile:
         self.last, self._is_failing = snapshot, False
         return True
 
-    def _leave_alone(self, why: str) -> None:
+    def _disown(self, why: str) -> None:
         self._is_ours = False
         log.warning("snapshot file %s %s; it is not changed, and %s saves no snapshots", self._path, why, self._name)
 

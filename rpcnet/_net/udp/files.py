@@ -78,20 +78,20 @@ def replace_now(path: str, data: bytes) -> None:
     Raises:
         OSError: the file cannot be written; the old content remains.
     """
-    place = Path(os.path.realpath(path))  # unlike Path.resolve, this also accepts circular links
-    descriptor, name = tempfile.mkstemp(prefix=f".{place.name[:100]}.", dir=place.parent)
+    target = Path(os.path.realpath(path))  # unlike Path.resolve, this also accepts circular links
+    descriptor, name = tempfile.mkstemp(prefix=f".{target.name[:100]}.", dir=target.parent)
     draft = Path(name)
     try:
         with open(descriptor, "wb") as file:  # noqa: PTH123 - opened above, under a unique name
             file.write(data)
             file.flush()
             os.fsync(descriptor)
-        draft.replace(place)
+        draft.replace(target)
     except BaseException:
         with contextlib.suppress(OSError):
             draft.unlink()
         raise
-    _sync(place.parent)
+    _sync(target.parent)
 
 
 def _sync(directory: Path) -> None:

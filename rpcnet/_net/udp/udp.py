@@ -471,8 +471,8 @@ def _is_refusal(data: bytes, host: str) -> bool:
     code, origin = _EXTENDED_ERROR.unpack_from(data)
     if code != errno.ECONNREFUSED or origin not in _ORIGINS_OF_NETWORK:
         return False
-    family, place = (socket.AF_INET6, _OFFENDERS_IPV6) if ":" in host else (socket.AF_INET, _OFFENDERS_IPV4)
-    return data[place] == socket.inet_pton(family, host.partition("%")[0])
+    family, position = (socket.AF_INET6, _OFFENDERS_IPV6) if ":" in host else (socket.AF_INET, _OFFENDERS_IPV4)
+    return data[position] == socket.inet_pton(family, host.partition("%")[0])
 
 
 def _loopback_datagram_bytes() -> int:

@@ -161,7 +161,7 @@ class MemoryNetwork:
         """
         for link in self._links.change(source, destination, **changes):
             if link.waiting and not link.settings.is_held:
-                self._let_go(link)
+                self._release_held(link)
 
     def repair(self) -> None:
         """End all partitions; other settings stay."""
@@ -282,7 +282,7 @@ class MemoryNetwork:
             link.duplicated += 1
             self._fly(flight, self._seconds(link))
 
-    def _let_go(self, link: LinkState[_Flight]) -> None:
+    def _release_held(self, link: LinkState[_Flight]) -> None:
         waiting, link.waiting = link.waiting, deque()
         seconds = self._seconds(link)
         for flight in waiting:

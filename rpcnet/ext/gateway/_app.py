@@ -20,7 +20,7 @@ from starlette.types import Receive, Scope, Send
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import Status
 from rpcnet.service import Shape
 
@@ -217,8 +217,8 @@ class _Exchange:
         """Call one version. If nothing was sent, so that another version may be tried, return the reason."""
         try:
             args = await self._request.arguments(method)
-        except Misfit as misfit:
-            return misfit
+        except InvalidInput as invalid:
+            return invalid
         try:
             await self._call(method, args)
         except rpcnet.NoWorkers as error:

@@ -20,7 +20,7 @@ from typing import Any
 from starlette.responses import Response
 from starlette.types import Message, Send
 
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import NodeCrashed, NoWorkers, RpcNetError, Status, StatusError
 
 log = logging.getLogger("rpcnet.gateway")
@@ -132,7 +132,7 @@ def public_error(error: Exception, path: str) -> HttpError:
     match error:
         case HttpError():
             return error
-        case Misfit():
+        case InvalidInput():
             return HttpError(Status.INVALID_ARGUMENT, str(error))
         case NoWorkers() | NodeCrashed():
             status = Status.UNAVAILABLE

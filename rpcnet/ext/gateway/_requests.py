@@ -23,7 +23,7 @@ from starlette.types import Receive, Scope
 
 from rpcnet._core.contracts.schema import MethodDescription, TypeDescription
 from rpcnet._json.arguments import convert_argument, in_order
-from rpcnet._json.misfit import Misfit
+from rpcnet._json.invalid import InvalidInput
 from rpcnet._json.values import TooDeep, read_json
 from rpcnet.errors import Status
 
@@ -50,11 +50,11 @@ def requested_timeout(headers: Headers) -> float:
     """Return the seconds that the client allows; infinity if it does not say.
 
     Raises:
-        Misfit: the header is malformed.
+        InvalidInput: the header is malformed.
     """
     text = headers.get("connect-timeout-ms")
     if text is not None and not _TIMEOUT.fullmatch(text):
-        raise Misfit("Connect-Timeout-Ms: must be a number of up to 10 digits")
+        raise InvalidInput("Connect-Timeout-Ms: must be a number of up to 10 digits")
     return float("inf") if text is None else int(text) / 1000
 
 
@@ -78,7 +78,7 @@ class IncomingRequest:
         """Return the arguments for one version of a method, with its stream of requests if it takes one.
 
         Raises:
-            Misfit: they do not fit.
+            InvalidInput: they do not fit.
             HttpError: the request has the wrong content type, or exceeds a limit.
         """
         description = method.description
@@ -93,7 +93,7 @@ class IncomingRequest:
             args.insert(description.requests_index or 0, stream)
             return args
         if self._query:
-            raise Misfit("the arguments of this method belong in the body, not in the query")
+            raise InvalidInput("the arguments of this method belong in the body, not in the query")
         if self._body is None:
             self._body = await self._read_body()
         return await _convert(self._from_body, self._body, method)
@@ -109,7 +109,7 @@ class IncomingRequest:
             message, accepted = f"Content-Encoding: must be {' or '.join(encodings)}", ", ".join(encodings)
             raise HttpError(Status.UNIMPLEMENTED, message, 415, {"accept-encoding": accepted})
         if self.headers.get("connect-protocol-version", "1") != "1":
-            raise Misfit("Connect-Protocol-Version: must be 1")
+            raise InvalidInput("Connect-Protocol-Version: must be 1")
 
     def _check_length(self, limit: int) -> None:
         with contextlib.suppress(ValueError):  # the bytes are counted in any case
@@ -136,12 +136,12 @@ class IncomingRequest:
         try:
             return read_json(data.decode(), self._limits.max_depth)
         except UnicodeDecodeError:
-            raise Misfit("not valid JSON: it is not UTF-8") from None
+            raise InvalidInput("not valid JSON: it is not UTF-8") from None
 
     def _from_body(self, body: bytes, method: Method) -> list[Any]:
         found = self._parse(body) if body else {}
         if not isinstance(found, dict):
-            raise Misfit("the body must be a JSON object with the arguments by name")
+            raise InvalidInput("the body must be a JSON object with the arguments by name")
         convert, description = method.values.from_json, method.description
         given = {name: convert_argument(convert, value, name, description) for name, value in found.items()}
         return in_order(given, description.parameters)
@@ -150,7 +150,7 @@ class IncomingRequest:
         try:
             pairs = parse_qsl(self._query.decode(), keep_blank_values=True, errors="strict")
         except ValueError:
-            raise Misfit("the query is not UTF-8") from None
+            raise InvalidInput("the query is not UTF-8") from None
 
         def convert(text: str, kind: TypeDescription) -> Any:
             if kind.exact_type == "str":
@@ -159,14 +159,14 @@ class IncomingRequest:
                 read_json(text, self._limits.max_depth)
             except TooDeep:
                 raise
-            except Misfit:
+            except InvalidInput:
                 pass  # plain text, such as a date
             return method.values.from_text(text, kind)
 
         given: dict[str, Any] = {}
         for name, text in pairs:
             if name in given:
-                raise Misfit("is given twice", f".{name}")
+                raise InvalidInput("is given twice", f".{name}")
             given[name] = convert_argument(convert, text, name, method.description)
         return in_order(given, method.description.parameters)
 
@@ -187,8 +187,8 @@ class IncomingRequest:
         def convert(line: bytes, number: int) -> Any:
             try:
                 return method.values.from_json(self._parse(line), kind)
-            except Misfit as misfit:
-                raise Misfit(f"line {number}: {misfit}") from None
+            except InvalidInput as invalid:
+                raise InvalidInput(f"line {number}: {invalid}") from None
 
         number = 0
         async with contextlib.aclosing(self._lines()) as lines:
@@ -214,4 +214,4 @@ def _decompress(body: bytearray, limit: int) -> bytes:
         _check_size("the decompressed body", len(data), limit)
         if gzip.eof and not gzip.unused_data:
             return data
-    raise Misfit("the body is not valid gzip")
+    raise InvalidInput("the body is not valid gzip")

@@ -134,8 +134,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="verdict on the first accusation",
         file="rpcnet/_core/detector/suspicion.py",
-        text="        patience=pause + spread,",
-        replacement="        patience=0.1,",
+        text="        min_timeout=pause + spread,",
+        replacement="        min_timeout=0.1,",
         why="a suspected node has no time for a refutation",
         workload="membership",
     ),
@@ -158,8 +158,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="goodbye not repeated",
         file="rpcnet/_net/quic/closed_connections.py",
-        text="        goodbye = self._by_id.get(connection_id)",
-        replacement="        goodbye = None",
+        text="        close_packets = self._by_id.get(connection_id)",
+        replacement="        close_packets = None",
         why="a peer that missed the end of a connection keeps waiting for answers on it",
         workload="cache",
     ),

@@ -23,7 +23,7 @@ from rpcnet.errors import (
 )
 from rpcnet.events import NodeInfo, NodeState
 
-WELL, FAILED, UNKNOWN = Verdict.WELL, Verdict.FAILED, Verdict.UNKNOWN
+SUCCEEDED, FAILED, UNKNOWN = Verdict.SUCCEEDED, Verdict.FAILED, Verdict.UNKNOWN
 POLICY = CircuitBreaker(failures=3, ejection=5, max_ejection=15, window=10)
 
 
@@ -48,18 +48,18 @@ def local(error: StatusError) -> StatusError:
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (None, WELL),
+        (None, SUCCEEDED),
         (Unavailable("lost"), FAILED),
         (Unavailable("refused", never_ran=True), FAILED),
         (DeadlineExceeded("late"), FAILED),
         (ResourceExhausted("the node is full", never_ran=True), FAILED),
-        (ResourceExhausted("the handler's own quota"), WELL),
+        (ResourceExhausted("the handler's own quota"), SUCCEEDED),
         (local(ResourceExhausted("the request is too large", never_ran=True)), UNKNOWN),
         (Unauthenticated("somebody else answers there", never_ran=True), FAILED),
-        (Unauthenticated("the handler's own opinion"), WELL),
-        (Internal("a bug"), WELL),
-        (InvalidArgument("wrong", never_ran=True), WELL),
-        (NotFound("no such thing"), WELL),
+        (Unauthenticated("the handler's own opinion"), SUCCEEDED),
+        (Internal("a bug"), SUCCEEDED),
+        (InvalidArgument("wrong", never_ran=True), SUCCEEDED),
+        (NotFound("no such thing"), SUCCEEDED),
         (CallCancelled("the caller gave up"), UNKNOWN),
     ],
 )
@@ -70,7 +70,7 @@ def test_only_errors_that_concern_the_node_count_as_failures(error: StatusError 
 def test_a_node_is_ejected_after_consecutive_failures() -> None:
     breakers = Breakers(POLICY)
     fail(breakers, A, 0, times=2)
-    breakers.end(A, WELL, 0)
+    breakers.end(A, SUCCEEDED, 0)
     fail(breakers, A, 0, times=2)
     assert breakers.candidates(NODES, 0) is NODES
     fail(breakers, A, 0, times=1)
@@ -82,9 +82,9 @@ def test_a_node_is_ejected_after_consecutive_failures() -> None:
 def test_a_node_is_ejected_when_too_many_of_its_calls_fail() -> None:
     breakers = Breakers(CircuitBreaker(failures=100, failure_ratio=0.5, min_calls=10, window=10))
     for number in range(9):
-        breakers.end(A, FAILED if number % 2 == 0 else WELL, number)
+        breakers.end(A, FAILED if number % 2 == 0 else SUCCEEDED, number)
     assert not breakers.ejected
-    breakers.end(A, WELL, 9)
+    breakers.end(A, SUCCEEDED, 9)
     assert not breakers.ejected, "a call that succeeds ejects nobody"
     breakers.end(A, FAILED, 9)
     assert breakers.ejected == ("a",)
@@ -92,7 +92,7 @@ def test_a_node_is_ejected_when_too_many_of_its_calls_fail() -> None:
 
 def test_failures_before_the_window_do_not_count() -> None:
     breakers = Breakers(CircuitBreaker(failures=100, failure_ratio=0.5, min_calls=10, window=10))
-    for at, verdict, times in ((0, FAILED, 9), (16, WELL, 1), (21, FAILED, 7), (26, FAILED, 1), (31, FAILED, 1)):
+    for at, verdict, times in ((0, FAILED, 9), (16, SUCCEEDED, 1), (21, FAILED, 7), (26, FAILED, 1), (31, FAILED, 1)):
         for _ in range(times):
             breakers.end(A, verdict, at)
         assert not breakers.ejected
@@ -111,7 +111,7 @@ def test_a_successful_probe_restores_an_ejected_node() -> None:
     assert A not in breakers.candidates(NODES, 5)
     breakers.end(A, UNKNOWN, 5)
     assert breakers.ejected == ("a",)
-    breakers.end(A, WELL, 5.1)
+    breakers.end(A, SUCCEEDED, 5.1)
     assert breakers.candidates(NODES, 5.1) is NODES
     assert not breakers.ejected
 
@@ -138,7 +138,7 @@ def test_a_node_whose_probes_never_end_is_probed_again() -> None:
 def test_calls_from_before_the_ejection_change_nothing() -> None:
     breakers = Breakers(POLICY)
     fail(breakers, A, 0)
-    for verdict in (WELL, FAILED, FAILED, FAILED, FAILED):
+    for verdict in (SUCCEEDED, FAILED, FAILED, FAILED, FAILED):
         breakers.begin(A, 1)
         breakers.end(A, verdict, 1)
     assert (breakers.ejected, breakers.ejections) == (("a",), 1)
@@ -173,7 +173,7 @@ def test_a_long_success_resets_the_ejection_time() -> None:
     breakers = Breakers(POLICY)
     fail(breakers, A, 0)
     breakers.begin(A, 5)
-    breakers.end(A, WELL, 5)
+    breakers.end(A, SUCCEEDED, 5)
     fail(breakers, A, 100)
     assert A in breakers.candidates(NODES, 105)
 

@@ -56,7 +56,7 @@ def hear(world: UserWorld, *events: Event) -> list[int]:
 
 def ordered(*, max_senders: int = 9, max_held: int = 8) -> EventOrder:
     return EventOrder(
-        gap_timeout=3.0, max_senders=max_senders, max_held=max_held, known={}, patience=lambda: 1.0, interval=0.5
+        gap_timeout=3.0, max_senders=max_senders, max_held=max_held, known={}, gossip_delay=lambda: 1.0, interval=0.5
     )
 
 

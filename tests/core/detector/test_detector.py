@@ -279,16 +279,16 @@ def verdict_after(bench: Bench, name: str, within: float) -> float | None:
 def test_a_verdict_leaves_the_suspect_time_to_refute() -> None:
     bench = Bench(names(20))
     bench.miss("n00", "n01", "n02")
-    patience = bench.case("n00").patience
-    assert patience == pytest.approx(5.0 + 0.2 * (math.log(21) + 4.61) / (1.5 * math.sqrt(0.95)), abs=0.05)
-    assert verdict_after(bench, "n00", 60) == pytest.approx(patience, rel=0.05)
+    min_timeout = bench.case("n00").min_timeout
+    assert min_timeout == pytest.approx(5.0 + 0.2 * (math.log(21) + 4.61) / (1.5 * math.sqrt(0.95)), abs=0.05)
+    assert verdict_after(bench, "n00", 60) == pytest.approx(min_timeout, rel=0.05)
 
 
 def test_a_verdict_takes_four_times_as_long_without_enough_accusers() -> None:
     bench = Bench(names(20))
     bench.miss("n00")
-    patience = bench.case("n00").patience
-    assert verdict_after(bench, "n00", 60) == pytest.approx(4 * patience, abs=0.1)
+    min_timeout = bench.case("n00").min_timeout
+    assert verdict_after(bench, "n00", 60) == pytest.approx(4 * min_timeout, abs=0.1)
 
 
 def test_late_evidence_convicts_when_it_arrives() -> None:
@@ -377,8 +377,8 @@ def test_a_short_stall_pauses_the_clocks_of_suspicions() -> None:
     bench.miss("n00", "n01", "n02")
     bench.run(5)
     bench.now += 3.0
-    patience = bench.case("n00").patience
-    assert verdict_after(bench, "n00", 20) == pytest.approx(patience - 5.0, abs=1.1)
+    min_timeout = bench.case("n00").min_timeout
+    assert verdict_after(bench, "n00", 20) == pytest.approx(min_timeout - 5.0, abs=1.1)
 
 
 def test_a_long_stall_restarts_the_clocks_of_suspicions() -> None:
@@ -386,8 +386,8 @@ def test_a_long_stall_restarts_the_clocks_of_suspicions() -> None:
     bench.miss("n00", "n01", "n02")
     bench.run(5)
     bench.now += 30.0
-    patience = bench.case("n00").patience
-    assert verdict_after(bench, "n00", 20) == pytest.approx(patience, rel=0.05)
+    min_timeout = bench.case("n00").min_timeout
+    assert verdict_after(bench, "n00", 20) == pytest.approx(min_timeout, rel=0.05)
 
 
 def test_a_stall_is_also_detected_when_an_event_precedes_the_timer() -> None:

@@ -228,7 +228,7 @@ def test_one_refused_accuser_is_not_enough_if_others_can_be_asked() -> None:
     bench = Bench(["a", "b"])
     bench.suspect("a")
     bench.accuse("a", "me", refused=True)
-    assert bench.case("a").patience > 5
+    assert bench.case("a").min_timeout > 5
 
 
 def test_one_refusal_and_silence_suffice_in_a_cluster_of_two() -> None:
@@ -591,9 +591,9 @@ def test_refusals_are_ignored_for_a_member_that_recovered_after_them() -> None:
     bench.miss("n00", "n01", "n02", "n03")
     for accuser in ("n01", "n02", "n03"):
         bench.accuse("n00", accuser, refused=True)
-    assert bench.case("n00").patience < 3.0
+    assert bench.case("n00").min_timeout < 3.0
     bench.hear(NodeRecovered(node=info("n00", incarnation=1), at=bench.now))
     bench.miss("n00", "n01", "n02", "n03", incarnation=1)
     for accuser in ("n01", "n02", "n03"):
         bench.accuse("n00", accuser, incarnation=1, refused=True)
-    assert bench.case("n00").patience > 5.0
+    assert bench.case("n00").min_timeout > 5.0

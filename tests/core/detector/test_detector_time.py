@@ -28,14 +28,14 @@ def test_a_node_with_long_published_stalls_gets_more_time() -> None:
     for name in ("n00", "n01"):
         node = info(name, state=NodeState.SUSPECT, stall=8.0 if name == "n00" else 0.0)
         bench.hear(NodeSuspected(node=node, phi=3.0, accusers=("n05",), at=0.0))
-    assert bench.case("n00").patience == pytest.approx(bench.case("n01").patience + 16.0)
+    assert bench.case("n00").min_timeout == pytest.approx(bench.case("n01").min_timeout + 16.0)
 
 
 def test_nobody_gets_more_than_a_minute() -> None:
     bench = Bench(names(20))
     node = info("n00", state=NodeState.SUSPECT, stall=64.0)
     bench.hear(NodeSuspected(node=node, phi=3.0, accusers=("n05",), at=0.0))
-    assert 60.0 < bench.case("n00").patience < 63.0
+    assert 60.0 < bench.case("n00").min_timeout < 63.0
 
 
 @pytest.mark.parametrize(("stalls", "times"), [(0, 1.0), (1, 1.0), (3, 1.8), (50, 4.0)])
@@ -274,7 +274,7 @@ def test_the_patience_follows_the_measured_dissemination_time() -> None:
         fast.hear(NewsAgeMeasured(age=0.5, at=0.0))
     for bench in (slow, fast):
         bench.suspect("n00", "n01")
-    assert slow.case("n00").patience > fast.case("n00").patience + 1.0
+    assert slow.case("n00").min_timeout > fast.case("n00").min_timeout + 1.0
 
 
 def test_membership_learns_within_seconds_that_loss_has_begun() -> None:

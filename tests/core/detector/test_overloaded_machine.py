@@ -78,13 +78,13 @@ def test_a_suspicion_by_other_nodes_needs_no_fast_ticks() -> None:
 def test_slow_news_in_a_mass_join_does_not_delay_later_verdicts(arrivals: int, *, is_slower: bool) -> None:
     bench = Bench(names(20))
     bench.suspect("n00", "n05")
-    before = bench.case("n00").patience
+    before = bench.case("n00").min_timeout
     for _ in range(arrivals):
         bench.hear(NodeJoined(node=info("n19"), at=0.0))
     for _ in range(30):
         bench.hear(NewsAgeMeasured(8.0, at=0.0))
     bench.suspect("n01", "n05")
-    assert (bench.case("n01").patience > before + 0.1) is is_slower
+    assert (bench.case("n01").min_timeout > before + 0.1) is is_slower
 
 
 def test_earlier_stalls_do_not_delay_the_verdict_on_a_closed_port() -> None:

@@ -206,33 +206,33 @@ def test_small_clusters_need_less_evidence(n: int, need: float) -> None:
 
 
 def test_a_verdict_takes_evidence_and_time() -> None:
-    assert joint_phi(8, evidence=8, need=8, elapsed=6.5, patience=6.5) == pytest.approx(8)
-    assert joint_phi(8, evidence=80, need=8, elapsed=0, patience=6.5) < 0.5
-    assert joint_phi(8, evidence=0, need=8, elapsed=1000, patience=6.5) < 0.5
-    assert joint_phi(8, evidence=4, need=8, elapsed=1000, patience=6.5) < 5
+    assert joint_phi(8, evidence=8, need=8, elapsed=6.5, min_timeout=6.5) == pytest.approx(8)
+    assert joint_phi(8, evidence=80, need=8, elapsed=0, min_timeout=6.5) < 0.5
+    assert joint_phi(8, evidence=0, need=8, elapsed=1000, min_timeout=6.5) < 0.5
+    assert joint_phi(8, evidence=4, need=8, elapsed=1000, min_timeout=6.5) < 5
 
 
 @given(st.floats(1, 34), st.floats(0, 1e6), st.floats(2, 34), st.floats(0, 1e6), st.floats(0.1, 130))
 @settings(max_examples=200, deadline=None)
 def test_phi_stays_finite_for_any_evidence_and_time(
-    phi: float, evidence: float, need: float, elapsed: float, patience: float
+    phi: float, evidence: float, need: float, elapsed: float, min_timeout: float
 ) -> None:
-    least = min(phi * evidence / need, phi * elapsed / patience)
-    assert least <= joint_phi(phi, evidence, need, elapsed, patience) <= least + math.log10(2) + 1e-9
+    least = min(phi * evidence / need, phi * elapsed / min_timeout)
+    assert least <= joint_phi(phi, evidence, need, elapsed, min_timeout) <= least + math.log10(2) + 1e-9
 
 
 @given(st.floats(2, 12), st.floats(0, 40), st.floats(1, 12), st.floats(0.5, 60))
 @settings(max_examples=300, deadline=None)
 def test_a_verdict_is_due_at_the_threshold_or_after_four_times_the_patience(
-    phi: float, evidence: float, need: float, patience: float
+    phi: float, evidence: float, need: float, min_timeout: float
 ) -> None:
-    elapsed = conviction_time(phi, evidence, need, patience)
-    if elapsed < 4 * patience:
-        assert joint_phi(phi, evidence, need, elapsed, patience) == pytest.approx(phi, abs=1e-3)
-        assert joint_phi(phi, evidence, need, 0.99 * elapsed, patience) < phi
+    elapsed = conviction_time(phi, evidence, need, min_timeout)
+    if elapsed < 4 * min_timeout:
+        assert joint_phi(phi, evidence, need, elapsed, min_timeout) == pytest.approx(phi, abs=1e-3)
+        assert joint_phi(phi, evidence, need, 0.99 * elapsed, min_timeout) < phi
     else:
-        assert elapsed == 4 * patience
-        assert joint_phi(phi, evidence, need, 0.99 * elapsed, patience) < phi
+        assert elapsed == 4 * min_timeout
+        assert joint_phi(phi, evidence, need, 0.99 * elapsed, min_timeout) < phi
 
 
 def test_evidence_alone_does_not_convict_much_before_the_patience_ends() -> None:

@@ -108,7 +108,7 @@ def test_coordinates_stay_with_their_member() -> None:
     ring, rng = Peers(), random.Random(1)
     for i, name in enumerate(names(30)):
         ring.put(info(name), rng)
-        ring.place(name, (i / 8, 0.0, 0.25, 0.5))
+        ring.set_coordinates(name, (i / 8, 0.0, 0.25, 0.5))
         turn(ring, rng)
     for name in names(30)[::3]:
         ring.remove(name)

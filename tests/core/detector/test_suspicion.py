@@ -23,7 +23,7 @@ def accused(n: int, *accusers: str, refused: int = 0, phi: float = 3.0) -> OpenS
 
 
 def test_the_patience_is_the_pause_plus_the_time_for_a_refutation() -> None:
-    assert case().patience == 6.5
+    assert case().min_timeout == 6.5
     assert accused(20, "a", "b", "c").verdict_at == pytest.approx(6.5, rel=0.05)
     assert accused(20, "a").verdict_at == 4 * 6.5
 
@@ -53,17 +53,17 @@ def test_a_refusal_counts_at_least_three() -> None:
 )
 def test_sufficient_refusals_need_no_pause(n: int, refusers: int, is_fast: bool) -> None:
     found = accused(n, *"abcdefgh"[:refusers], refused=refusers)
-    assert found.patience == (1.5 if is_fast else 6.5)
+    assert found.min_timeout == (1.5 if is_fast else 6.5)
 
 
 def test_refusals_do_not_combine_with_silence_to_skip_the_pause() -> None:
-    assert accused(10, "a", "b", "c", "d", refused=2).patience == 6.5
+    assert accused(10, "a", "b", "c", "d", refused=2).min_timeout == 6.5
 
 
 def test_two_refusals_by_one_node_count_once() -> None:
     found = accused(3, "a", refused=1)
     found.accuse("a", 9.0, refused=True)
-    assert found.patience == 6.5
+    assert found.min_timeout == 6.5
 
 
 def test_the_table_returns_the_next_suspicion_that_is_due() -> None:

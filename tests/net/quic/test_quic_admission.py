@@ -12,7 +12,7 @@ from _quic_pair import CLIENT, SERVER, EarlyRecorder, Pair, Recorder, aioquic_se
 from aioquic.quic.connection import QuicConnectionState
 
 from rpcnet._net.addresses import Address
-from rpcnet._net.quic.admission import Admission, Place, Verdict
+from rpcnet._net.quic.admission import Admission, Slot, Verdict
 from rpcnet._net.quic.endpoint import CLOSE_TOO_MANY, CloseKind
 from rpcnet._net.quic.python_engine.engine import Engine
 from rpcnet._net.quic.python_engine.first_packets import RetryTokens
@@ -452,29 +452,29 @@ def test_the_counters_are_consistent_and_the_limits_hold_for_any_sequence() -> N
         strict = admission(
             max_connections=20, max_unauthenticated=8, max_connections_per_address=5, max_handshakes_per_second=1000
         )
-        alive: list[Place] = []
+        alive: list[Slot] = []
         for step in range(400):
             source, is_proved = spoofed(rng.randrange(6)), rng.random() < 0.5
             act = rng.random()
             if act < 0.5 and strict.judge(source, step / 10, is_proved=is_proved) is Verdict.ADMIT:
                 alive.append(strict.begin(source, step / 10, is_proved=is_proved))
             elif act < 0.75 and alive:
-                place = rng.choice(alive)
-                if not place.is_verified and not strict.verify(place):
-                    alive.remove(place)
-                    strict.end(place)
+                slot = rng.choice(alive)
+                if not slot.is_verified and not strict.verify(slot):
+                    alive.remove(slot)
+                    strict.end(slot)
             elif alive:
                 strict.end(alive.pop(rng.randrange(len(alive))))
-            handshaking = [place for place in alive if not place.is_verified]
+            handshaking = [slot for slot in alive if not slot.is_verified]
             assert strict.accepted == len(alive)
-            assert strict._verified == sum(place.is_verified for place in alive) <= 20
+            assert strict._verified == sum(slot.is_verified for slot in alive) <= 20
             assert strict.handshaking == len(handshaking) <= 8
-            assert strict._unproved == sum(not place.is_proved for place in handshaking) <= 2
+            assert strict._unproved == sum(not slot.is_proved for slot in handshaking) <= 2
             for origin in strict._origins.values():
-                mine = [place for place in alive if place.origin is origin]
-                assert origin.places == len(mine)
-                assert origin.verified == sum(place.is_verified for place in mine) <= 5
-                assert origin.handshakes == sum(place.is_proved and not place.is_verified for place in mine) <= 2
+                mine = [slot for slot in alive if slot.origin is origin]
+                assert origin.slots == len(mine)
+                assert origin.verified == sum(slot.is_verified for slot in mine) <= 5
+                assert origin.handshakes == sum(slot.is_proved and not slot.is_verified for slot in mine) <= 2
         while alive:
             strict.end(alive.pop())
         assert strict.accepted == strict.handshaking == strict._unproved == 0

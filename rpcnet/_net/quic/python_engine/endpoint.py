@@ -88,14 +88,14 @@ class AioquicEndpoint(QuicEndpoint):
         link = self._routes.get(data[6 : 6 + data[5]] if is_long else data[1 : 1 + CID_BYTES])
         if link is None or link.proof is not None or link.closed is not None:
             return False
-        return link.place is None or self._admission.has_room(link.place, data)
+        return link.slot is None or self._admission.has_room(link.slot, data)
 
     def _feed(self, link: QuicLink, data: bytes, source: Address, now: float) -> None:
         if link.closed is not None:
             self._count.datagrams += 1
-            self._repeat_goodbye(link)
+            self._repeat_close(link)
             return
-        if link.proof is None and link.place is not None and not self._admission.take(link.place, data):
+        if link.proof is None and link.slot is not None and not self._admission.take(link.slot, data):
             self._count.refused += 1
             return
         self._count.datagrams += 1
@@ -139,7 +139,7 @@ class AioquicEndpoint(QuicEndpoint):
                 self._port.send([(answer, source)])
         else:
             self._count.refused += 1
-            self._refuse_connection(data, source, now, is_patient=verdict is Verdict.DELAY)
+            self._refuse_connection(data, source, now, is_delayed=verdict is Verdict.DELAY)
 
     def _begin(self, cid: bytes, data: bytes, source: Address, now: float, original: bytes | None) -> None:
         max_bytes = self._port.max_datagram_bytes(source[0])
@@ -173,7 +173,7 @@ class AioquicEndpoint(QuicEndpoint):
 
     def _settle(self, link: QuicLink, now: float) -> None:
         engine = cast(Engine, link.engine)
-        self._hand_on_events(link, engine)
+        self._deliver_events(link, engine)
         if engine.ended is not None:
             self._finish(link, engine.ended)
             return
@@ -189,7 +189,7 @@ class AioquicEndpoint(QuicEndpoint):
             # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires.
             self._arm(link, now)
 
-    def _hand_on_events(self, link: QuicLink, engine: Engine) -> None:
+    def _deliver_events(self, link: QuicLink, engine: Engine) -> None:
         next_event = engine.next_event
         while (event := next_event()) is not None:
             if isinstance(event, StreamDataReceived) and link.handler is not None and link.carries_data:
@@ -202,11 +202,11 @@ class AioquicEndpoint(QuicEndpoint):
             elif isinstance(event, ConnectionIdRetired):
                 self._unroute(link, event.connection_id)
             elif link.handler is not None and link.carries_data:
-                self._hand_on(link, link.handler, event)
+                self._deliver_event(link, link.handler, event)
             elif link.handler is None and engine.takes_early and link.closing is None:
                 self._begin_early(link, event)
 
-    def _hand_on(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
+    def _deliver_event(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
         if isinstance(event, StreamDataReceived):
             handler.link_data(link, event.stream_id, event.data, event.end_stream)
         elif isinstance(event, StreamReset):

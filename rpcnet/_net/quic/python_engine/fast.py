@@ -50,7 +50,7 @@ _LENGTH_BYTES = 0x4000
 _UNACKNOWLEDGED_PACKETS = 32
 """Packets after which a side that only acknowledges requests an acknowledgement."""
 
-_LONGEST_PATIENCE = 2.0
+_MAX_PROBE_TIMEOUT = 2.0
 """The longest interval in seconds between retransmissions to a silent peer, unless the round trip takes longer.
 
 RFC 9002, 6.2.1, doubles the interval up to the idle timeout: after an outage of half a minute, or on a path with much
@@ -69,7 +69,7 @@ class FastConnection(ReceivingConnection):
     _has_new_ids = True
     _keys_since = 0
     """The first packet with the current keys."""
-    _look_at_keys_from = 0
+    _check_keys_from = 0
     """The packet number from which the keys may need attention."""
     _former_keys_until: float | None = None
     """When the previous keys are dropped; None until the peer has acknowledged a packet with the current ones."""
@@ -134,7 +134,7 @@ class FastConnection(ReceivingConnection):
         """Return the datagrams to send; a delayed acknowledgement goes out early if there is data."""
         established = self._established
         space = self._application_space if established is None else established.space
-        wants_new_keys = self._packet_number >= self._look_at_keys_from and self._look_after_keys(now)
+        wants_new_keys = self._packet_number >= self._check_keys_from and self._maintain_keys(now)
         if space is not None and space.ack_at is not None and space.ack_at > now and self._table.has_data:
             space.ack_at = now
         if (
@@ -165,9 +165,9 @@ class FastConnection(ReceivingConnection):
 
     def _on_keys(self) -> None:
         self._keys_since, self._former_keys_until = self._packet_number, None
-        self._look_at_keys_from = 0
+        self._check_keys_from = 0
 
-    def _look_after_keys(self, now: float) -> bool:
+    def _maintain_keys(self, now: float) -> bool:
         """Drop the previous keys when no packet can need them; return whether to change keys now."""
         keys, space = self._keys, self._spaces[tls.Epoch.ONE_RTT]
         if keys._update_key_requested or not self._handshake_confirmed:
@@ -181,8 +181,8 @@ class FastConnection(ReceivingConnection):
             if now < self._former_keys_until:
                 return False
             keys.former = None
-        self._look_at_keys_from = self._keys_since + self.packets_per_key
-        if self._packet_number >= self._look_at_keys_from:
+        self._check_keys_from = self._keys_since + self.packets_per_key
+        if self._packet_number >= self._check_keys_from:
             keys.update_key()
         return keys._update_key_requested
 
@@ -197,8 +197,8 @@ class FastConnection(ReceivingConnection):
             return super().get_timer()
         space, loss = established.space, self._loss
         if space.loss_time is None and space.ack_eliciting_in_flight:
-            patience = loss.get_probe_timeout()
-            timeout = min(patience * (1 << loss._pto_count), max(_LONGEST_PATIENCE, 2 * patience))
+            probe_timeout = loss.get_probe_timeout()
+            timeout = min(probe_timeout * (1 << loss._pto_count), max(_MAX_PROBE_TIMEOUT, 2 * probe_timeout))
             self._loss_at = loss._time_of_last_sent_ack_eliciting_packet + timeout
         else:
             self._loss_at = space.loss_time
@@ -306,8 +306,8 @@ class FastConnection(ReceivingConnection):
         highest = sender.highest_offset
         credit = highest + self._remote_max_data - self._remote_max_data_used
         offset = sender.next_offset
-        place = write_varint(offset) if offset else b""
-        header = 3 + len(stream.prefix) + len(place)
+        encoded_offset = write_varint(offset) if offset else b""
+        header = 3 + len(stream.prefix) + len(encoded_offset)
         taken = sender.take(room - header, min(credit, stream.max_stream_data_remote))
         if taken is None:
             return 0
@@ -315,7 +315,7 @@ class FastConnection(ReceivingConnection):
         size = len(data)
         self._remote_max_data_used += sender.highest_offset - highest
         kind = _KINDS[(_OFFSET if start else 0) | ends]
-        parts += (kind, stream.prefix, place, (size | _LENGTH_BYTES).to_bytes(2, "big"), data)
+        parts += (kind, stream.prefix, encoded_offset, (size | _LENGTH_BYTES).to_bytes(2, "big"), data)
         handlers.append((sender.on_data_delivery, (start, start + size, ends)))
         return header + size
 

@@ -141,15 +141,15 @@ class ReceivingConnection(QuicConnection):
         loss, received = self._loss, space.ack_queue
         assert isinstance(loss, Recovery)  # noqa: S101 - for the type checker
         assert isinstance(received, PacketRanges)  # noqa: S101 - as above
-        patience = self._configuration.idle_timeout
+        idle_timeout = self._configuration.idle_timeout
         if self._remote_max_idle_timeout is not None:
-            patience = min(patience, self._remote_max_idle_timeout)
+            idle_timeout = min(idle_timeout, self._remote_max_idle_timeout)
         tickets = self._crypto_streams[_ONE_RTT].sender
-        return Established(space, PacketKeys(pair), tickets, loss, received, patience)
+        return Established(space, PacketKeys(pair), tickets, loss, received, idle_timeout)
 
     def _discard_finished(self) -> None:
         """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
-        for stream_id in self._table.put_away():
+        for stream_id in self._table.remove_finished():
             if (stream_id & 1) == self._is_client:
                 self._stream_limit(stream_id).value += 1
 

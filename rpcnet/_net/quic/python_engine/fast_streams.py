@@ -111,7 +111,7 @@ class StreamTable(dict[int, QuicStream]):
         if stream.owes_limit:
             self.limits[stream.stream_id or 0] = stream
 
-    def put_away(self) -> list[int]:
+    def remove_finished(self) -> list[int]:
         """Remove the streams that have ended, and return their numbers."""
         gone = [stream.stream_id or 0 for stream in self.finished if self.pop(stream.stream_id or 0, None) is not None]
         self.finished.clear()

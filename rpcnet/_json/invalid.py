@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 
-class Misfit(Exception):
-    """A value does not fit a type; ``path`` leads to it."""
+class InvalidInput(Exception):
+    """A value does not match a type; ``path`` leads to it."""
 
     def __init__(self, problem: str, path: str = "") -> None:
         super().__init__(problem, path)
         self.problem = problem
         self.path = path
 
-    def inside(self, step: str) -> Misfit:
+    def inside(self, step: str) -> InvalidInput:
         """Return the same problem with a path that starts one level further out."""
-        return Misfit(self.problem, step + self.path)
+        return InvalidInput(self.problem, step + self.path)
 
     def __str__(self) -> str:
         return f"{self.path.lstrip('.')}: {self.problem}" if self.path else self.problem
