@@ -1,0 +1,148 @@
+"""Throughput and p99 of ``examples/embeddings``, next to the same model under FastAPI and LitServe.
+
+Run it with ``python benchmarks/embeddings.py``, after ``pip install '.[embeddings]' litserve``. Each server has two
+worker processes with one thread for the model. Callers send sentences of 8 to 24 words, one after the other, and check
+every vector. The servers take turns, and the table has medians over the rounds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import secrets
+import socket
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import numpy as np
+
+import rpcnet.ext.asyncio
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT))
+
+from examples.embeddings.embedder import Embedder  # noqa: E402
+from examples.embeddings.model import Model  # noqa: E402
+
+ROUNDS, SECONDS, CALLERS = 3, 3.0, (1, 32)
+WORDS = re.findall(r"[a-z]+", (ROOT / "LICENSE-MIT").read_text(encoding="utf-8"))
+Embed = Callable[[str], Awaitable[Any]]
+Connect = Callable[[], AbstractAsyncContextManager[Embed]]
+
+
+@contextmanager
+def running(*arguments: str) -> Iterator[None]:
+    with subprocess.Popen([sys.executable, *arguments], cwd=ROOT, stdout=subprocess.DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+def free_port(kind: int = socket.SOCK_STREAM) -> int:
+    with socket.socket(type=kind) as sock:
+        sock.bind(("127.0.0.1", 0))
+        return int(sock.getsockname()[1])
+
+
+@asynccontextmanager
+async def over_http(port: int) -> AsyncIterator[Embed]:
+    """Open one connection. A client such as httpx would take a large share of the two cores."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+
+    async def embed(text: str) -> Any:
+        body = json.dumps({"text": text}).encode()
+        head = b"POST /Embedder/embed HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+        writer.write(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body))
+        answer = await reader.readuntil(b"\r\n\r\n")
+        if not answer.startswith(b"HTTP/1.1 200"):
+            raise ConnectionError(answer)
+        return json.loads(await reader.readexactly(int(re.findall(rb"content-length: (\d+)", answer)[0])))
+
+    try:
+        yield embed
+    finally:
+        writer.close()
+
+
+async def wait_ready(connect: Connect) -> None:
+    async with asyncio.timeout(120):
+        while True:
+            try:
+                async with connect() as embed:
+                    await embed("tea")
+            except (OSError, rpcnet.RpcNetError):
+                await asyncio.sleep(0.5)
+            else:
+                return
+
+
+async def measure(connect: Connect, callers: int, vectors: dict[str, Any]) -> tuple[float, float]:
+    """Return the texts per second, and the p99 in milliseconds."""
+    begun, durations = time.perf_counter(), list[float]()
+
+    async def call_repeatedly(rng: Random) -> None:
+        async with connect() as embed:
+            while (start := time.perf_counter()) < begun + SECONDS:
+                text = rng.choice(texts)
+                vector = await embed(text)
+                durations.append(time.perf_counter() - start)
+                assert np.dot(vector, vectors[text]) > 0.9999
+
+    texts = list(vectors)
+    await asyncio.gather(*(call_repeatedly(Random(seed)) for seed in range(callers)))
+    return len(durations) / (time.perf_counter() - begun), 1000 * statistics.quantiles(durations, n=100)[-1]
+
+
+async def compare(seed: str, ports: dict[str, int]) -> None:
+    rng = Random(0)
+    texts = [" ".join(rng.choices(WORDS, k=rng.randint(8, 24))) for _ in range(100)]
+    vectors = dict(zip(texts, Model()(texts), strict=True))
+    ways: dict[str, Connect] = {name: partial(over_http, port) for name, port in ports.items()}
+    for connect in ways.values():
+        await wait_ready(connect)
+    async with rpcnet.ext.asyncio.connect_cluster([seed]) as cluster:
+        ways = {"rpcnet, from asyncio": partial(nullcontext, cluster.stub(Embedder).embed), **ways}
+        cells: dict[str, list[str]] = {name: [] for name in ways}
+        for callers in CALLERS:
+            rounds = [{name: await measure(way, callers, vectors) for name, way in ways.items()} for _ in range(ROUNDS)]
+            for name, row in cells.items():
+                row += [f"{statistics.median(each[name][index] for each in rounds):,.0f}" for index in (0, 1)]
+    print("| server |", *(f"texts/s, {callers} in flight | p99 ms |" for callers in CALLERS))
+    print("| --- " * (1 + 2 * len(CALLERS)) + "|")
+    for name, row in cells.items():
+        print("|", " | ".join([name, *row]), "|")
+
+
+def main() -> None:
+    os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
+    seed, gateway, fastapi, litserve = (
+        f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}",
+        free_port(),
+        free_port(),
+        free_port(),
+    )
+    commands = [
+        ("-m", "rpcnet", "run", "examples.embeddings.embedder:Embedder", "--workers", "2", "--bind", seed),
+        ("-m", "rpcnet", "gateway", "--expose", "Embedder", "--seed", seed, "--bind", f"127.0.0.1:{gateway}"),
+        ("benchmarks/embedding_peers.py", "fastapi", str(fastapi)),
+        ("benchmarks/embedding_peers.py", "litserve", str(litserve)),
+    ]
+    with ExitStack() as stack:
+        for command in commands:
+            stack.enter_context(running(*command))
+        asyncio.run(compare(seed, {"`rpcnet gateway`": gateway, "FastAPI": fastapi, "LitServe": litserve}))
+
+
+if __name__ == "__main__":
+    main()
