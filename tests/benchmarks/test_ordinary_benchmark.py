@@ -8,7 +8,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "benchmarks"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import ordinary
 from ordinary_calls import DATACLASSES, KEY, ROWS, WORKLOADS, read_order, value_of
