@@ -124,7 +124,9 @@ def _check_name(argument: str, name: object) -> None:
 
 def _usable_processors() -> int:
     """Return the number of processors that this process may use, within the limit of its container."""
-    count = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    count = os.cpu_count() or 1
+    if sys.platform == "linux":  # pragma: no branch: the tests measure Linux
+        count = len(os.sched_getaffinity(0))
     with contextlib.suppress(OSError, ValueError):  # there is no such file, or the quota is "max"
         quota, period = _CPU_QUOTA.read_text(encoding="ascii").split()
         count = min(count, math.ceil(int(quota) / int(period)))

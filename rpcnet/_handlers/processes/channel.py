@@ -28,6 +28,7 @@ from rpcnet._net.rpc.call_stream import CallStream, StreamHost
 
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
 _JOIN_BYTES = 64 << 10
+_DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
 _MAX_FRAME_BYTES = (1 << 32) - 1
 """The node has checked the size of requests, and checks that of results when it passes them on."""
 _NO_NETWORK = SimpleNamespace(buffered_at_most=0, engine=SimpleNamespace(smoothed_rtt=0.0))
@@ -173,7 +174,7 @@ class Channel:
             ProtocolError: the other side has written something else.
         """
         try:
-            data = self._socket.recv(_READ_BYTES, 0 if waits else socket.MSG_DONTWAIT)
+            data = self._socket.recv(_READ_BYTES, 0 if waits else _DONT_WAIT)
         except BlockingIOError:
             return None
         except OSError:

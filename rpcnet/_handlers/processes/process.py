@@ -21,7 +21,7 @@ import socket
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -163,12 +163,9 @@ class WorkerProcess:
             self._channel, self._tickets = channels[0], TicketIssuer()
             stack.callback(self._tickets.close)
             descriptors.append(self._tickets.pipe)
-            self._process = await trio.lowlevel.open_process(
-                [sys.executable, "-P", "-m", _MAIN, self.app, *map(str, descriptors)],
-                stdin=subprocess.DEVNULL,
-                env=_environment(self.index),
-                pass_fds=descriptors,
-                start_new_session=True,
+            command = [sys.executable, "-P", "-m", _MAIN, self.app, *map(str, descriptors)]
+            self._process = await spawn(
+                command, stdin=subprocess.DEVNULL, env=_environment(self.index), pass_fds=descriptors
             )
         return self._process, channels[1]
 
@@ -296,6 +293,12 @@ class WorkerProcess:
             self._waiting_inside, self.batches = argument[0], read_batches(argument[1])
         else:
             self._on_message(self, message, argument)
+
+
+async def spawn(command: Sequence[str], **options: Any) -> trio.Process:
+    """Start a process in a session of its own, which signals to the node's process group do not reach."""
+    options["start_new_session"] = True
+    return await trio.lowlevel.open_process(command, **options)
 
 
 def _environment(index: int) -> dict[str, str]:

@@ -39,7 +39,7 @@ from .channel import Message
 from .counters import Batches, total, without_waiting
 from .described import Described, changes
 from .logs import log_levels
-from .process import State, WorkerProcess
+from .process import State, WorkerProcess, spawn
 
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
@@ -452,9 +452,7 @@ async def _reaper() -> AsyncGenerator[Callable[[int], None], None]:
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, writing)
         try:
-            process = await trio.lowlevel.open_process(
-                command, stdin=reading, stdout=subprocess.DEVNULL, start_new_session=True
-            )
+            process = await spawn(command, stdin=reading, stdout=subprocess.DEVNULL)
         finally:
             os.close(reading)
         try:

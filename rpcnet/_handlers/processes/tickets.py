@@ -11,8 +11,12 @@ from __future__ import annotations
 import os
 import struct
 import sys
+from typing import Any
 
-if sys.platform != "win32":
+if sys.platform == "win32":  # it has no worker processes, but imports this file
+    fcntl: Any = None
+    termios: Any = None
+else:
     import fcntl
     import termios
 
@@ -34,8 +38,9 @@ class TicketIssuer:
     def __init__(self) -> None:
         self.pipe, self._writer = os.pipe()
         """The reading end, which the worker inherits."""
-        os.set_blocking(self.pipe, False)
-        os.set_blocking(self._writer, False)
+        if sys.platform != "win32":  # pragma: no branch: for mypy
+            os.set_blocking(self.pipe, False)
+            os.set_blocking(self._writer, False)
         self.issued = 0
         """The number of the last ticket."""
 
@@ -51,8 +56,6 @@ class TicketIssuer:
     @property
     def unclaimed(self) -> int:
         """The number of tickets that the worker has not read."""
-        if sys.platform == "win32":
-            raise NotImplementedError
         size: int = _COUNT.unpack(fcntl.ioctl(self.pipe, termios.FIONREAD, bytes(_COUNT.size)))[0]
         return size // _TICKET.size
 
