@@ -29,6 +29,7 @@ nav:
       - resilience.md
       - without-a-cluster.md
       - asyncio.md
+      - blocking.md
       - gateway.md
       - testing.md
   - Clusters:

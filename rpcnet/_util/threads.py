@@ -166,7 +166,9 @@ def _misplaced(thread: int) -> RuntimeError:
         "call it there with trio.from_thread.run(function, *args, trio_token=token), where token is what "
         "trio.lowlevel.current_trio_token() returns in that run"
     )
-    return RuntimeError(f"{where}: {how}; asyncio programs can use rpcnet.ext.asyncio in their own thread")
+    return RuntimeError(
+        f"{where}: {how}; blocking code can use rpcnet.ext.sync, and asyncio programs rpcnet.ext.asyncio"
+    )
 
 
 def _for_asyncio() -> str:
