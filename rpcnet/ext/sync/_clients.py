@@ -74,8 +74,9 @@ class OwnConnection:
                 if self._is_closed:
                     raise Unavailable("the client has been closed", never_ran=True)
                 if (thread := self._thread) is None or not thread.is_usable:
-                    thread = self._thread = ClientThread(self._opener, self._peer)
+                    thread = ClientThread(self._opener, self._peer)
                     thread.start()
+                    self._thread = thread
         return thread.opened(until)
 
     def close(self) -> None:

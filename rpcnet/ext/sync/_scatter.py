@@ -11,8 +11,8 @@ The rules of this file:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Generic, Literal, TypeVar, overload
@@ -29,7 +29,7 @@ from rpcnet.service import Shape
 
 from ._calls import UnaryCall, note_peer
 from ._clients import Method
-from ._jobs import Job, Mailbox, TaskJob
+from ._jobs import Job, Loop, Mailbox, TaskJob
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -145,8 +145,9 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
                 self._items = None
                 return
             slot = _Slot(item)
+            bound = self._method.bind()  # if connecting fails, it would fail for every item
             try:
-                slot.job = job = self._job_for(slot)
+                slot.job = job = self._job_for(slot, *bound)
             except RpcNetError as error:
                 if not self._returns_errors:
                     raise
@@ -156,8 +157,7 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
                 self._slots.append(slot)
                 job.loop.submit(job)
 
-    def _job_for(self, slot: _Slot) -> Job:
-        loop, remote, until = self._method.bind()
+    def _job_for(self, slot: _Slot, loop: Loop, remote: RemoteMethod, until: float) -> Job:
         if not remote.has_layers:
             body = detached(remote.target.codec.encode_arguments((*self._args, slot.item), self._kwargs))
             return UnaryCall(loop, remote, body, until, self._mailbox)
@@ -192,13 +192,22 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
                 job.cancel()
 
 
-@contextmanager
-def _open(results: ScatterResults[_T, _R]) -> Generator[ScatterResults[_T, _R], None, None]:
-    try:
-        results._start_calls()  # noqa: SLF001 - private only for users
-        yield results
-    finally:
-        results._close()  # noqa: SLF001 - as above
+@attrs.frozen
+class _Scatter(Generic[_T, _R]):
+    """The block in which results are read."""
+
+    _results: ScatterResults[_T, _R]
+
+    def __enter__(self) -> ScatterResults[_T, _R]:
+        try:
+            self._results._start_calls()  # noqa: SLF001 - private only for users
+        except BaseException:
+            self.__exit__()
+            raise
+        return self._results
+
+    def __exit__(self, *error: object) -> None:
+        self._results._close()  # noqa: SLF001 - as above
 
 
 @overload
@@ -257,6 +266,6 @@ def scatter(
         raise ConfigError(f"{name} is {shape}: this requires a method without streams")
     check_concurrency(concurrency)
     narrowed = remote.narrowed(Selector.parse(where))
-    return _open(
+    return _Scatter(
         ScatterResults(narrowed, fixed, iter(items), concurrency, ordered=ordered, return_errors=return_errors)
     )

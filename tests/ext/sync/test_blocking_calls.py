@@ -459,6 +459,13 @@ def test_scatter_can_return_errors(stub):
         assert [type(result) for result in results] == [int, rpcnet.NotFound, rpcnet.InvalidArgument, int]
 
 
+def test_scatter_does_not_try_to_connect_for_every_item(address):
+    with sync.connect(address, server="another") as connection:
+        block = sync.scatter(connection.stub(Shop).double, [1, 2], return_errors=True)
+        with pytest.raises(rpcnet.Unauthenticated), block:
+            pytest.fail("entered")
+
+
 def test_each_call_of_scatter_has_the_timeout(client):
     begun = time.perf_counter()
     with sync.scatter(client.stub(Shop, timeout=0.05).hang, [2, 2, 2], concurrency=1, return_errors=True) as results:

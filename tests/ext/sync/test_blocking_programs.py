@@ -1,0 +1,188 @@
+"""The blocking client in programs that fork, exit, use gevent or run in a notebook."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from _shop import PATIENCE, Shop, server
+
+HERE = Path(__file__).parent
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork and signals")]
+
+
+@pytest.fixture
+def shop():
+    return Shop()
+
+
+@pytest.fixture
+def address(shop):
+    with server(shop) as opened:
+        yield opened.address
+
+
+@contextmanager
+def python(*arguments, **environment):
+    """Start Python in a process group of its own, which is killed at the end."""
+    with subprocess.Popen(
+        [sys.executable, *arguments],
+        cwd=HERE,
+        env={**os.environ, **environment},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+class Relay:
+    """Forwards datagrams to a server, and records the port that each one came from."""
+
+    def __init__(self, stack, address):
+        self._stack, self._server = stack, ("127.0.0.1", int(address.rpartition(":")[2]))
+        self._front, self._control = self._socket(), self._socket()
+        self._backs, self._has_passed = {}, threading.Semaphore(0)
+        self.address = f"127.0.0.1:{self._front.getsockname()[1]}"
+        self._ports = []
+
+    def _socket(self):
+        opened = self._stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        opened.bind(("127.0.0.1", 0))
+        return opened
+
+    def take_ports(self):
+        """Return the source ports of all datagrams that were sent since the last call."""
+        while True:  # the marker queues behind them, and is lost if the buffer is full
+            self._control.sendto(b"mark", self._front.getsockname())
+            if self._has_passed.acquire(timeout=PATIENCE / 4):
+                ports, self._ports = self._ports, []
+                return set(ports)
+
+    def stop(self):
+        self._control.sendto(b"stop", self._control.getsockname())
+
+    def run(self):
+        while self._control not in (
+            ready := select.select([self._control, self._front, *self._backs.values()], [], [])[0]
+        ):
+            for readable in ready:
+                data, source = readable.recvfrom(65536)
+                if readable is not self._front:
+                    self._front.sendto(data, next(peer for peer, back in self._backs.items() if back is readable))
+                elif source == self._control.getsockname():
+                    self._has_passed.release()
+                else:
+                    self._ports.append(source[1])
+                    if source not in self._backs:
+                        self._backs[source] = self._socket()
+                    self._backs[source].sendto(data, self._server)
+
+
+@pytest.fixture
+def relay(address):
+    with ExitStack() as stack:
+        relay = Relay(stack, address)
+        thread = threading.Thread(target=relay.run)
+        thread.start()
+        yield relay
+        relay.stop()
+        thread.join()
+
+
+@pytest.mark.parametrize("engine", ["aioquic", "native"])
+def test_a_forked_child_sends_nothing_on_the_connection_of_its_parent(relay, engine):
+    if engine == "native":
+        pytest.importorskip("rpcnet._net.quic._native")
+    with python("_forking.py", relay.address, RPCNET_ENGINE=engine) as process:
+        assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1]), process.stderr.read()
+        [parents_port] = relay.take_ports()
+        process.stdin.write("go\n")
+        process.stdin.flush()
+        [said] = process.stderr.read().splitlines()  # ends when the child has exited
+        assert "belongs to the parent process" in said
+        ports = relay.take_ports()
+        assert len(ports) == 1
+        assert parents_port not in ports
+        process.send_signal(signal.SIGCONT)
+        assert (process.stdout.read(), process.wait()) == ("42\n", 0)
+        assert parents_port in relay.take_ports()
+
+
+def test_a_program_closes_its_client_when_it_ends(address, shop):
+    program = """
+import sys, threading, rpcnet
+from _shop import Shop
+shop = rpcnet.ext.sync.connect(sys.argv[1]).stub(Shop)
+numbers = shop.count(1, "hang").__enter__()
+sys.stdin.readline()
+"""
+    with python("-X", "dev", "-c", program, address) as process:
+        assert shop.next_event() == "hangs"
+        assert process.communicate("\n", PATIENCE) == ("", "")
+        assert process.returncode == 0
+    assert shop.events.get(timeout=PATIENCE / 4) == "cancelled"  # a lost connection would take longer
+
+
+def test_under_gevent_a_call_says_why_it_cannot_work(address):
+    pytest.importorskip("gevent")
+    program = """
+from gevent import monkey; monkey.patch_all()
+import sys, rpcnet
+connection = rpcnet.ext.sync.connect(sys.argv[1])
+print("imported")
+connection.call("Shop.double", 1)
+"""
+    with python("-c", program, address) as process:
+        output, errors = process.communicate(timeout=2 * PATIENCE)
+    assert output == "imported\n", errors
+    assert "--worker-class gthread" in errors
+
+
+@pytest.mark.untraced
+def test_a_notebook_calls_is_interrupted_and_calls_again(address, shop, tmp_path):
+    program = """
+import sys
+from jupyter_client.manager import start_new_kernel
+
+manager, kernel = start_new_kernel(startup_timeout=200)
+def cell(code):
+    shown = []
+    reply = kernel.execute_interactive(code, timeout=200, output_hook=lambda message: shown.append(message["content"]))
+    return [one["data"]["text/plain"] for one in shown if "data" in one] or reply["content"].get("ename")
+try:
+    cell("import asyncio, rpcnet; from _shop import Shop")
+    cell(f"shop = rpcnet.ext.sync.connect({sys.argv[1]!r}).stub(Shop)")
+    print(cell("asyncio.get_running_loop() and shop.double(1)"))
+    kernel.execute("shop.hang()", stop_on_error=False)
+    sys.stdin.readline()
+    manager.interrupt_kernel()
+    print(kernel.get_shell_msg(timeout=200)["content"]["ename"])
+    print(cell("shop.double(2)"), flush=True)
+    sys.stdin.readline()
+finally:
+    kernel.stop_channels()
+    manager.shutdown_kernel(now=True)
+"""
+    folders = dict.fromkeys(("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_DATA_DIR"), str(tmp_path))
+    with python("-c", program, address, **folders) as process:
+        assert shop.events.get(timeout=4 * PATIENCE) == "hangs"
+        process.stdin.write("\n")
+        process.stdin.flush()
+        assert shop.next_event() == "cancelled"
+        output, errors = process.communicate("\n", 4 * PATIENCE)
+    assert output.split() == ["['2']", "KeyboardInterrupt", "['4']"], errors
