@@ -346,6 +346,14 @@ def test_file_names_of_tests_are_unique() -> None:
     assert [name for name, count in names.items() if count > 1] == []  # pytest imports them by name, without folders
 
 
+def test_the_page_about_the_architecture_names_every_layer_and_only_files_that_exist() -> None:
+    named = set(re.findall(r"`([\w./]+)`", (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")))
+    parts = {entry.partition(".")[2] for layer in LAYERS for entry in layer} - {"", "__main__", "_version"}
+    assert [part for part in sorted(parts) if not {part, f"{part}/"} & named] == []
+    paths = [name for name in sorted(named) if name.endswith(".py") or re.fullmatch("_.*/", name)]
+    assert [path for path in paths if not any(f"/{path}" in f"/{file}" for file in FILES)] == []
+
+
 def test_all_files_of_the_package_are_checked() -> None:
     assert {"rpcnet/__init__.py", "rpcnet/events.py", "rpcnet/_core/__init__.py"} <= set(FILES)
 
