@@ -59,7 +59,7 @@ async def request_until(port: int, request: bytes, end: float) -> int:
 
 def processor_seconds(pid: int) -> float:
     user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    return (int(user) + int(system)) / 100  # Linux counts in hundredths of a second
 
 
 async def measure(pid: int, port: int, request: bytes, connections: int, seconds: float) -> tuple[float, float]:

@@ -86,6 +86,7 @@ class Guard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer an HTTP request."""
+        has_deadline = False
 
         async def send_with_headers(message: Message) -> None:
             nonlocal has_deadline
@@ -94,7 +95,6 @@ class Guard:
                 has_deadline = scope["method"] == "POST" and message["status"] == 200  # the result of a call
             await (send(message) if has_deadline else send_in_time(send, message))
 
-        has_deadline = False
         error = self._check_source(scope)
         await (self._next if error is None else error.response())(scope, receive, send_with_headers)
 

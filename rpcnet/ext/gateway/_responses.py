@@ -89,6 +89,8 @@ class OutgoingResponse:
 
     async def _send_events(self, method: Method, results: AsyncIterator[Any]) -> None:
         """Send events, and comments from another task: a timeout around ``anext`` could lose a value."""
+        loop, writing = asyncio.get_running_loop(), asyncio.Lock()
+        comment_at = loop.time() + HEAD_AFTER
 
         async def write(event: bytes, *, is_last: bool = False) -> None:
             nonlocal comment_at
@@ -104,8 +106,6 @@ class OutgoingResponse:
                     if loop.time() >= comment_at:
                         await write(b":\n\n")
 
-        loop, writing = asyncio.get_running_loop(), asyncio.Lock()
-        comment_at = loop.time() + HEAD_AFTER
         comments = asyncio.create_task(keep_alive())
         try:
             async for value in results:
