@@ -192,7 +192,11 @@ def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
     """Return a function that replaces a member of an enum by its number; msgspec only takes those that are ints."""
     if not isinstance(annotation, enum.EnumType) or issubclass(annotation, (int, str)):
         return None
-    return lambda value: value.value if isinstance(value, annotation) and type(value.value) is int else value
+
+    def number(value: Any) -> Any:
+        return value.value if type(value) is annotation and type(value.value) is int else value
+
+    return number
 
 
 def explain(error: Exception) -> tuple[str, str]:

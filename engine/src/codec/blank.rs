@@ -5,7 +5,6 @@
 
 use std::ptr::null_mut;
 
-use pyo3::exceptions::PyTypeError;
 use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyString, PyTuple, PyType};
@@ -17,17 +16,18 @@ pub struct Blank {
 }
 
 impl Blank {
-    pub fn of(class: Bound<'_, PyType>) -> PyResult<Self> {
+    /// Returns None if another function creates the objects of the class.
+    pub fn of(class: Bound<'_, PyType>) -> Option<Self> {
         let object = class.py().get_type::<PyAny>();
         // SAFETY: both are live types, and since Python 3.10 the slots of every type can be read.
         let [own, plain] =
             [&class, &object].map(|one| unsafe { ffi::PyType_GetSlot(one.as_type_ptr(), ffi::Py_tp_new) });
         if own != plain || own.is_null() {
-            return Err(PyTypeError::new_err("the class has a __new__ of its own"));
+            return None;
         }
         // SAFETY: this slot holds a `newfunc`, which is part of the interpreter.
         let new = unsafe { std::mem::transmute::<*mut std::ffi::c_void, ffi::newfunc>(own) };
-        Ok(Self {
+        Some(Self {
             class: class.unbind(),
             new,
         })

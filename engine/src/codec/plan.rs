@@ -197,11 +197,14 @@ impl PlanReader {
                 leaf: leaf(&plan.getattr("leaf")?)?,
                 utc: get(plan, "utc")?,
             },
-            "Uuid" => Node::Uuid(Uuid {
-                class: get(plan, "blank")?,
-                blank: Blank::of(get(plan, "blank")?)?,
-                safety: get(plan, "safety")?,
-            }),
+            "Uuid" => match Blank::of(get(plan, "blank")?) {
+                Some(blank) => Node::Uuid(Uuid {
+                    class: get(plan, "blank")?,
+                    blank,
+                    safety: get(plan, "safety")?,
+                }),
+                None => Node::Unsupported,
+            },
             "Checked" => Node::Checked {
                 inner: self.child(plan, "inner")?,
                 check: get(plan, "check")?,
@@ -280,9 +283,7 @@ fn storage(plan: &Bound<'_, PyAny>) -> PyResult<Storage> {
         "Attributes" => Storage::Attributes(Attributes {
             can_read: get(plan, "can_read")?,
             check: get(plan, "check")?,
-            blank: get::<Option<Bound<'_, PyType>>>(plan, "blank")?
-                .map(Blank::of)
-                .transpose()?,
+            blank: get::<Option<Bound<'_, PyType>>>(plan, "blank")?.and_then(Blank::of),
             constructor: get(plan, "constructor")?,
             build: get(plan, "build")?,
         }),
@@ -293,19 +294,21 @@ fn storage(plan: &Bound<'_, PyAny>) -> PyResult<Storage> {
             lists_unset: get(plan, "lists_unset")?,
             direct: get::<Option<Bound<'_, PyAny>>>(plan, "direct")?
                 .as_ref()
-                .map(direct)
-                .transpose()?,
+                .map_or(Ok(None), direct)?,
         }),
         other => return Err(unknown(other)),
     })
 }
 
-fn direct(plan: &Bound<'_, PyAny>) -> PyResult<Direct> {
-    Ok(Direct {
-        blank: Blank::of(get(plan, "blank")?)?,
+fn direct(plan: &Bound<'_, PyAny>) -> PyResult<Option<Direct>> {
+    let Some(blank) = Blank::of(get(plan, "blank")?) else {
+        return Ok(None);
+    };
+    Ok(Some(Direct {
+        blank,
         defaults: get(plan, "defaults")?,
         names: get(plan, "names")?,
-    })
+    }))
 }
 
 fn leaf(plan: &Bound<'_, PyAny>) -> PyResult<Leaf> {

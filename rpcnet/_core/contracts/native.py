@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import attrs
 
 from rpcnet._core.bulky import BULKY_BYTES, BULKY_PART_BYTES, Bulky, checkpoint, has_more_values, is_bulky
-from rpcnet._core.typed_arrays import LONG_STRING, LongBody, ReceivedParts
+from rpcnet._core.typed_arrays import LONG_STRING, LongBody, Parts, ReceivedParts
 from rpcnet._services.fields import UNSET_KEY
 from rpcnet.service import MethodDefinition
 
@@ -110,12 +110,12 @@ class NativeCodecs:
         )
 
 
-def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts, max_values: int) -> Any:
+def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, max_values: int) -> Any:
     """Decode a message that may be long or in parts; ``NotImplemented`` if the Python codec should do it.
 
     That copies long strings less often, and refuses a message with more than ``max_values`` before it takes memory.
     """
-    if codec is DECLINING or (len(body) > BULKY_BYTES and not is_bulky(body)):
+    if codec is DECLINING or isinstance(body, Parts) or (len(body) > BULKY_BYTES and not is_bulky(body)):
         return NotImplemented
     if isinstance(body, ReceivedParts):
         if body.is_one_string:

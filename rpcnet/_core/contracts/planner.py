@@ -79,7 +79,8 @@ class Planner:
         """Return the plan for a dict's keys or a set's elements."""
         if describe(annotation).form is not Form.ANY:
             return self.of(annotation)
-        return functools.reduce(_checked, constraints_of(annotation), plans.AnyScalar())  # type: ignore[return-value]
+        scalar: Plan = plans.AnyScalar()
+        return functools.reduce(_checked, constraints_of(annotation), scalar)
 
     def _make(self, described: Description) -> Plan:
         kind, arguments = described.type, described.arguments
@@ -224,17 +225,13 @@ def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:
 
 def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
     """Return the class if its generated constructor takes exactly its fields, and stores nothing else."""
-    is_plain = _has_plain_new(cls) and not caches_hash(cls)
-    return cls if is_plain and set(signature_of(cls).parameters) == {one.argument for one in fields.values()} else None
+    takes_fields = set(signature_of(cls).parameters) == {field.argument for field in fields.values()}
+    return cls if takes_fields and not caches_hash(cls) else None
 
 
-def _has_plain_new(cls: Any) -> bool:
-    return cls.__new__ is object.__new__
-
-
-def _direct(cls: type, model: Model) -> plans.Direct | None:
+def _direct(cls: type, model: Model) -> plans.Direct:
     defaults = {name: field.default for name, field in model.fields.items()}
-    return plans.Direct(cls, defaults, set(defaults)) if _has_plain_new(cls) else None
+    return plans.Direct(cls, defaults, set(defaults))
 
 
 def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:

@@ -4,7 +4,8 @@ The rules of this file:
 
 * A plan says how to convert the usual values of one annotation. The codec declines all others; see ``native.py``.
 * No function in a plan runs code of the application, or has a lasting effect. If one raises, the codec declines.
-* ``blank`` is a class whose objects the codec creates with ``object.__new__`` and ``object.__setattr__``.
+* ``blank`` is a class whose objects the codec creates with ``object.__new__`` and ``object.__setattr__``. The codec
+  ignores it if the class has another ``__new__``.
 * ``wire`` is the Python type that stands for a type of CBOR: one of the plain types, ``list`` or ``dict``.
 """
 

@@ -301,6 +301,13 @@ def test_the_fuzz_target_accepts_its_own_seeds() -> None:
         agree_on(data)
 
 
+def test_a_class_whose_new_was_patched_once_can_be_received() -> None:
+    for cls in (dataclasses.make_dataclass("Patched", [("number", int)]), pydantic.create_model("Patched", number=int)):
+        cls.__new__ = lambda cls, *_, **__: object.__new__(cls)
+        del cls.__new__  # the interpreter keeps a slot of its own for it
+        Pair(cls).decode(cbor2.dumps({"number": 1}))
+
+
 def test_an_object_that_caches_its_hash_can_be_hashed() -> None:
     cls = attrs.make_class("Cached", {"number": attrs.field(type=int)}, frozen=True, unsafe_hash=True, cache_hash=True)
     assert hash(Pair(cls).native.decode_result(cbor2.dumps({"number": 1}))) == hash(cls(1))
@@ -424,6 +431,7 @@ def test_a_long_string_is_not_copied() -> None:
     one, data = native_codec(bytes), bytes(1 << 20)
     assert isinstance(one.encode_result(data), Parts)
     assert isinstance(one.encode_arguments((data,), {}), Parts)
+    assert one.decode_result(one.encode_result(data)) == data
     for size in (100_000, 1 << 20):
         assert one.decode_result(own_body(memoryview(cbor2.dumps(data[:size])))) == data[:size]
 
