@@ -1,4 +1,4 @@
-"""What the tests of ``rpcnet call`` and ``rpcnet schema`` call: a service with values and shapes of many kinds."""
+"""A service with many kinds of values and every shape of call, for the tests of ``rpcnet call`` and ``schema``."""
 
 from __future__ import annotations
 

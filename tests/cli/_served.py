@@ -1,4 +1,4 @@
-"""What the tests of ``rpcnet run`` serve: services in every form that it takes, and what it refuses."""
+"""Applications for the tests of ``rpcnet run``: every form that it accepts, and some that it rejects."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import rpcnet
 
 @rpcnet.service
 class Door:
-    """A call that lasts until a line comes on standard input, and one that blocks the loop for good."""
+    """A call that lasts until a line arrives on standard input, and one that blocks the loop forever."""
 
     @rpcnet.rpc
     async def hold(self) -> str:
@@ -36,7 +36,7 @@ class Door:
 
 @rpcnet.service
 class Greeter:
-    """A service that needs to be told something."""
+    """A service whose constructor needs an argument."""
 
     def __init__(self, greeting: str) -> None:
         self.greeting = greeting
@@ -48,18 +48,18 @@ class Greeter:
 
 @rpcnet.service
 class Contract(Protocol):
-    """A service that somebody else serves."""
+    """A contract without an implementation."""
 
     @rpcnet.rpc
     async def serve(self) -> None: ...
 
 
 class Plain:
-    """No service at all."""
+    """Not a service."""
 
 
 class Holder:
-    """Something with a service in it."""
+    """An object that contains a service."""
 
     door = Door()
 

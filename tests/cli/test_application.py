@@ -1,4 +1,4 @@
-"""From ``module:app`` to what a node serves."""
+"""Importing the services that ``module:app`` names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ``rpcnet`` says of words that it does not know, and which ones it completes."""
+"""The errors of ``rpcnet`` for unknown arguments, and its shell completion."""
 
 from __future__ import annotations
 

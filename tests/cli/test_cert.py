@@ -1,4 +1,4 @@
-"""A small public key infrastructure, and nodes that take it for theirs."""
+"""``rpcnet cert`` creates a small public key infrastructure that nodes accept."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Texts and JSON to what travels, and back, by the types that a node tells."""
+"""Conversion between text or JSON and wire values, using the types that a node describes."""
 
 from __future__ import annotations
 

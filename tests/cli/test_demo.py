@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="follows p
 
 FILES = 200
 PATIENCE = 120
-"""Seconds after which a test gives up; nothing waits that long when things are well."""
+"""Seconds after which a test gives up; a passing test never waits that long."""
 
 
 @pytest.fixture

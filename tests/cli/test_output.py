@@ -1,4 +1,4 @@
-"""Lines and objects on standard output, and readers that stall or go."""
+"""Lines and objects on standard output, and readers that stall or exit."""
 
 from __future__ import annotations
 

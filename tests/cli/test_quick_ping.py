@@ -20,7 +20,7 @@ Node = Callable[[HealthFlags | None], str]
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    """Start what answers one question after another, or none; returns its address."""
+    """Start a server that answers questions in order, or ignores them; return its address."""
     monkeypatch.setenv("RPCNET_SECRET", SECRET)
     keys = [key.secret for key in Security.shared_secret(SECRET).gossip_keys]
     opened: list[tuple[socket.socket, threading.Thread]] = []

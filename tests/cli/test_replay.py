@@ -1,4 +1,4 @@
-"""``rpcnet sim replay``: a saved trace as text and as a picture, and files that hold none."""
+"""``rpcnet sim replay``: a saved trace as text and as a picture, and invalid files."""
 
 from __future__ import annotations
 

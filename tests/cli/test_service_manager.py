@@ -1,4 +1,4 @@
-"""What systemd hears of a service, on a socket as systemd opens it."""
+"""The notifications that a service sends to systemd, on a socket like systemd's."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcnet.cli._serving import notify_service_manager
 
 
 class Manager:
-    """The end of systemd."""
+    """The socket on systemd's side."""
 
     def __init__(self, address: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)

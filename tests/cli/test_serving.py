@@ -1,4 +1,4 @@
-"""What options, mistakes and errors become, and serving anything that can be served."""
+"""Serving any kind of server: options, exit codes and error messages."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_the_drain_timeout_does_not_change_other_settings_of_a_profile() -> None
 
 
 class Shop:
-    """A server that is no node: it writes down what happens to it, and asks for its own end."""
+    """A server that is not a node: it records its events, and requests its own shutdown."""
 
     def __init__(self, *, ends_with: signal.Signals = signal.SIGTERM, drains_for: float = 0.0) -> None:
         self.address = "shop:1"
@@ -171,7 +171,7 @@ class Shop:
 
 
 async def served(server: Any, *, drain_timeout: float = 10.0) -> tuple[int, list[str]]:
-    """Serve; return the exit code and what was said."""
+    """Serve, and return the exit code and the output."""
     reader, writer = os.pipe()
     try:
         code = await serve(

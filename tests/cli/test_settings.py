@@ -41,7 +41,7 @@ def told_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def told(path: Path | None, *arguments: str) -> tuple[NodeOptions, rpcnet.NodeConfig]:
-    """Return what a command learns from its words."""
+    """Return the settings that a command reads from its arguments."""
     learnt: list[tuple[NodeOptions, rpcnet.NodeConfig]] = []
     command = typer.Typer()
 

@@ -26,7 +26,7 @@ class Schema:
     """The rules of one text.
 
     Args:
-        text: CDDL; what does not parse, or names a rule that is not there, is an error.
+        text: CDDL; a syntax error or an undefined rule raises an error.
     """
 
     def __init__(self, text: str) -> None:
@@ -46,7 +46,7 @@ class Schema:
                 assert node.name in self.rules or node.name in PRELUDE, f"no rule {node.name}"
 
     def matches(self, rule: str, value: Any) -> bool:
-        """Return whether a value is what a rule says."""
+        """Return whether a value matches a rule."""
         return self._matches(self.rules[rule], value)
 
     def _matches(self, node: Any, value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Everything that reads bytes of a stranger, each with real encodings to begin from, and what it may raise."""
+"""Every decoder of untrusted bytes, with valid encodings to start from and the errors that it may raise."""
 
 from __future__ import annotations
 
@@ -197,17 +197,17 @@ _ERROR.wire_fields = ("Lost", b"\xa0")
 
 @attrs.frozen(eq=False)
 class Decoder:
-    """Something that reads bytes."""
+    """A decoder under test."""
 
     read: Callable[[bytes], object]
-    """Reads."""
+    """The function that decodes."""
     seeds: tuple[bytes, ...]
-    """Real encodings."""
+    """Valid encodings."""
     errors: tuple[type[Exception], ...]
-    """What it may raise."""
+    """Its documented errors."""
 
     def survive(self, data: bytes) -> None:
-        """Read whatever it is; raise only what is no documented error."""
+        """Decode any bytes; only undocumented errors propagate."""
         with contextlib.suppress(*self.errors):
             self.read(data)
 
@@ -295,7 +295,7 @@ _ANSWERS = tuple(bytes([kind]) + _answer_to(_REQUESTS[kind]) for kind in range(3
 
 
 def _asked(data: bytes) -> None:
-    """Read an answer as the side that asked; the first byte says what for. Whatever is wrong ends the exchange."""
+    """Read an answer as the side that asked; the first byte selects the request. Any error ends the exchange."""
     if not data:
         return
     if data[0] % 3 == 0:
@@ -327,7 +327,7 @@ def state_of_machine(swim: SwimMachine) -> object:
 
 
 def _machine(data: bytes) -> None:
-    """Give a machine a datagram: it changes nothing and raises, or all that follows can be said to others."""
+    """Pass a datagram to a machine. Either it raises and changes nothing, or all of its output can be encoded."""
     swim = member_of_the_bench()
     before = state_of_machine(swim)
     try:
@@ -409,7 +409,7 @@ DECODERS: Mapping[str, Decoder] = {
 
 
 def mutate(seed: bytes, changes: list[tuple[int, int, bytes]]) -> bytes:
-    """Cut pieces out of bytes and put others in their place."""
+    """Replace pieces of the bytes with others."""
     data = bytearray(seed)
     for at, size, piece in changes:
         start = at % (len(data) + 1)

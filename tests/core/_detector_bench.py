@@ -49,7 +49,7 @@ class Bench:
         return self._take(self.machine.handle(event, self.now))
 
     def run(self, seconds: float) -> list[ClusterEvent]:
-        """Let time pass, timers coming exactly when they are due; return what was said meanwhile."""
+        """Advance the time, fire timers exactly when they are due, and return the events."""
         start, end = len(self.said), self.now + seconds
         while (timer := self.machine.next_timer()) is not None and timer <= end:
             self.now = max(self.now, timer)
@@ -78,7 +78,7 @@ class Bench:
         return said
 
     def miss(self, name: str, *accusers: str, incarnation: int = 0) -> list[ClusterEvent]:
-        """Let a node be suspected that does not answer this one either."""
+        """Report a suspicion of a node that does not answer this node either."""
         self.silent.add(name)
         return self.suspect(name, "me", *accusers, incarnation=incarnation)
 
@@ -95,7 +95,7 @@ class Bench:
         self.hear(accused)
 
     def follow(self, suspicion: Suspicion) -> None:
-        """Tell the detector what membership makes of its suspicion."""
+        """Pass the detector the event with which membership responds to its suspicion."""
         if suspicion.node_id not in self.machine._suspicions:
             self.suspect(suspicion.node_id, "me", phi=suspicion.phi)
         else:
@@ -131,7 +131,7 @@ def non_juror_of(name: str, n: int) -> bool:
 
 
 def cycle_of(bench: Bench, name: str) -> list[ProbeDue]:
-    """Let time pass until a whole cycle to a silent node has been sent; return its pings."""
+    """Advance the time until a whole probe cycle to a silent node has been sent; return its pings."""
     start = len(bench.said)
     while name not in bench.cycles or not bench.cycles[name].is_exhausted:
         bench.run(0.001)

@@ -1,4 +1,4 @@
-"""Partition machines that tell each other whether they may go on, as nodes of one side do."""
+"""Partition machines that tell each other whether they are halted, as the nodes of one side do."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _SUSPICION = 5.0
 
 
 class World:
-    """A cluster that is cut into sides, in which nodes start and are started again; a node's id is one letter."""
+    """A partitioned cluster in which nodes start and restart; a node's id is one letter."""
 
     def __init__(self, members: str, strategy: QuorumStrategy, *, tells: bool = True, **settings: object) -> None:
         self.watchers = cluster(members, strategy, **settings)
@@ -26,12 +26,12 @@ class World:
     # --- what happens
 
     def cut(self, *sides: str) -> None:
-        """Let those of one side see each other only, and wait until every side has come to a stable point."""
+        """Partition the cluster, and wait until every side is stable."""
         self.meet(*sides)
         self.settle()
 
     def meet(self, *sides: str) -> None:
-        """Let the sides be these: who is on one's side is seen at once, who is not is missed after a suspicion."""
+        """Set the sides. A node sees those on its side at once, and loses the others after a suspicion."""
         self.sides = [side for side in sides if side]
         for side in self.sides:
             for name in side:
@@ -61,7 +61,7 @@ class World:
         self.tell()
 
     def settle(self) -> None:
-        """Let as much time pass as all need to come to stable points, the later ones because of the first."""
+        """Advance the time until all nodes are stable, including those that depend on others."""
         for _ in range(3):
             for watcher in self._present():
                 watcher.settle()
@@ -75,14 +75,14 @@ class World:
     # --- what is seen
 
     def info_of(self, name: str) -> NodeInfo:
-        """Return a node as it tells of itself."""
+        """Return a node as it describes itself."""
         watcher = self.watchers[name]
         seen = watcher.machine.snapshot()
         halted, following = (seen.is_halted, seen.is_following) if self.tells else (False, False)
         return info(name, boot=watcher.own.boot_id, halted=halted, following=following)
 
     def tell(self) -> None:
-        """Let all of a side hear what the others say of themselves, until nobody says anything new."""
+        """Exchange the nodes' records within each side, until nothing changes."""
         for _ in range(20):
             if not sum(self._tell_in(side) for side in self.sides):
                 return
@@ -127,12 +127,12 @@ class World:
 
     @property
     def writable(self) -> str:
-        """The nodes that may go on, sorted."""
+        """The nodes that may continue, sorted."""
         return "".join(sorted(name for side in self.sides for name in side if self.watchers[name].writable))
 
     @property
     def going_on(self) -> list[str]:
-        """The sides of which somebody may go on."""
+        """The sides on which at least one node may continue."""
         return [side for side in self.sides if any(self.watchers[name].writable for name in side)]
 
     @property

@@ -1,4 +1,4 @@
-"""Worlds for tests of membership and failure detection: the simulator's, with words for what tests ask."""
+"""The simulator's world, with helpers for tests of membership and failure detection."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rpcnet.events import ClusterEvent, NodeEvent, NodeState
 
 
 class Town(World):
-    """A simulated world that remembers what every node said."""
+    """A simulated world that records the events of every node."""
 
     def __init__(self, seed: int, n: int, *, loss: float = 0.0, duplication: float = 0.0) -> None:
         self.said: list[tuple[int, ClusterEvent]] = []
@@ -24,7 +24,7 @@ class Town(World):
             self.start(number, seeds=[0])
 
     def states(self, observer: int) -> dict[int, NodeState]:
-        """What one node believes of all, itself included."""
+        """One node's view of all nodes, including itself."""
         return {self.number(node.id): node.state for node in self.hosts[observer].machines.swim.members()}
 
     def alive(self, observer: int) -> set[int]:
@@ -41,7 +41,7 @@ class Town(World):
         return [event for number, event in self.said if isinstance(event, kind) and observer in (None, number)]
 
     def subjects(self, kind: type[NodeEvent]) -> set[int]:
-        """Whom such events were about."""
+        """The subjects of such events."""
         return {self.number(event.node.id) for event in self.heard(kind)}
 
 

@@ -1,4 +1,4 @@
-"""Campaigns of mutated membership messages against every decoder and against a machine that lives on."""
+"""Sends mutated membership messages to every decoder, and to a long-lived machine."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _mutated(seeds: tuple[bytes, ...], rng: random.Random) -> bytes:
 
 
 def run_decoders(count: int, seed: int) -> Counter[str]:
-    """Hand ``count`` mutated messages to the decoders in turn; return how many of each were valid."""
+    """Pass ``count`` mutated messages to the decoders in turn; return how many of each were valid."""
     rng, valid = random.Random(seed), Counter[str]()
     for number in range(count):
         name = MEMBERSHIP[number % len(MEMBERSHIP)]
@@ -66,9 +66,9 @@ def run_decoders(count: int, seed: int) -> Counter[str]:
 
 
 def run_machine(count: int, seed: int) -> int:
-    """Hand ``count`` mutated datagrams to machines, each for a while; return how many were valid.
+    """Pass ``count`` mutated datagrams to machines, each for a while; return how many were valid.
 
-    One that raises has changed nothing; after one that does not, all that the machine says can be read.
+    One that raises has changed nothing; after one that does not, all of the machine's output can be decoded.
     """
     rng, seeds = random.Random(seed), DECODERS["membership machine"].seeds
     swim, valid, now = member_of_the_bench(), 0, 1.0

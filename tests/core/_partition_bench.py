@@ -1,4 +1,4 @@
-"""Partition machines without a network: each is told by hand whom its node loses and sees again."""
+"""Partition machines without a network: the test tells each which nodes it loses and finds again."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def names(nodes: Iterable[NodeInfo]) -> str:
 
 
 class Watcher:
-    """One node's machine, the clock it sees, and what it has said."""
+    """One node's machine, with its clock and its events."""
 
     def __init__(self, own: NodeInfo, config: PartitionConfig, others: Iterable[NodeInfo] = ()) -> None:
         self.now = 0.0
@@ -89,7 +89,7 @@ class Watcher:
             self.hear(NodeJoined(node, at=self.now))
 
     def suspects(self, lost: str, seconds: float = UNREFUTED) -> None:
-        """Suspect nodes, and let so much time pass that a refutation should have come."""
+        """Suspect nodes, and advance the time until a refutation should have arrived."""
         for name in lost:
             node = self._set(name, state=NodeState.SUSPECT)
             self.hear(NodeSuspected(node, phi=2.0, accusers=(), at=self.now))
@@ -134,7 +134,7 @@ class Watcher:
         self.now = end
 
     def settle(self) -> None:
-        """Let so much time pass that the machine comes to a stable point."""
+        """Advance the time until the machine is stable."""
         self.passes(stable_time(self.config, DetectorConfig().pause_tolerance, len(self.nodes)) + 1)
 
     def restart(self) -> None:
@@ -162,7 +162,7 @@ class Watcher:
         return self.machine.snapshot().has_quorum
 
     def take(self) -> list[str]:
-        """Return what was said since the last time, each as one line."""
+        """Return the events since the last call, each as one line."""
         lines, self.said = [line(event) for event in self.said], []
         return lines
 
@@ -187,7 +187,7 @@ def cluster(members: str, strategy: QuorumStrategy | None, **settings: object) -
 
 
 def split(watchers: dict[str, Watcher], *sides: str) -> None:
-    """Let every watcher lose all that are not on its side, and come to a stable point."""
+    """Let every watcher lose the nodes on other sides, and become stable."""
     for side in sides:
         for name in side:
             watcher = watchers[name]

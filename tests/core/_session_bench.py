@@ -1,8 +1,7 @@
-"""One end of a connection without a network: a real session, with a link that keeps what QUIC promises and no more.
+"""One end of a connection without a network: a real session, on a link with only the guarantees of QUIC.
 
-The other end is whoever drives the bench: it opens streams, sends bytes in order, ends, resets and stops them, says
-what it has received, and closes. Programs of such steps are read from bytes, so that Hypothesis and a fuzzer can write
-them.
+The test plays the other end: it opens streams, sends bytes in order, ends, resets and stops them, acknowledges data,
+and closes. Programs of such steps are read from bytes, so that Hypothesis and a fuzzer can write them.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ def table(config: rpcnet.RpcConfig = SMALL) -> HandlerTable:
 
 
 class Pump:
-    """The pump of a port without a port: it flushes when it is told to."""
+    """A pump without a port, which flushes on request."""
 
     def __init__(self) -> None:
         self.busy = False
@@ -121,14 +120,14 @@ class Pump:
 
 @attrs.define(eq=False)
 class Half:
-    """What became of one direction of a stream."""
+    """The state of one direction of a stream."""
 
     is_over: bool = False
     was_stopped: bool = False
 
 
 class Link:
-    """What a session takes for its QUIC link; misuse that would be an error there is one here."""
+    """A replacement for the QUIC link of a session, which rejects the same misuse."""
 
     def __init__(self, *, is_client: bool) -> None:
         self.is_client = is_client
@@ -220,7 +219,7 @@ class Link:
                 self.ours[stream_id] = Half()
 
     def take(self, stream_id: int, data: bytes, *, end: bool = False) -> None:
-        """Let bytes arrive, unless QUIC would not let them through."""
+        """Deliver bytes, unless QUIC would drop them."""
         self._begin(stream_id)
         half = self.theirs[stream_id]
         if self._is_heard and not half.is_over and self.session is not None:
@@ -258,7 +257,7 @@ class Link:
 
 
 def as_pump(pump: Pump) -> PortPump:
-    """Return the pump as what the session takes it for."""
+    """Return the pump, with the type that the session expects."""
     return cast(PortPump, pump)
 
 

@@ -1,7 +1,7 @@
-"""Programs for a peer that knows the protocol and does with it what it likes, against either end of a connection.
+"""Programs for a peer that knows the protocol but ignores its rules, against either end of a connection.
 
-A program is a string of bytes; each step takes the ones it needs. After the last step it is checked that the session
-has forgotten everything: calls, streams, bytes. Whatever is raised on the way is a bug of the session.
+A program is a string of bytes; each step takes the ones it needs. After the last step, the session must have released
+all calls, streams and bytes. Any exception is a bug in the session.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Driver:
             await self.settle(after)
 
     async def settle(self, after: Callable[[], object]) -> None:
-        """Flush, and let everybody run until nobody can."""
+        """Flush, and run until all tasks are blocked."""
         self.pump.finish()
         after()
         await trio.testing.wait_all_tasks_blocked()
@@ -103,7 +103,7 @@ class Driver:
         await trio.testing.wait_all_tasks_blocked()
 
     def check(self) -> None:
-        """See that what the peer can make the session hold is bounded."""
+        """Check that the peer cannot make the session hold unbounded memory."""
         limit = SMALL.stream_window_bytes + SMALL.max_message_bytes + 64
         for stream in self.session._streams.values():
             assert stream.reader.buffered_bytes <= (1 << 20) + 15
@@ -139,7 +139,7 @@ class Driver:
         return encode_frame(kind, choices.below(256), NUMBERS[name], (0, 0, 0, 1, 2000)[choices.below(5)], body)
 
     def pick(self) -> int | None:
-        """Return a stream to write on, mostly one that is no control stream."""
+        """Return a stream to write on, usually not a control stream."""
         link = self.link
         streams = [stream_id for stream_id, half in link.theirs.items() if not half.is_over]
         if len(streams) > 1 and self.choices.below(16):
@@ -189,7 +189,7 @@ class Driver:
             self.say(stream_id, b"".join(self.any_frame() for _ in range(count)))
 
     def plausible(self) -> None:
-        """Say something that has its place there, or nearly so."""
+        """Send a frame that is valid there, or nearly valid."""
         if (stream_id := self.pick()) is None or (stream := self.session._streams.get(stream_id)) is None:
             return
         if not self.choices.below(64):
@@ -237,7 +237,7 @@ class Driver:
 
     @property
     def running(self) -> dict[int, IncomingCall]:
-        """The calls that the server has in hand."""
+        """The calls in progress on the server."""
         return self.session._incoming if isinstance(self.session, ServerSession) else {}
 
     def raw(self) -> None:
@@ -274,7 +274,7 @@ class Driver:
         self.session.expire_streams(20.0)
 
     def stall(self) -> None:
-        """Let it seem that much was sent and nothing acknowledged."""
+        """Pretend that much was sent and nothing acknowledged."""
         self.link.buffered_bytes += 70_000
 
 

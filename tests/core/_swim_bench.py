@@ -36,7 +36,7 @@ A, B, C, D = (record(letter) for letter in "abcd")
 
 
 class NoChance(random.Random):
-    """Chance that never makes a refresh news and never tries to heal unless it must."""
+    """A random source that never turns a refresh into an update, and never tries to heal unless it must."""
 
     def random(self) -> float:
         return 0.999
@@ -63,7 +63,7 @@ def machine(
         started=started,
     )
     for other in others:
-        if other.state is SUSPECT:  # nobody believes in a suspect that was never heard of
+        if other.state is SUSPECT:  # a suspicion of an unknown node is ignored
             tell(swim, attrs.evolve(other, state=ALIVE))
         tell(swim, other)
     return swim
@@ -72,7 +72,7 @@ def machine(
 def tell(
     swim: SwimMachine, *records: MemberRecord, by: Sequence[Accusation] = (), now: float = 1.0, age: float = 0.0
 ) -> list[ClusterEvent]:
-    """Let news come, each in a datagram of its own; what would be a sample of spreading is left out."""
+    """Deliver updates, each in its own datagram, and omit the samples of dissemination time."""
     told: list[ClusterEvent] = []
     for item in records:
         told += events(swim.handle_datagram(datagram(None, Update(item, tuple(by), age)), "x:1", now))
@@ -119,7 +119,7 @@ def knows(swim: SwimMachine, name: str) -> bool:
 
 
 def quiet(swim: SwimMachine, now: float = 2.0) -> None:
-    """Let everything that is queued be told, so that later datagrams carry only what the test is about."""
+    """Empty the gossip queue, so that later datagrams carry only what the test is about."""
     while swim._queue and swim.roster.peers():
         swim._gossip_round(now)
 
@@ -142,12 +142,12 @@ def placed(item: MemberRecord, epoch: int, stall: float = 0.0, x: float = 0.25) 
 
 
 def show(swim: SwimMachine, *records: MemberRecord, now: float = 3.0, age: float = 0.0) -> list[ClusterEvent]:
-    """Let an exchange teach records, all of one age."""
+    """Deliver records of one age through an exchange."""
     return events(swim.receive([ReceivedRecord(item, age) for item in records], now))
 
 
 def exchange(asker: SwimMachine, answerer: SwimMachine, now: float) -> None:
-    """Run a whole exchange over what would be a stream."""
+    """Run a whole exchange without a real stream."""
     asking = asker.exchange()
     request: bytes | None = asking.start(now)
     while request is not None:

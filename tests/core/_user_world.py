@@ -82,7 +82,7 @@ class Peer:
 
     @property
     def questions(self) -> list[QueryReceived]:
-        """The questions that the application heard."""
+        """The queries that the application received."""
         return [event for event in self.heard if isinstance(event, QueryReceived)]
 
     def publish(self, name: str = "e", payload: bytes = b"") -> None:
@@ -107,11 +107,11 @@ class Peer:
 
 
 class UserWorld:
-    """Nodes that gossip every ``gossip_interval`` while they have something to tell.
+    """Nodes that gossip every ``gossip_interval`` while they have something to send.
 
     Args:
         n: how many nodes.
-        seed: of all chance.
+        seed: of all random choices.
         loss: the share of datagrams that get lost.
         repeat: the share that arrive twice.
         latency: seconds; each datagram takes half to one and a half of it, so they overtake each other.
@@ -206,7 +206,7 @@ class UserWorld:
             self.perform(peer, peer.machine.handle(data, source, self.now))
 
     def perform(self, peer: Peer, effects: Sequence[UserEffect]) -> None:
-        """Do what a machine wants done."""
+        """Perform the effects of a machine."""
         for effect in effects:
             match effect:
                 case Send():

@@ -1,4 +1,4 @@
-"""Addresses as text, and what is known of their hosts."""
+"""Parsing and formatting addresses, and classifying their hosts."""
 
 from __future__ import annotations
 

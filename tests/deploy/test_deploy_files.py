@@ -1,4 +1,4 @@
-"""What lies in deploy/ is valid, agrees with itself, and its commands run."""
+"""The files in deploy/ are valid and consistent, and their commands run."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Examples out of a document, and the running of them.
 
 A page under docs/ needs no registration: `test_docs_examples.py` finds all of them, and makes a test of each section.
-The rules of this file, which is what an author of a document has to know:
+The rules of this file, which authors of documents have to know:
 
-* A section is what stands below a ``##`` heading; what stands above the first one is a section, too.
+* A section is the text below a ``##`` heading; the text above the first one is a section, too.
 * The ``python`` blocks of a section are one program, in the order of the page. It runs inside Trio, on the
   simulated network and in virtual time, so a block may ``await`` at top level. Its page then links to the
   instructions in ``index.md``. A block knows no names that a reader would lack.
@@ -12,14 +12,14 @@ The rules of this file, which is what an author of a document has to know:
 * A ``python`` block that calls ``trio.run`` or ``asyncio.run`` is a whole program. It runs as a process of its own, on
   loopback.
 * A ``python`` block that begins with ``# name.py`` is a file of that name.
-* A ``sh`` block runs in a shell. One that begins with ``rpcnet run``, ``agent`` or ``dashboard`` goes on running until
-  the end of the section, unless the page kills it; it has said its first line before the next block runs.
-* A ``text`` block right behind one of these is what it prints, all of it; ``...`` stands for anything within a line,
+* A ``sh`` block runs in a shell. One that begins with ``rpcnet run``, ``agent`` or ``dashboard`` keeps running until
+  the end of the section, unless the page kills it; it prints its first line before the next block runs.
+* A ``text`` block directly after one of these is what it prints, all of it; ``...`` stands for anything within a line,
   and on a line of its own for any lines. Without such a block it prints nothing.
 * Processes and shells run in a directory that the section has for itself, with a secret in ``RPCNET_SECRET``. The port
   7946 of loopback, or 7000 where a section uses that, stands for one that is free. The first node that does not say
   where it listens does so there, and is asked by commands that do not say whom; by ``call`` and ``schema`` also for
-  the others. The TCP port 8080 of loopback also stands for a free one, and ``rpcnet gateway`` goes on running too.
+  the others. The TCP port 8080 of loopback also stands for a free one, and ``rpcnet gateway`` keeps running too.
 * Other blocks are for reading only.
 """
 
@@ -58,7 +58,7 @@ _USUAL = "127.0.0.1:7946"
 _HTTP = "127.0.0.1:8080"
 _PORTS = (_USUAL, "127.0.0.1:7000")
 _PATIENCE = 300
-"""Seconds after which a process has failed; nothing takes that long, not even on a machine that does much else."""
+"""Seconds after which a process has failed; nothing takes that long, even on a busy machine."""
 
 
 @attrs.frozen
@@ -74,7 +74,7 @@ class Example:
 
 @attrs.frozen
 class Section:
-    """What stands below one heading of a document."""
+    """The examples below one heading of a document."""
 
     document: Path
     title: str
@@ -149,7 +149,7 @@ class Player:
         self._directory = directory
         self._module = types.ModuleType("example_" + re.sub(r"\W+", "_", str(section)).lower())
         self.secret = secrets.token_urlsafe(32)
-        """What stands in ``RPCNET_SECRET``."""
+        """The value of ``RPCNET_SECRET``."""
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self._port = f"127.0.0.1:{_free_port()}"
         self._http = f"127.0.0.1:{_free_port(socket.SOCK_STREAM)}"
@@ -253,7 +253,7 @@ def _loggers() -> dict[str, tuple[bool, list[logging.Handler]]]:
 
 
 def _restore(loggers: dict[str, tuple[bool, list[logging.Handler]]]) -> None:
-    """Take back what examples have done to loggers: other tests look at the same ones."""
+    """Undo the changes of examples to loggers, which other tests use too."""
     for name in _loggers():
         logging.getLogger(name).propagate, logging.getLogger(name).handlers = loggers.get(name, (True, []))
 

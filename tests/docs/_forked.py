@@ -1,6 +1,6 @@
-"""Commands of ``rpcnet`` in processes that are forked from one which has imported all of it already.
+"""Runs ``rpcnet`` commands in forks of a process that has already imported everything.
 
-That takes a tenth of what a new process takes; what the commands do is the same.
+A fork starts in a tenth of the time of a new process, and the commands behave the same.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Forked:
     """One command that runs; as much of ``subprocess.Popen`` as is needed here.
 
     Args:
-        words: what stands behind ``rpcnet``.
+        words: the arguments of ``rpcnet``.
         directory: where it runs.
         environment: its variables.
     """
@@ -70,7 +70,7 @@ class Forked:
 
     @property
     def returncode(self) -> int | None:
-        """How it has ended."""
+        """Its exit code."""
         return self._process.exitcode
 
     def send_signal(self, number: signal.Signals) -> None:
@@ -83,7 +83,7 @@ class Forked:
         self._process.kill()
 
     def communicate(self, timeout: float = 60.0) -> tuple[str, str]:
-        """Wait until it has ended, or end it then; return what it printed."""
+        """Wait until it has ended, or kill it at the timeout; return its output."""
         limit = threading.Timer(timeout, self.kill)
         limit.start()
         try:

@@ -1,4 +1,4 @@
-"""The README of the example cache tells the truth where it shows Python."""
+"""The Python examples in the README of the example cache run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands that documents show, also those that are not run, have the options that they are shown with."""
+"""Every option in a documented command exists, including in commands that the tests do not run."""
 
 from __future__ import annotations
 

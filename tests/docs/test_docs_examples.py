@@ -1,4 +1,4 @@
-"""The documents tell the truth: the examples of every page and of the README run, and print what stands there.
+"""The examples of every page and of the README run, and print the documented output.
 
 Pages are found by themselves; what their authors have to know stands in `_examples.py`.
 """

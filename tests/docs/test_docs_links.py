@@ -1,4 +1,4 @@
-"""Links between documents lead somewhere, headings included."""
+"""Links between documents are valid, including their headings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reference of membership: its tables say what the code says, and it names everything."""
+"""The tables about membership agree with the code, and the docs mention every public name."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from rpcnet import events
 PAGE = ROOT / "docs" / "membership.md"
 PROFILES = (rpcnet.NodeConfig.local(), rpcnet.NodeConfig.lan(), rpcnet.NodeConfig.wan())
 UNTABLED = {"ClusterEvent", "NodeEvent"}
-"""Classes that are only the roots of others."""
+"""Base classes."""
 
 
 def code(cell: str) -> list[str]:
-    """Return what stands between backticks."""
+    """Return the code spans of a cell."""
     return re.findall(r"`([^`]+)`", cell)
 
 

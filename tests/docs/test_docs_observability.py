@@ -1,4 +1,4 @@
-"""The page about metrics, the dashboard and the alerts name the metrics that there are."""
+"""The page about metrics, the dashboard and the alerts use only metrics that exist."""
 
 from __future__ import annotations
 

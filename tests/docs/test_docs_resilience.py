@@ -1,4 +1,4 @@
-"""The page about resilience tells the truth: its tables say what the code says."""
+"""The tables of the page about resilience agree with the code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the pages about RPC say in tables, and what the code says."""
+"""The tables of the pages about RPC agree with the code."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 
 def code(cell: str) -> list[str]:
-    """Return what stands between backticks."""
+    """Return the code spans of a cell."""
     return re.findall(r"`([^`]+)`", cell)
 
 
@@ -160,13 +160,13 @@ KINDS = {"enum.Enum", "NewType", "TypeAlias", "type", "NamedTuple", "TypedDict"}
 
 
 def shown(*, kept: bool) -> list[str]:
-    """Return the annotations that the tables show, of those that travel or of those that do not."""
+    """Return the annotations in the tables: the supported ones, or the unsupported ones."""
     rows = tables_of(DOCS / "values.md", "Values")
     return [text for row in rows if (len(row) == 3) is kept for text in code(row[0]) if text not in KINDS]
 
 
 def declare(text: str) -> None:
-    """Declare a service that takes and returns what an annotation says."""
+    """Declare a service that takes and returns a type, given as source code."""
     annotation = eval(text, dict(NAMES))
 
     async def method(self: object, value: Any) -> Any:
@@ -216,7 +216,7 @@ Contract = Callable[..., Any]
 
 
 def contract(method: Contract, raises: tuple[type[rpcnet.ApplicationError], ...] = ()) -> Any:
-    """Return what a service with one method says of it."""
+    """Return the description of a service's only method."""
     method.__qualname__ = method.__name__ = "method"
     cls = rpcnet.service(type("Service", (), {"method": rpcnet.rpc(raises=raises)(method)}))
     return describe_method(definition_of(cls).methods["method"])

@@ -1,4 +1,4 @@
-"""The page about testing: its tables name what there is."""
+"""The tables of the page about testing agree with the code."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ PAGE = ROOT / "docs" / "testing.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
 UNTABLED = {"converged", "end", "nodes", "running", "security", "trace"}
-"""What is no verb, or not for scenarios."""
+"""Attributes that are not operations of a scenario."""
 
 
 def code(cell: str) -> list[str]:
-    """Return what stands between backticks."""
+    """Return the code spans of a cell."""
     return re.findall(r"`([^`]+)`", cell)
 
 

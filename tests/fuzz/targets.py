@@ -1,6 +1,6 @@
-"""What is fuzzed: every decoder of the suite's fuzz tests, both ends of a connection, and the native engine and codec.
+"""The targets: every decoder of the suite's fuzz tests, both ends of a connection, and the native engine and codec.
 
-A target takes any bytes. What it raises is a finding.
+A target takes any bytes. Any exception is a failure.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from _session_programs import against_a_client, against_a_server
 
 __all__ = ["TARGETS", "Target"]
 
-logging.getLogger("rpcnet").setLevel(logging.CRITICAL)  # else a line for every connection that is lost
+logging.getLogger("rpcnet").setLevel(logging.CRITICAL)  # otherwise every lost connection logs a line
 
 
 @attrs.frozen(eq=False)
 class Target:
-    """One thing that is fuzzed."""
+    """One function to fuzz."""
 
     run: Callable[[bytes], None]
-    """Takes bytes; whatever it raises is a finding."""
+    """Takes bytes; any exception is a failure."""
     seeds: tuple[bytes, ...]
-    """What the fuzzer begins from."""
+    """The initial corpus."""
     max_bytes: int
     """The longest input."""
     weight: int = 1
@@ -73,4 +73,4 @@ TARGETS: Mapping[str, Target] = {
     "client-session": Target(functools.partial(_play, against_a_client), _PROGRAMS, max_bytes=600, weight=5),
     **(_native_targets() if find_spec("rpcnet._net.quic._native") else {}),
 }
-"""Everything that is fuzzed, by name."""
+"""All targets, by name."""

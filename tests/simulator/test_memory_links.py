@@ -1,4 +1,4 @@
-"""What links of the simulated network do to datagrams, and what they say of it."""
+"""What the links of the simulated network do to datagrams, and their statistics."""
 
 from __future__ import annotations
 
@@ -275,7 +275,7 @@ async def test_a_link_takes_the_distribution_that_it_is_given(autojump_clock: Mo
         assert first + len(drain(b)) == 100
 
 
-# --- whom a setting is for
+# --- the scope of a setting
 
 
 def losses(network: MemoryNetwork) -> dict[tuple[str, str], float]:

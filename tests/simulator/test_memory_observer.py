@@ -1,4 +1,4 @@
-"""The simulated network tells an observer what befalls each datagram."""
+"""The simulated network reports the fate of each datagram to an observer."""
 
 from __future__ import annotations
 

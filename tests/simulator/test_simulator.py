@@ -1,4 +1,4 @@
-"""The simulator itself: that it notices what must never happen, repeats exactly, and measures what it says."""
+"""The simulator detects broken invariants, is deterministic, and measures correctly."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from rpcnet.testing import (
 SMALL = Scenario(name="small", nodes=8, loss=0.2, seconds=25, faults=(HostGone(at=5, node=3),))
 
 
-# --- what must never happen
+# --- invariants
 
 
 def test_the_world_notices_when_somebody_else_raises_an_incarnation() -> None:
@@ -231,7 +231,7 @@ def test_an_isolated_node_may_be_declared_failed() -> None:
     assert town.false_deaths == set()
 
 
-# --- what befalls nodes
+# --- faults of nodes
 
 
 def test_the_end_of_a_partition_leaves_a_block_as_it_is() -> None:

@@ -1,4 +1,4 @@
-"""Ports that are broken, each in one way, and what the check of ports says of each."""
+"""Ports with one bug each, and the message of the check for each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Address = tuple[str, int]
 
 
 class Port:
-    """A port around another one, which does as that one does; what is broken derives from it."""
+    """A port that delegates to another one; the broken ports derive from it."""
 
     def __init__(self, inner: DatagramPort) -> None:
         self.inner = inner
@@ -253,7 +253,7 @@ class RaisesAnotherWhenClosed(Port):
 
 
 class LeavesTheReaderWaiting(Port):
-    """Closes without a word to who waits."""
+    """Closes without waking its waiters."""
 
     closed = False
 
@@ -318,7 +318,7 @@ class DoesNotClose(Port):
 
 
 class KeepsEverything(Port):
-    """Reads at once what comes, so that nothing is ever lost."""
+    """Reads every datagram at once, so that none is ever dropped."""
 
     def __init__(self, inner: DatagramPort) -> None:
         super().__init__(inner)
@@ -351,7 +351,7 @@ class KeepsEverything(Port):
 
 
 class StopsAfterAFlood(Port):
-    """Takes a full buffer for the end of the world."""
+    """Treats a full buffer as fatal."""
 
     def receive(self) -> Any:
         got = super().receive()
@@ -371,7 +371,7 @@ class CountsNothing(Port):
 
 
 class CountsOnArrival(KeepsEverything):
-    """Counts what nobody has read yet."""
+    """Counts datagrams before they are read."""
 
     def statistics(self) -> Any:
         return Port.statistics(self)
@@ -404,7 +404,7 @@ class NamesTwice(Port):
 
 
 class NamesAll(Port):
-    """Believes that nobody listens anywhere, and keeps all of it."""
+    """Reports every address as closed, and keeps all these reports."""
 
     def __init__(self, inner: DatagramPort) -> None:
         super().__init__(inner)
@@ -484,4 +484,4 @@ BROKEN: dict[type[Port], str] = {
     NamesAsText: r"refused\(\): returned \['10.0.0.",
     RaisesWhenRefused: r"receive\(\): raised ConnectionRefusedError: nobody there; the rule: it never waits",
 }
-"""What is said of each."""
+"""The expected message for each."""

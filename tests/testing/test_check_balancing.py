@@ -1,4 +1,4 @@
-"""The check of strategies passes for those that rpcnet has, and bites for one broken strategy per rule."""
+"""The check of strategies passes for the built-in ones, and fails for one broken strategy per rule."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_strategy_may_prefer_one_worker_for_ever() -> None:
 
 
 class Base:
-    """What all of them would do if they were not broken."""
+    """The correct behaviour, which each subclass breaks."""
 
     def select(self, workers: WorkerView) -> Any:
         return workers.nodes[int(workers.rng.random() * len(workers.nodes))]
@@ -80,7 +80,7 @@ class IsAsync(Base):
 
 
 class KeepsAnIndex(Base):
-    """Forgets that there may be fewer next time."""
+    """Assumes that the number of workers never shrinks."""
 
     index = 0
 

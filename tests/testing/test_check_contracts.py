@@ -1,4 +1,4 @@
-"""The check of services, as far as it needs no handler: values of all annotations, descriptions, what is deployed."""
+"""The parts of the check of services that need no handler: values, descriptions and deployed contracts."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class OutOfPaper(rpcnet.ApplicationError):
 
 @rpcnet.service
 class Everything:
-    """Whatever may be in a contract."""
+    """Every kind of type that a contract may contain."""
 
     @rpcnet.rpc(idempotent=True, raises=[OutOfPaper])
     async def values(
@@ -129,7 +129,7 @@ def test_a_contract_without_handlers_is_checked_by_itself() -> None:
     check_service(Contract, generated=5)
 
 
-# --- values that do not travel
+# --- values that do not round-trip
 
 
 def _grown(size: int) -> int:
@@ -145,7 +145,7 @@ class Doubling:
 
 @attrs.frozen
 class Refusing:
-    """Takes nothing."""
+    """Rejects every value."""
 
     size: int
 
@@ -155,7 +155,7 @@ class Refusing:
 
 @attrs.frozen
 class Even:
-    """Takes what hardly anybody thinks of."""
+    """Accepts only a rare value."""
 
     size: str = attrs.field(validator=attrs.validators.matches_re(r"v\d+\.\d+\.\d+-final"))
 
@@ -165,7 +165,7 @@ _numbers = itertools.count()
 
 @attrs.define
 class Counting:
-    """Has state that does not travel, and compares it."""
+    """Compares state that is not sent."""
 
     name: str
     number: Any = attrs.field(init=False)
@@ -294,7 +294,7 @@ def test_an_error_whose_name_only_its_own_class_knows_is_told() -> None:
 
 @attrs.define
 class Mood:
-    """Says something else each time it is packed."""
+    """Encodes differently each time."""
 
     name: str = "calm"
 

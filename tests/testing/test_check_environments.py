@@ -1,4 +1,4 @@
-"""The check of environments passes for the two that rpcnet has, and bites for one broken one per rule."""
+"""The check of environments passes for the two built-in ones, and fails for one broken environment per rule."""
 
 from __future__ import annotations
 
@@ -261,7 +261,7 @@ async def test_an_object_that_is_not_an_environment_is_rejected() -> None:
 
 
 class Counting:
-    """A port of one's own, around another one."""
+    """A custom port that wraps another one."""
 
     def __init__(self, inner: DatagramPort) -> None:
         self.inner = inner
@@ -282,7 +282,7 @@ class Counting:
 
 
 class CountingEnvironment:
-    """An environment of one's own, which hands on what it leaves as it is."""
+    """A custom environment that delegates what it does not change."""
 
     def __init__(self, inner: Environment) -> None:
         self.inner = inner

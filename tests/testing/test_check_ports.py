@@ -1,4 +1,4 @@
-"""The check of ports passes for the two that rpcnet has, and bites for one broken port per rule."""
+"""The check of ports passes for the two built-in ones, and fails for one broken port per rule."""
 
 from __future__ import annotations
 

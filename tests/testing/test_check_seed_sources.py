@@ -1,4 +1,4 @@
-"""The check of sources of seeds passes for honest ones, and bites for one broken source per rule."""
+"""The check of seed sources passes for correct ones, and fails for one broken source per rule."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ADDRESSES = ["10.0.0.1:7946", "[::1]:7946", "node-a.example:7946"]
 
 
 class Source:
-    """An honest source, which waits a second for its answer."""
+    """A correct source, which takes a second to answer."""
 
     async def addresses(self) -> Any:
         await trio.sleep(1)
@@ -28,7 +28,7 @@ class Source:
 
 @attrs.define
 class Says:
-    """A source that says something at once."""
+    """A source that answers at once."""
 
     said: Any
 

@@ -1,4 +1,4 @@
-"""The check of services with examples: honest handlers pass, and one broken handler per rule is told."""
+"""The check of services with examples passes for correct handlers, and fails for one broken handler per rule."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Job:
 
 @rpcnet.service
 class Printing:
-    """One handler of every shape and kind, all of them honest."""
+    """One correct handler of every shape and kind."""
 
     def __init__(self) -> None:
         self.printed = 0

@@ -1,4 +1,4 @@
-"""Strategies for schedules of faults: what they draw, and that what is reported is the simplest that still does it."""
+"""The Hypothesis strategies for fault schedules: what they draw, and that failures shrink to the simplest schedule."""
 
 from __future__ import annotations
 
@@ -99,21 +99,21 @@ def test_a_number_out_of_range_is_refused(wrong: dict[str, object]) -> None:
 
 
 class Ledger:
-    """An application with a race: from second 2 on, it loses all if a node ends while it takes in another's end."""
+    """An application with a race: from second 2 on, it fails if a node ends while it handles the end of another."""
 
     def __init__(self) -> None:
         self.is_lost = False
         self._before: tuple[float, object] | None = None
 
     def node_ended(self, at: float, node: object) -> None:
-        """Take in that a node has ended."""
+        """Handle the end of a node."""
         if self._before is not None and at >= 2.0 and at - self._before[0] < 1.0 and node is not self._before[1]:
             self.is_lost = True
         self._before = at, node
 
 
 def _loses_all(schedule: FaultSchedule) -> bool:
-    """Tell what becomes of the application, without a cluster: thousands of schedules are tried."""
+    """Return the application's outcome without a cluster, because thousands of schedules are tried."""
     ledger = Ledger()
     up_again: dict[int, float] = {}
     for fault in schedule.faults:

@@ -1,4 +1,4 @@
-"""The plugin for pytest: tests in simulated clusters, with seeds, and what it says when they fail.
+"""The pytest plugin: tests in simulated clusters, their seeds, and the reports of failures.
 
 Each test here runs pytest inside of itself, on a few lines that a user could have written.
 """
@@ -49,7 +49,7 @@ def _run_pytest(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> R
 
 
 def said(result: pytest.RunResult) -> str:
-    """Return what pytest said."""
+    """Return the output of pytest."""
     return result.stdout.str()
 
 

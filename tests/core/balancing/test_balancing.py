@@ -1,4 +1,4 @@
-"""Strategies share calls as they promise."""
+"""Strategies distribute calls as documented."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def view(nodes: tuple[NodeInfo, ...], rng: random.Random | None = None, **active
 
 
 def crowd(count: int, **tags: str) -> tuple[NodeInfo, ...]:
-    """Return so many workers; a tag is a text in which * stands for the worker's number modulo 3."""
+    """Return workers; a * in a tag stands for the worker's number modulo 3."""
     return tuple(
         attrs.evolve(node, tags={name: value.replace("*", str(number % 3)) for name, value in tags.items()})
         for number, node in enumerate(workers(*(f"w{number}" for number in range(count))))

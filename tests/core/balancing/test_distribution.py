@@ -1,4 +1,4 @@
-"""What docs/balancing.md says of how well strategies spread calls, at a smaller scale: benchmarks/distribution.py."""
+"""The claims of docs/balancing.md about the distribution of calls, checked with a small run of its benchmark."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_same_plan_gives_the_same_figures(results: dict[str, Any]) -> None:
 
 
 def test_calls_of_other_clients_matter(monkeypatch: pytest.MonkeyPatch, results: dict[str, Any]) -> None:
-    """Without what answers and gossip say of the calls of others, the same strategy is slower."""
+    """The same strategy is slower without the loads from answers and gossip."""
     simulation = MODEL["Simulation"](MODEL["STRATEGIES"]["LeastConnections()"], PLAN)
     for client in simulation._clients:
         monkeypatch.setattr(client.board, "said", lambda *_: None)

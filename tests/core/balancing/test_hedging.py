@@ -1,4 +1,4 @@
-"""When a call is made on a second worker as well: after what time, and how often at most."""
+"""Hedging: the delay before a second attempt, and the limit of hedges."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many calls a client has in flight on one worker, and who gets the place of one that ends."""
+"""The limit of calls in flight per worker, and which waiting call gets a free slot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one program knows of how busy and how fast others are: exact while it is fresh, and forgotten in time."""
+"""Estimates of the load and latency of workers are exact while fresh, and expire."""
 
 from __future__ import annotations
 
@@ -181,7 +181,7 @@ def test_estimates_are_not_recomputed_for_every_choice() -> None:
     assert len(asked) == 4
 
 
-# --- what strategies make of it
+# --- their use by strategies
 
 
 def choices(strategy: object, loads: Loads, names: str = "ab", **active: int) -> Counter[str]:

@@ -1,4 +1,4 @@
-"""To which workers a client keeps connections when there are more than it may have."""
+"""Which workers a client keeps connections to when there are more than its limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queries: the question reaches everybody who should answer, and every answer comes back, whatever the network does."""
+"""A query reaches every node that should answer, and every answer returns, on any network."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_every_reply_is_sent_once_without_packet_loss() -> None:
     world = UserWorld(2, answer=lambda _peer, _query: (b"x", 1.9))
     world.peers[0].ask(1, 5.0)
     world.run(1.8)
-    told, receipts = 8 + 8, 2  # each node tells the question eight times; a receipt, and thanks for it
+    told, receipts = 8 + 8, 2  # each node gossips the query eight times; then a receipt and its acknowledgement
     assert world.datagrams == told + receipts
     world.run(1)
     assert world.datagrams == told + receipts + 2

@@ -1,4 +1,4 @@
-"""User events: told to all, in the order of each sender, none twice, whatever the network does."""
+"""User events reach all nodes once, in the order of each sender, on any network."""
 
 from __future__ import annotations
 

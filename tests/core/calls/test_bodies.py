@@ -1,4 +1,4 @@
-"""Bodies of control frames and errors: what was encoded comes out again, what nobody encoded is refused by name."""
+"""The bodies of control frames and errors round-trip, and invalid ones are rejected with a reason."""
 
 from __future__ import annotations
 

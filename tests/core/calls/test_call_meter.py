@@ -1,4 +1,4 @@
-"""Counting calls: by method, status and duration, and never more than was asked for."""
+"""Counting calls by method, status and duration."""
 
 from __future__ import annotations
 

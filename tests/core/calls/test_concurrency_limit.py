@@ -27,7 +27,7 @@ class Call:
 
 
 class Pool:
-    """A pool with so many places, each of which a call holds for ``cost(rng, now)`` seconds."""
+    """A pool with a number of slots, each of which a call holds for ``cost(rng, now)`` seconds."""
 
     def __init__(self, places: float, cost: Cost, seed: int = 0) -> None:
         self.limit, self.now = ConcurrencyLimit(), 0.0

@@ -1,4 +1,4 @@
-"""Frames: whatever was encoded comes out again, however the bytes arrive; what nobody encoded is refused by name."""
+"""Frames round-trip however their bytes are split, and invalid ones are rejected with a reason."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ frames = st.builds(
 
 
 def cut(data: bytes, sizes: list[int]) -> list[bytes]:
-    """Cut bytes into pieces of these sizes, again and again, until nothing is left."""
+    """Cut bytes into pieces, cycling through these sizes."""
     pieces, turn = [], 0
     while data:
         size = sizes[turn % len(sizes)]

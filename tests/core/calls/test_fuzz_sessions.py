@@ -1,4 +1,4 @@
-"""Either end of a connection against a peer that knows the protocol and keeps to none of its rules."""
+"""Either end of a connection against a peer that knows the protocol but ignores its rules."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 @pytest.fixture(autouse=True, scope="module")
 def _quiet() -> Iterator[None]:
-    """Write no line for every connection that a program loses."""
+    """Suppress the log line for each connection that a program loses."""
     logger = logging.getLogger("rpcnet.rpc")
     before = logger.level
     logger.setLevel(logging.CRITICAL)

@@ -1,4 +1,4 @@
-"""The CDDL of a service says what is on the wire."""
+"""The CDDL of a service describes its wire format."""
 
 from __future__ import annotations
 

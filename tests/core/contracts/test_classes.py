@@ -218,7 +218,7 @@ class Order:
 
 
 def received(cls: type, **fields: Any) -> Any:
-    """Return what a receiver makes of fields that a peer says."""
+    """Return the object that a receiver builds from a peer's fields."""
     return codec(cls).decode_arguments(cbor2.dumps([fields]))[0]
 
 
@@ -383,7 +383,7 @@ class Pair(NamedTuple):
 
 
 class Noted(str):
-    """Text with more than text."""
+    """A string with additional state."""
 
     __slots__ = ("note",)
 

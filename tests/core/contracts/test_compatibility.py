@@ -1,4 +1,4 @@
-"""What a client remembers of workers whose contracts do not fit: about one process, and in bounded space."""
+"""A client remembers incompatible workers per process, and in bounded memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Contracts made from what a server tells of a method: they are its own, and safe whatever it tells."""
+"""Contracts built from a server's description equal the server's own, and any description is safe to read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two versions of a contract fit if and only if calls get through, in each direction."""
+"""Two versions of a contract are compatible if and only if calls succeed, in each direction."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_parameters_may_be_renamed_but_not_swapped() -> None:
     assert schema_hash(describe_method(method(one, two))) != schema_hash(describe_method(method(two, one)))
 
 
-# --- what the sentences say
+# --- the messages
 
 
 @pytest.mark.parametrize(
@@ -273,7 +273,7 @@ def test_a_field_with_a_default_may_be_added_on_either_side() -> None:
         assert found(method(Parameter("p", one), result=one), method(Parameter("p", other), result=other)) == []
 
 
-# --- descriptions of strangers
+# --- untrusted descriptions
 
 
 def test_an_invalid_description_is_rejected() -> None:

@@ -1,4 +1,4 @@
-"""A description says what decides about the bytes on the wire, and its hash whether two say the same."""
+"""A description contains everything that affects the wire format, and equal descriptions have equal hashes."""
 
 from __future__ import annotations
 

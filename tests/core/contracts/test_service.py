@@ -1,4 +1,4 @@
-"""A class is a contract, and what cannot travel is refused when it is declared."""
+"""A class is a contract, and types that cannot be sent are rejected when it is declared."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Printing:
         return []
 
     async def helper(self, anything: Callable[[], None]) -> None:
-        """Not marked, so nobody calls it from outside."""
+        """Not marked, so it cannot be called remotely."""
 
 
 def test_a_definition_matches_the_class() -> None:
@@ -369,7 +369,7 @@ def test_a_method_without_self_is_rejected() -> None:
 
 
 class Constant:
-    """Counts how often somebody asks whether it is a class."""
+    """Counts the checks of whether it is a class."""
 
     looks = 0
 

@@ -1,4 +1,4 @@
-"""Arguments are bound as Python binds them, and what does not fit is refused by name."""
+"""Arguments are bound as Python binds them, and invalid ones are rejected by name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hostile bytes are refused before they take memory, and limits are said with their numbers."""
+"""Hostile bytes are rejected before they take memory, and errors name the limit and its value."""
 
 from __future__ import annotations
 

@@ -357,7 +357,7 @@ def test_new_tags_do_not_end_a_suspicion() -> None:
     assert of(Verdict, bench.run(10))
 
 
-# --- who is late itself
+# --- a node that is late itself
 
 
 def test_a_stalled_node_voids_its_cycles_and_suspects_nobody() -> None:

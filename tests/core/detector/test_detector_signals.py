@@ -245,7 +245,7 @@ def test_one_refusal_and_silence_suffice_in_a_cluster_of_two() -> None:
     assert bench.now - start < 4.0
 
 
-# --- who was heard needs no probe
+# --- a node with recent traffic needs no probe
 
 
 def test_members_that_are_heard_on_a_connection_are_not_probed() -> None:

@@ -167,7 +167,7 @@ def test_a_tick_that_is_not_due_yet_is_not_late() -> None:
 
 
 def nearly_convicted(bench: Bench, left: float) -> float:
-    """Let time pass until ``left`` seconds before a node is convicted that nobody reaches; return when it is due."""
+    """Advance to ``left`` seconds before the verdict on an unreachable node; return when the verdict is due."""
     bench.miss("n00", "n01", "n02")
     while bench.now < bench.case("n00").verdict_at - left - 0.005:
         bench.run(0.005)

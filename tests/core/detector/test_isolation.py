@@ -1,4 +1,4 @@
-"""Whether it is this node that is cut off."""
+"""Detecting that the local node is the one that is cut off."""
 
 from __future__ import annotations
 

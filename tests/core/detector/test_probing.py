@@ -1,4 +1,4 @@
-"""Whom to probe next, and how one cycle goes."""
+"""The order of probes, and the steps of one probe cycle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Running suspicions: evidence, time, refusals, the jury."""
+"""Open suspicions: evidence, time, refusals and confirmers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two nodes of one name: who keeps it, and that the other one says nothing more."""
+"""Two nodes with the same name: which one keeps it, and that the other one stops sending."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What rides on a datagram, in which shares, and that it never grows too large."""
+"""The content that is piggybacked on a datagram, its shares, and the size limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever reads the bytes of strangers returns a value or raises one of its documented errors, whatever they are."""
+"""For any input, a decoder of untrusted bytes returns a value or raises one of its documented errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The queue of news, and that of signs of life."""
+"""The gossip queues of updates and of refreshes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.quick
 
 
 class Queue(GossipQueue):
-    """A queue that is asked at moment 0 unless a test says when, and whose ages are looked at by the tests of ages."""
+    """A queue whose time is 0 unless a test passes another; only the tests of ages look at its ages."""
 
     def put(self, subject: str, update: bytes, published_at: float = 0.0) -> None:
         super().put(subject, update, published_at)

@@ -1,4 +1,4 @@
-"""Finding back: whom a node tries to reach again, for ever, while nodes are missing."""
+"""Healing: which addresses a node keeps trying while nodes are missing."""
 
 from __future__ import annotations
 

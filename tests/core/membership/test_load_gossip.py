@@ -1,4 +1,4 @@
-"""How busy nodes are, told along with probes: seldom, in steps, and only while there is something to say."""
+"""Loads are piggybacked on probes: rarely, in steps, and only while there is something to report."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_loads_are_rounded_down_in_steps_of_half_an_octave() -> None:
 
 
 def measured(meter: LoadMeter, calls: int, seconds: float, start: float = 0.0, lateness: float = 0.0) -> list[int]:
-    """Return what is told while so many calls are in hand."""
+    """Return the reports while a number of calls are in progress."""
     ticks = range(1, round(seconds * 10) + 1)
     return [meter.load for tick in ticks if meter.observe(calls, lateness, start + tick / 10)]
 
@@ -165,7 +165,7 @@ def test_a_received_load_is_relayed_once_with_its_age() -> None:
     passed_on = said(b, 9.0, C)
     (told,) = c.loads.receive(passed_on[0], 9.0)
     assert (told.node_id, told.load, told.until) == (A.id, 12, 95.0)
-    assert heard(a, passed_on, 9.0) == []  # nobody needs to be told of himself
+    assert heard(a, passed_on, 9.0) == []  # a node does not need its own load
 
 
 def test_a_load_belongs_to_one_boot_of_a_member() -> None:

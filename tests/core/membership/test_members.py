@@ -1,4 +1,4 @@
-"""Records: what they hold, and what may be in them. Their order is in test_record_order.py."""
+"""The content of records, and its validation. test_record_order.py tests their order."""
 
 from __future__ import annotations
 

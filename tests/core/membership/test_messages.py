@@ -171,7 +171,7 @@ def encode(
 
 
 def as_refresh(record: MemberRecord, age: float) -> Refresh:
-    """Return what a sign of life says: the error of a place is not told."""
+    """Return the content of a refresh, which omits the error of the coordinates."""
     place, vital = record.vitals.coordinates, record.vitals
     told = None if place is None else (*place[:3], 0.5)
     halt = (vital.is_halted, vital.is_following)

@@ -1,4 +1,4 @@
-"""Large tags: told by digest, fetched once, kept while a record names them."""
+"""Large tags are announced by digest, fetched once, and kept while a record refers to them."""
 
 from __future__ import annotations
 
@@ -233,7 +233,7 @@ def test_a_thousand_members_do_not_ask_the_owner_at_once() -> None:
 
 @attrs.define
 class Answers:
-    """What a cluster in which everybody has everything answers."""
+    """The answer of a cluster in which every node has all tags."""
 
     bodies: Mapping[bytes, Body]
     n_fetches: int = 0

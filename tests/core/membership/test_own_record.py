@@ -1,4 +1,4 @@
-"""What a node says of itself, how it stands up for that, and what happens at the limits of its numbers."""
+"""A node's own record: updates, refutations, and the limits of its counters."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def test_the_highest_boot_id_cannot_be_outbid() -> None:
     assert swim.local == A
 
 
-# --- what a node says of itself
+# --- updates of the own record
 
 
 def test_new_tags_raise_the_meta_version_but_not_the_incarnation() -> None:

@@ -1,4 +1,4 @@
-"""Pings and their answers, as membership gives them."""
+"""How membership answers pings."""
 
 from __future__ import annotations
 
@@ -237,7 +237,7 @@ def test_a_restart_under_another_name_is_detected_by_the_first_probe() -> None:
     assert NodeFailed in kinds(events(swim.handle_datagram(ack.payload, "b:1", 3.0)))
 
 
-# --- REFUSED: nobody has the port
+# --- REFUSED: the port is closed
 
 
 def test_a_refusal_is_reported_for_every_present_node_at_the_address() -> None:

@@ -1,4 +1,4 @@
-"""What is believed and passed on: exchanges, signs of life, large tags."""
+"""Which records are accepted and gossiped: from exchanges, from refreshes, and with large tags."""
 
 from __future__ import annotations
 

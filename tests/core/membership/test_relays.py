@@ -1,4 +1,4 @@
-"""Pings on behalf of others, and what their helpers tell who asked."""
+"""Indirect probes, and the answers of helpers to the node that asked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a node measures that its loop stops at times."""
+"""How a node measures the stalls of its event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The membership machine: gossip, bad input and what happens by the clock."""
+"""The membership machine: gossip, invalid input and timers."""
 
 from __future__ import annotations
 
@@ -224,7 +224,7 @@ def test_a_node_with_an_unencodable_record_is_rejected(bad: dict[str, object]) -
         machine(record("a", **bad))
 
 
-# --- what happens by the clock
+# --- timers
 
 
 def test_a_node_heard_on_a_connection_is_told_to_refute_at_most_once_a_second() -> None:

@@ -1,4 +1,4 @@
-"""Old news about unknown nodes: what is believed, what is checked, and that nothing brings the dead back."""
+"""Stale records of unknown nodes: which are accepted, which are verified, and that dead nodes stay dead."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from rpcnet.events import NodeFailed, NodeJoined, NodeRecovered, NodeReplaced, N
 
 
 def checks(swim: SwimMachine, until: float) -> list[tuple[float, str]]:
-    """When whom a machine asks on its own, and where."""
+    """Return when a machine sends probes by itself, to which nodes, and to which addresses."""
     asked = []
     for at, effect in wait(swim, until):
         if isinstance(effect, SendDatagram) and isinstance(head := decode_datagram(effect.payload).head, Ping):
@@ -120,7 +120,7 @@ def test_a_forgotten_node_is_not_revived_by_a_node_that_remembers_it_alive() -> 
 
 
 def test_old_news_never_revives_failed_nodes_in_random_clusters() -> None:
-    """Whoever heard the death never lists the dead again, whatever the others say and in whatever order."""
+    """A node that has learned of a death never lists the dead node again, whatever the others send, in any order."""
     for seed in range(5):
         rng = random.Random(seed)
         machines = [
@@ -241,7 +241,7 @@ def test_every_unverified_record_is_settled_eventually() -> None:
 
 
 def test_failed_nodes_are_forgotten_on_every_node() -> None:
-    """Exchanges among those who remember and those who do not never keep a tombstone alive for ever."""
+    """Exchanges between nodes with and without a tombstone never keep it forever."""
     rng = random.Random(8)
     machines = [
         machine(record(letter), dead_reap_after=1000, sync_interval=3600, heal_interval=3600, refresh_interval=86400)

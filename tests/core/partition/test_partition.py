@@ -349,7 +349,7 @@ def test_another_node_at_a_lost_nodes_address_confirms_its_death() -> None:
     assert sorted(node.machine.snapshot().voters) == ["b", "c"]
 
 
-# --- goodbyes, restarts, joins, forgetting
+# --- leaves, restarts, joins, forgetting
 
 
 def test_departures_are_not_losses() -> None:

@@ -1,4 +1,4 @@
-"""Nodes that have not seen the cluster whole: they do not go on where older members may not, and are not kept for ever.
+"""Nodes that have not seen the whole cluster halt where older members do, but not forever.
 
 In the tables the first letter is the lowest id and the oldest node.
 """
@@ -252,7 +252,7 @@ def test_nodes_that_start_inside_a_part_never_create_a_second_writable_side(rng:
     heal(world)
 
 
-# --- what a node tells
+# --- what a node announces
 
 
 def told(item: MemberRecord) -> Vitals:

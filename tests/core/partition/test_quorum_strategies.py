@@ -1,4 +1,4 @@
-"""Strategies: which side may go on, and that it is never two."""
+"""Quorum strategies: which side may continue, and that two sides never do."""
 
 from __future__ import annotations
 

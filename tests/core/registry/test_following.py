@@ -1,4 +1,4 @@
-"""What a program that is no member knows of a cluster, from what nodes tell it."""
+"""The view of a client that is not a member, built from the reports of nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nobody runs on the slower engine without knowing: what ``--version`` and the log say."""
+"""``--version`` and the log report when the slower engine is in use."""
 
 from __future__ import annotations
 
