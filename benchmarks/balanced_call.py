@@ -1,9 +1,9 @@
-"""What balancing adds to the latency of a call: each strategy against a direct connection, in turn.
+"""Measure the latency that each balancing strategy adds to a call, compared with a direct connection.
 
-Run it with ``python benchmarks/balanced_call.py``. A second process runs five nodes that serve the same. This one calls
-one of them over a connection without a cluster, and through a ``ClusterClient`` per strategy any of the five, one call
-after the other and all kinds in turn, so that whatever else the machine does meets them alike. Printed are medians, and
-how much longer the median call of each strategy takes than the direct one.
+Run it with ``python benchmarks/balanced_call.py``. A second process runs five nodes with the same service. This process
+calls one of them over a direct connection, and any of them through one ``ClusterClient`` per strategy. The kinds of
+calls alternate, so that other load on the machine affects them equally. The output lists the medians, and the
+difference of each to the direct call.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STRATEGIES: Mapping[str, Callable[[], rpcnet.LoadBalancingStrategy]] = {
 
 
 async def measure(address: str, calls: int) -> dict[str, list[float]]:
-    """Return the seconds that calls took, by kind, in the order in which they were made."""
+    """Return the durations of the calls by kind, in the order of the calls."""
     async with rpcnet.connect(address) as connection, rpcnet.Node("caller", seeds=[address]) as node:
         await node.registry.wait_for(NODES + 1)
         kinds: dict[str, Callable[[bytes], Awaitable[bytes]]] = {"direct": connection.stub(Echo).echo}
@@ -40,7 +40,7 @@ async def measure(address: str, calls: int) -> dict[str, list[float]]:
             for name, echo in kinds.items():
                 begun = time.perf_counter()
                 answer = await echo(PAYLOAD)
-                if number >= calls // 10:  # what comes before opens the connections
+                if number >= calls // 10:  # the earlier calls open the connections
                     taken[name].append(time.perf_counter() - begun)
                 assert answer == PAYLOAD
         return taken

@@ -1,7 +1,7 @@
-"""rpcnet and its peers in one session, printed as one table and written as JSON. Run it with ``make bench``.
+"""Benchmark rpcnet and its peers in one session, print a table, and write the results as JSON.
 
-Every figure is the median over the rounds; peers take turns (A B A B), each round with a fresh server process and a
-fresh client process. See README.md in this directory.
+Run it with ``make bench``. Every figure is the median of several rounds. The peers alternate (A B A B), and each round
+has a new server process and a new client process. See README.md in this directory.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ ORDINARY = "ordinary"
 """The part that ``ordinary.py`` measures, with its own peers and tables."""
 ALL_PARTS = (ORDINARY, *PARTS)
 SOAK_GROWTH_BYTES = 4 << 20
-"""Either side of a soak may grow by this much in the last nine tenths of its calls: 4.7 bytes a call."""
+"""The allowed growth of each process in the last nine tenths of a soak: 4.7 bytes per call."""
 
 
 def check_soak(results: Sequence[Result]) -> list[str]:
-    """Return a sentence for each side of a soak whose memory grew by more than it may."""
+    """Return a message for each process of a soak whose memory grew too much."""
     said = []
     for result in results:
         load = result.median
@@ -53,7 +53,7 @@ def check_soak(results: Sequence[Result]) -> list[str]:
 
 
 def parse() -> argparse.Namespace:
-    """Return what is asked for."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--only", default=",".join(ALL_PARTS), help=f"parts, with commas between: {','.join(ALL_PARTS)}"
@@ -72,7 +72,7 @@ def parse() -> argparse.Namespace:
 
 
 def find_networks(workloads: Sequence[Workload], stack: ExitStack) -> dict[str, tuple[Side, Side]]:
-    """Create the networks that the workloads need. Say so if this machine does not allow one."""
+    """Create the networks that the workloads need, and report those that this machine does not allow."""
     networks = {LOOPBACK: (Side("127.0.0.1"), Side("127.0.0.1"))}
     for name in (ETHERNET, *PATHS):
         if any(workload.network == name for workload in workloads):
@@ -84,7 +84,7 @@ def find_networks(workloads: Sequence[Workload], stack: ExitStack) -> dict[str, 
 
 
 def find_peers(names: Sequence[str]) -> list[str]:
-    """Return the peers that can run here. Say so if one cannot."""
+    """Return the peers that can run here, and report the others."""
     found = list(names)
     if NATIVE in found and importlib.util.find_spec("rpcnet._net.quic._native") is None:
         print(f"skipped: {NATIVE}, because the engine is not installed: run `make engine`", file=sys.stderr)
@@ -99,7 +99,7 @@ def find_peers(names: Sequence[str]) -> list[str]:
 
 
 def run(options: argparse.Namespace) -> list[Result]:
-    """Run every workload asked for."""
+    """Run the selected workloads."""
     os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
     results: list[Result] = []
     wanted = [workload for workload in WORKLOADS if workload.part in options.only]

@@ -1,7 +1,7 @@
-"""The budgets: what rpcnet has to reach, as ratios to its peers within one session.
+"""The performance budgets of rpcnet, as ratios to its peers within one session.
 
-Each says what is required, and what is aimed at. ``make bench`` says whether they are reached and never fails
-because of them.
+Each budget has a required value and a goal. ``make bench`` reports whether they are met, but never fails because of
+them.
 """
 
 from __future__ import annotations
@@ -20,20 +20,19 @@ Loads = Mapping[tuple[str, str], Load]
 
 @attrs.frozen
 class Budget:
-    """One promise."""
+    """The required value and the goal of one figure."""
 
     what: str
-    """What is promised."""
+    """The description of the figure."""
     figure: Callable[[Loads], float | None]
-    """Returns the figure; None if what it needs was not measured. A missing key means the same."""
+    """Returns the figure. None or a KeyError means that it was not measured."""
     required: float | None
-    """What is acceptable; None where it is only stated."""
+    """The required value; None if the figure is only reported."""
     aim: float | None
-    """What is aimed at."""
+    """The goal."""
     unit: str = "x"
-    """What the figure is in."""
     is_ceiling: bool = False
-    """Whether less is better."""
+    """Whether lower values are better."""
 
     def judge(self, loads: Loads) -> str | None:
         """Return one line, or None if it was not measured."""

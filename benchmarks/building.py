@@ -12,7 +12,7 @@ __all__ = ["NotBuilt", "run_compiler"]
 
 
 class NotBuilt(Exception):
-    """The program cannot be built here; the text says why."""
+    """The program cannot be built here; the message says why."""
 
 
 def run_compiler(command: list[str], source: Path, name: str, is_error: Callable[[str], bool]) -> None:
@@ -21,8 +21,8 @@ def run_compiler(command: list[str], source: Path, name: str, is_error: Callable
     Args:
         command: the compiler and its arguments.
         source: the folder of the program.
-        name: what the message calls the program.
-        is_error: tells errors from other lines that the compiler prints.
+        name: the name of the program in messages.
+        is_error: returns whether a line of the compiler's output is an error.
 
     Raises:
         NotBuilt: the compiler is missing, or the build failed.

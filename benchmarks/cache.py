@@ -1,11 +1,11 @@
-"""The cache of ``examples/p2p_cache`` next to a plain memcached, both asked by the same client in the same protocol.
+"""Compare the cache of ``examples/p2p_cache`` with memcached, using the same client and protocol.
 
-Run it with ``python benchmarks/cache.py``; memcached is Debian's (``apt-get install memcached``). It takes turns: each
-round measures memcached, one node of the cache, and three nodes with two replicas. What is printed are medians:
+Run it with ``python benchmarks/cache.py``; it needs Debian's memcached (``apt-get install memcached``). Each round
+measures memcached, one node of the cache, and three nodes with two replicas. The output lists the medians of:
 
-* operations per second, as one client process with 32 connections sees them, each of which waits for every answer;
-* processor time of the servers for one operation, all nodes together. That is the better figure on a machine that does
-  much else, and memcached's rate is the client's limit, not its own.
+* operations per second of one client process with 32 connections, each of which waits for every answer;
+* the servers' processor time per operation, summed over all nodes. This figure is more reliable on a busy machine.
+  Besides, the client limits memcached's rate.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ _TICK = os.sysconf("SC_CLK_TCK")
 
 @attrs.frozen
 class Work:
-    """What a connection does again and again."""
+    """The operation that a connection repeats."""
 
     name: str
     request: bytes
-    """What it says; ``%d`` is a number of a key."""
+    """The request; ``%d`` stands for the number of a key."""
     end: bytes
-    """How the answer ends."""
+    """The last bytes of the answer."""
     keys: int = 1
-    """How many keys that concerns."""
+    """The number of keys per request."""
 
 
 WORK = (
@@ -66,7 +66,7 @@ class Server:
     pids: tuple[int, ...]
 
     def processor_seconds(self) -> float:
-        """Return what its processes have used so far."""
+        """Return the processor time of its processes so far."""
         fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids]
         return sum(int(user) + int(system) for *_, user, system in (each[:13] for each in fields)) / _TICK
 
@@ -107,7 +107,7 @@ def cluster(nodes: int) -> Iterator[Server]:
 
 
 async def measure(server: Server, work: Work, seconds: float) -> tuple[float, float]:
-    """Return operations per second, and microseconds of the servers' processor time for one."""
+    """Return operations per second, and the servers' processor time per operation in microseconds."""
     done = 0
 
     async def ask(number: int) -> None:
@@ -151,7 +151,7 @@ def main() -> None:
         sys.exit("memcached is not installed: apt-get install memcached")
     with ExitStack() as stack:
         servers = [stack.enter_context(each) for each in (cluster(1), cluster(3), memcached())]
-        time.sleep(1)  # memcached says nothing when it listens
+        time.sleep(1)  # memcached prints nothing when it is ready
         for server in servers:
             trio.run(fill, server)
         load = os.getloadavg()[0]

@@ -1,6 +1,6 @@
-"""Certificates for the peers, made for one session: an authority, and a key with certificate for each side.
+"""Create the certificates of one session: an authority, and a key with a certificate for each side.
 
-All peers that use certificates demand them of both sides, as rpcnet does, and speak TLS 1.3.
+All peers with certificates use TLS 1.3 and require a certificate from both sides, as rpcnet does.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ def make_certificates(directory: Path, addresses: Sequence[str]) -> None:
 
 
 def tls_context(directory: Path, role: Role, protocols: Sequence[str] = ()) -> ssl.SSLContext:
-    """Return a context of one side: TLS 1.3 only, certificates demanded of the other side.
+    """Return the context of one side, which uses only TLS 1.3 and requires a certificate from the other side.
 
     Args:
-        directory: where :func:`make_certificates` wrote.
+        directory: the output of :func:`make_certificates`.
         role: which side.
-        protocols: what to offer by ALPN.
+        protocols: the ALPN protocols to offer.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if role == "server" else ssl.PROTOCOL_TLS_CLIENT)
     configure(context, directory, role)
@@ -59,7 +59,7 @@ def tls_context(directory: Path, role: Role, protocols: Sequence[str] = ()) -> s
 
 
 def configure(context: ssl.SSLContext, directory: Path, role: Role) -> None:
-    """Give a context what :func:`tls_context` promises."""
+    """Apply the settings of :func:`tls_context` to an existing context."""
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(directory / "ca.pem")
     context.load_cert_chain(directory / f"{role}.pem", directory / f"{role}.key")

@@ -1,6 +1,6 @@
-"""What a cluster costs while nothing is called: one idle node among fifty, and choosing among a thousand workers.
+"""Measure the cost of an idle node among fifty, and of choosing among a thousand workers.
 
-``serve`` runs all nodes but one in one process; ``load`` is the one, or only chooses.
+``serve`` runs all nodes but one in one process. ``load`` runs the remaining node, or only chooses workers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ WORKERS = 1_000
 BUSY_WORKERS = 64
 CHOICES_PER_TURN = 100
 SETTLE_SECONDS = 5.0
-"""After the last join, what is left to be said of it is said within this time."""
+"""Seconds until the gossip about the last join has ended."""
 
 
 def security() -> rpcnet.Security:
@@ -32,7 +32,7 @@ def security() -> rpcnet.Security:
 
 
 async def serve(settings: Settings) -> None:
-    """Run all nodes but one until killed; for the choice among workers none is needed."""
+    """Run all nodes but one until killed; the choice among workers needs none."""
     async with AsyncExitStack() as stack:
         services = [Echo(Gate(TrioLoop().event))]
         first = await stack.enter_async_context(rpcnet.Node(SERVER, services=services, security=security()))
@@ -45,7 +45,7 @@ async def serve(settings: Settings) -> None:
 
 
 async def quiet(settings: Settings) -> Load:
-    """Do nothing in a cluster; one second is what is counted."""
+    """Stay idle in a cluster; the unit of the result is one second."""
     meter = Meter()
     async with rpcnet.Node("quiet", seeds=[settings.address], security=security()) as node:
         await node.registry.wait_for(NODES)

@@ -38,7 +38,7 @@ _ANSWER_TIMEOUT = 60.0
 
 
 class NotReachedError(Exception):
-    """A step took too long; the message says how far the nodes came."""
+    """A step took too long; the message describes the progress of the nodes."""
 
 
 def layout(nodes: int, per_process: int, killed: int, first: int = 1) -> list[tuple[str, ...]]:
@@ -106,16 +106,16 @@ class _Group:
 
 @attrs.frozen(kw_only=True)
 class Detection:
-    """How soon the others knew of killed nodes. Times are in seconds."""
+    """The seconds until the other nodes detected the killed ones."""
 
     known_p50: float | None
     """From the kill until one other node lists the dead one as failed."""
     known_p95: float | None
     all_know_p50: float | None
-    """Until all other nodes do, of the killed ones."""
+    """Until all other nodes do so, for each killed node."""
     all_know_max: float | None
     not_noticed: int
-    """Pairs of a living node and a dead one that it does not list as failed."""
+    """Pairs of a live node and a dead one that it does not list as failed."""
 
 
 class Cluster:
@@ -211,12 +211,12 @@ class Cluster:
     async def join(
         self, within: float, wave: int = 0, on_wave: Callable[[int, float], None] = lambda _nodes, _seconds: None
     ) -> float | None:
-        """Start all processes that do not run yet, and return the seconds until all nodes know each other.
+        """Start the remaining processes, and return the seconds until all nodes know each other.
 
         Args:
             within: seconds after which None is returned instead.
             wave: how many processes start at the same moment, once the earlier ones have joined; 0 for all.
-            on_wave: is told after each wave how many nodes have joined, and after how many seconds.
+            on_wave: called after each wave with the number of joined nodes and the elapsed seconds.
         """
         seed = self.groups[0]
         if not seed.addresses:
@@ -266,7 +266,7 @@ class Cluster:
         )
 
     def falsely_failed(self) -> list[str]:
-        """Return the nodes that were declared failed while they lived."""
+        """Return the live nodes that were declared failed."""
         forever = float("inf")
         return sorted(
             name

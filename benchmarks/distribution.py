@@ -1,12 +1,11 @@
-"""How well strategies of load balancing spread calls: a thousand workers of different speed, in virtual time.
+"""Simulate how well the balancing strategies spread calls over a thousand workers of different speeds.
 
 Run it with ``python benchmarks/distribution.py``; it prints a table, and ``--plot FILE`` draws it. The same options
-give the same figures on every machine. What it shows is explained in ``docs/balancing.md``.
+give the same figures on every machine. ``docs/balancing.md`` explains the results.
 
-The strategies are the real ones, and so is what they go by: each client counts its own calls, learns from every answer
-how many calls the worker has in hand and how long it took, and hears by gossip what workers tell of themselves. The
-rest is a model: calls come at random (a Poisson process) to a random client; a worker does one job after the other; the
-network takes no time.
+The strategies and their inputs are real: each client counts its own calls, learns a worker's load and latency from
+every answer, and receives the load that workers report by gossip. The rest is a model in virtual time: calls arrive at
+random clients as a Poisson process, a worker runs one job at a time, and the network has no latency.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ JOBS = {
     "mixed": ((0.010, 0.7), (0.100, 0.2), (1.000, 0.1)),
     "alike": ((0.050, 0.5), (0.100, 0.5)),
 }
-"""By kind of load: the seconds that jobs take on a worker of speed 1, and their shares."""
+"""For each kind of load, the durations of jobs on a worker of speed 1, and their shares."""
 METERED_EVERY = 0.5
 TOLD_AFTER = 5.0
-"""Seconds until gossip has told everybody."""
+"""Seconds until gossip has reached every client."""
 WARM_UP = 0.25
 """The part of the run that is not counted."""
 STRATEGIES: Mapping[str, Callable[[], rpcnet.LoadBalancingStrategy]] = {
@@ -49,28 +48,28 @@ STRATEGIES: Mapping[str, Callable[[], rpcnet.LoadBalancingStrategy]] = {
 
 @attrs.frozen
 class Plan:
-    """What is simulated."""
+    """The parameters of a simulation."""
 
     workers: int = 1000
     clients: int = 20
     seconds: float = 40.0
     load: float = 0.7
-    """Of what all workers together can do."""
+    """The offered load, as a share of the capacity of all workers."""
     fastest: float = 2.0
-    """Workers are up to so many times faster, or slower, than one of speed 1; evenly spread on a logarithmic scale."""
+    """The largest factor between a worker's speed and 1. The speeds are uniform on a logarithmic scale."""
     jobs: str = "mixed"
-    """Which of ``JOBS``."""
+    """A key of ``JOBS``."""
     seed: int = 1
 
 
 @attrs.frozen
 class Result:
-    """How it went."""
+    """The result of a simulation."""
 
     throughput: float
-    """Jobs that were done per second."""
+    """Completed jobs per second."""
     p50: float
-    """Seconds from call to answer that half of the calls took at most."""
+    """The median latency in seconds."""
     p99: float
 
 
@@ -80,7 +79,7 @@ class _Worker:
     speed: float
     meter: LoadMeter
     interval: float
-    """Seconds between two things that it may tell."""
+    """The minimum seconds between two reports of its load."""
     calls: int = 0
     free_at: float = 0.0
     told: int = 0
@@ -100,7 +99,7 @@ class Simulation:
 
     Args:
         make: makes the strategy of each client.
-        plan: what is simulated.
+        plan: the parameters.
     """
 
     def __init__(self, make: Callable[[], rpcnet.LoadBalancingStrategy], plan: Plan) -> None:
@@ -121,7 +120,6 @@ class Simulation:
         self._durations: list[float] = []
 
     def run(self) -> Result:
-        """Run it."""
         plan, rng = self._plan, self._rng
         jobs = JOBS[plan.jobs]
         mean = sum(seconds * share for seconds, share in jobs)
@@ -171,7 +169,7 @@ class Simulation:
         return self._told.crowded(len(self._nodes), now)
 
     def _gossip(self, now: float) -> None:
-        """Let workers say how busy they are, as often as they may, and clients hear it a little later."""
+        """Let workers report their load as often as they may, and deliver it to the clients after a delay."""
         for worker in self._workers:
             worker.meter.observe(worker.calls, 0.0, now)
             if worker.meter.load != worker.told and now >= worker.told_at + worker.interval:
@@ -229,7 +227,7 @@ def picture(results: Mapping[str, Result], plan: Plan) -> str:
 
 
 def main() -> None:
-    """Simulate every strategy and print what came of it."""
+    """Simulate every strategy and print the results."""
     parser = argparse.ArgumentParser(description="How well strategies of load balancing spread calls.")
     for field in attrs.fields(Plan):
         parser.add_argument(f"--{field.name}", type=type(field.default), default=field.default)

@@ -1,4 +1,4 @@
-"""Five nodes that answer with what they are sent, in a process of their own: for benchmarks of clients of a cluster."""
+"""Five echo nodes in a separate process, for benchmarks of a cluster's clients."""
 
 from __future__ import annotations
 
@@ -18,17 +18,16 @@ NODES = 5
 
 @rpcnet.service
 class Echo:
-    """Answers."""
+    """An echo service."""
 
     @rpcnet.rpc(idempotent=True)
     async def echo(self, data: bytes) -> bytes:
-        """Return what was sent."""
         return data
 
 
 @contextmanager
 def serving() -> Iterator[str]:
-    """Run the nodes for as long as the block; return the address of one."""
+    """Run the nodes during the block, and yield the address of one."""
     os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
     with subprocess.Popen([sys.executable, __file__], stdout=subprocess.PIPE, text=True) as server:
         try:

@@ -1,11 +1,11 @@
-"""Our QUIC engine beside plain aioquic: processor time in memory, without sockets, Trio or anything above.
+"""Compare the processor time of rpcnet's Python engine and plain aioquic, without sockets or Trio.
 
-Both ends of a connection are in this process and time is a number, so nothing but the engines is measured. Each load
-runs on either kind in turn (A B A B); the table shows medians and their ratio. Content is compared. Plain aioquic gets
-our settings, and acknowledges with every flush.
+Both ends of a connection run in this process and in virtual time, so only the engines are measured. The engines
+alternate (A B A B), and the table shows the medians and their ratio. The received data is checked. Plain aioquic gets
+the same settings, and acknowledges with every flush.
 """
 
-# ruff: noqa: SLF001 - plain aioquic tells some of what is asked here nowhere else
+# ruff: noqa: SLF001 - aioquic has no public API for some of these values
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ BLOCK = bytes(range(256)) * 4096
 
 
 class Plain(QuicConnection):
-    """An unmodified connection, whose acknowledgements ride along with data."""
+    """An unmodified connection that sends acknowledgements together with data."""
 
     def __init__(self, settings: object, original_destination: bytes | None) -> None:
         super().__init__(configuration=settings, original_destination_connection_id=original_destination)  # type: ignore[arg-type]
         self._ack_delay = ACK_DELAY
 
     def datagrams_to_send(self, now: float) -> list[tuple[bytes, object]]:
-        """Return what is to be sent; acknowledgements ride along with data."""
+        """Return the datagrams to send, including pending acknowledgements."""
         space = self._spaces.get(Epoch.ONE_RTT)
         if space is not None and space.ack_at is not None:
             space.ack_at = min(space.ack_at, now)
@@ -47,7 +47,7 @@ class Plain(QuicConnection):
 
 
 def ours(settings: object, original_destination: bytes | None) -> QuicConnection:
-    """Make a connection of our kind."""
+    """Create a connection of rpcnet's engine."""
     return Engine(settings, lambda _: None, original_destination=original_destination)  # type: ignore[arg-type]
 
 
@@ -90,7 +90,7 @@ class Pair:
         )
 
     def move(self, side: int) -> int:
-        """Carry what one end has to send to the other; return how many datagrams that were."""
+        """Pass the datagrams of one end to the other, and return their number."""
         sender, receiver = self.ends[side], self.ends[1 - side]
         source = (CLIENT, SERVER)[side]
         count = empty = 0
@@ -125,7 +125,7 @@ class Pair:
 
 
 def calls(pair: Pair, at_once: int, rounds: int) -> float:
-    """Return processor microseconds per round trip of so many 64-byte messages, on one stream, of both ends."""
+    """Return both ends' processor time in microseconds per round trip of 64-byte messages on one stream."""
     client, server = pair.ends
     stream_id = client.get_next_available_stream_id()
 
@@ -153,7 +153,7 @@ def calls(pair: Pair, at_once: int, rounds: int) -> float:
 
 
 def bulk(pair: Pair, streams: int, size: int, at_once: int) -> float:
-    """Return microseconds of both ends per KiB of one-way streams of that size, so many of them at a time."""
+    """Return both ends' processor time in microseconds per KiB of concurrent unidirectional streams."""
     want = BLOCK[:size]
     began = time.process_time()
     left = streams

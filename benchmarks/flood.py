@@ -1,9 +1,10 @@
-"""What a node does under a flood of garbage: 100,000 datagrams a second from loopback while it serves 1,000 calls.
+"""Flood a node with 100,000 invalid datagrams per second over loopback, while it serves 1,000 calls.
 
-The garbage is of all kinds in turn, and with ``--each`` of each kind alone. How much of it the sender gets rid of
-depends on the machine and on what else runs there, so that is told; what the node does not get round to reading, the
-kernel drops. In the middle of it a newcomer joins; how long that took is told. Exit code 1 means that a call did not
-end well, that a member was taken for dead, or that a task of the node had to be restarted.
+The kinds of datagrams alternate; ``--each`` also tests each kind alone. The rate that the sender reaches depends on the
+machine, so the output includes it. The kernel drops what the node does not read in time. A new node joins during the
+flood, and the output says how long that took.
+
+Exit code 1 means that a call failed, a member was declared failed, or a task of the node had to be restarted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """grpc.aio over TLS.
 
-Handlers are generic and pass bytes through, so no stubs are generated and no time is spent on protobuf: what is
-measured is grpc's own cost.
+Handlers are generic and pass bytes through, so no stubs are generated and no time is spent on protobuf: only grpc's own
+cost is measured.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from program import announce, main
 
 _PAIR = struct.Struct("!QQ")
 _MOST_WAITING = 1 << 16
-"""A server refuses calls at random once a thousand wait, unless told otherwise."""
+"""By default, a server refuses calls at random once a thousand are waiting."""
 _SIZES = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
-"""Without these, messages have at most 4 MiB."""
+"""By default, messages are limited to 4 MiB."""
 
 
 class GrpcClient:
@@ -39,34 +39,28 @@ class GrpcClient:
         self._echo_all = channel.stream_stream("/bench.Echo/EchoAll")
 
     async def echo(self, data: bytes) -> bytes:
-        """Return what the server gave back."""
         answer: bytes = await self._echo(data)
         return answer
 
     async def usage(self) -> Usage:
-        """Return what the server's process has used so far."""
         return Usage.unpack(await self._usage(b""))
 
     async def hold(self, number: int, everybody: int) -> int:
-        """Return the number, once everybody is there."""
         return int.from_bytes(await self._hold(_PAIR.pack(number, everybody)), "big")
 
     @asynccontextmanager
     async def count(self, count: int, size: int) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Return messages of the server."""
         yield aiter(self._count(_PAIR.pack(count, size)))
 
     async def total(self, chunks: AsyncIterator[bytes]) -> int:
-        """Return how many messages the server got."""
         return int.from_bytes(await self._total(chunks), "big")
 
     async def echo_array(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return what the server gave back, as an array that can be changed."""
+        """Return the echo as a writable array."""
         return np.frombuffer(await self._echo(values.tobytes()), values.dtype).copy()
 
     @asynccontextmanager
     async def echo_all(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Return what the server gave back."""
         yield aiter(self._echo_all(chunks))
 
 
@@ -79,7 +73,6 @@ class GrpcPeer:
         self._files = {path.name: path.read_bytes() for path in settings.directory.iterdir()}
 
     async def serve(self) -> None:
-        """Serve until killed."""
         files = self._files
         limits = ("grpc.server.max_pending_requests", "grpc.server.max_pending_requests_hard_limit")
         server = grpc.aio.server(options=[*_SIZES, *((limit, _MOST_WAITING) for limit in limits)])
@@ -117,12 +110,11 @@ class GrpcPeer:
     async def dialling(
         self, *, resume: bool = False
     ) -> AsyncIterator[Callable[[], AbstractAsyncContextManager[GrpcClient]]]:
-        """Get ready to open many connections; none is resumed."""
+        """Prepare to open many connections, without resumption."""
         assert not resume
         yield self.connect
 
     async def echo_each(self, client: Client, items: Sequence[bytes], in_flight: int) -> Sequence[bytes]:
-        """Return what the server gave back for each item, with a task for each."""
         limit = asyncio.Semaphore(in_flight)
 
         async def call(item: bytes) -> bytes:

@@ -27,11 +27,9 @@ class BytesCodec(CodecBase):
     __content_subtype__ = "proto"
 
     def encode(self, message: bytes, message_type: type[bytes]) -> bytes:
-        """Return the message."""
         return message
 
     def decode(self, data: bytes, message_type: type[bytes]) -> bytes:
-        """Return the message."""
         return data
 
 
@@ -47,26 +45,21 @@ class GrpclibClient:
         self._echo_all = StreamStreamMethod(channel, "/bench.Echo/EchoAll", bytes, bytes)
 
     async def echo(self, data: bytes) -> bytes:
-        """Return what the server gave back."""
         return await self._echo(data)
 
     async def usage(self) -> Usage:
-        """Return what the server's process has used so far."""
         return Usage.unpack(await self._usage(b""))
 
     async def hold(self, number: int, everybody: int) -> int:
-        """Return the number, once everybody is there."""
         return int.from_bytes(await self._hold(_PAIR.pack(number, everybody)), "big")
 
     @asynccontextmanager
     async def count(self, count: int, size: int) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Return messages of the server."""
         async with self._count.open() as stream:
             await stream.send_message(_PAIR.pack(count, size), end=True)
             yield aiter(stream)
 
     async def total(self, chunks: AsyncIterator[bytes]) -> int:
-        """Return how many messages the server got."""
         async with self._total.open() as stream:
             async for chunk in chunks:
                 await stream.send_message(chunk)
@@ -77,7 +70,6 @@ class GrpclibClient:
 
     @asynccontextmanager
     async def echo_all(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Return what the server gave back."""
         async with self._echo_all.open() as stream, asyncio.TaskGroup() as group:
 
             async def send() -> None:
@@ -98,7 +90,7 @@ class GrpclibPeer:
         self._gate = Gate(loop.event)
 
     def __mapping__(self) -> dict[str, Handler]:
-        """Return the methods, as grpclib asks a service for them."""
+        """Return the methods, in the form that grpclib expects."""
         shapes = {
             "Echo": (self._echo, Cardinality.UNARY_UNARY),
             "Usage": (self._usage, Cardinality.UNARY_UNARY),
@@ -112,7 +104,6 @@ class GrpclibPeer:
         }
 
     async def serve(self) -> None:
-        """Serve until killed."""
         server = Server([self], codec=BytesCodec())
         sock = socket.socket(
             socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP
@@ -124,7 +115,6 @@ class GrpclibPeer:
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[GrpclibClient]:
-        """Open a channel."""
         host, _, port = self._settings.address.rpartition(":")
         context = tls_context(self._settings.directory, "client", _ALPN)
         async with Channel(host, int(port), ssl=context, codec=BytesCodec()) as channel:
@@ -134,7 +124,7 @@ class GrpclibPeer:
     async def dialling(
         self, *, resume: bool = False
     ) -> AsyncIterator[Callable[[], AbstractAsyncContextManager[GrpclibClient]]]:
-        """Get ready to open many connections; none is resumed."""
+        """Prepare to open many connections, without resumption."""
         assert not resume
         yield self.connect
 

@@ -1,9 +1,10 @@
-"""What an idle cluster of real nodes costs, and how soon it knows of dead ones.
+"""Measure the cost of an idle cluster of real nodes, and how soon it detects dead ones.
 
-The nodes run in several processes, each with a UDP socket on loopback. Up to fifty start at the same moment and join
-through one seed. Then they keep still, and what they send and compute is counted. Finally, some are killed at once,
-and it is measured until every other node lists them as failed. Nothing is asserted: the exit code is 0 unless a
-living node was declared failed, or a death was missed.
+The nodes run in several processes, each node with a UDP socket on loopback. Up to fifty start at once and join through
+one seed. Then they stay idle while their traffic and processor time are counted. Finally, some are killed at once, and
+the time until all others list them as failed is measured.
+
+The exit code is 0 unless a live node was declared failed, or a death was missed.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from cluster_processes import Cluster, Detection, NotReachedError, layout, opene
 from measure import busy_seconds, machine
 
 HEADER_BYTES = 28
-"""What IPv4 and UDP add to a datagram."""
+"""The size of the IPv4 and UDP headers."""
 FIRST = 3
-"""How many nodes there are when memory is measured for the first time; each has a process of its own."""
+"""The number of nodes at the first measurement of memory; each has its own process."""
 MOST_ALONE = 50
 """Up to this number of nodes, each has a process of its own by default."""
 PROCESSES_PER_CORE = 2
@@ -37,7 +38,7 @@ TIMEOUT = 300.0
 
 @attrs.frozen(kw_only=True)
 class Plan:
-    """What is measured."""
+    """The parameters of a run."""
 
     nodes: int
     per_process: int
@@ -51,7 +52,7 @@ class Plan:
 
 @attrs.frozen(kw_only=True)
 class Figures:
-    """What was measured; rates are per node and second."""
+    """The results; rates are per node and second."""
 
     nodes: int
     processes: int
@@ -60,37 +61,37 @@ class Figures:
     seconds: float
     datagrams: float
     payload_bytes: float
-    """Of UDP, sent; as much is received."""
+    """UDP datagrams sent; the same number is received."""
     wire_bytes: float
     """With the headers of IPv4 and UDP."""
     wire_bytes_max: float
-    """Of the node that sent most."""
+    """The same for the node that sent most."""
     membership_datagrams: float
-    """Without QUIC, by which nodes join and compare what they know."""
+    """Without QUIC, which nodes use to join and to compare their member lists."""
     membership_bytes: float
-    """Before sealing, which adds 36."""
+    """Before encryption, which adds 36 bytes."""
     cpu_share: float
-    """Of one core, the mean of all nodes."""
+    """As a share of one core; the mean of all nodes."""
     cpu_share_max: float
-    """The same of the busiest process."""
+    """The same for the busiest process."""
     rss_bytes: int
     """Resident memory per node, the median of all processes; most of it is shared with the others here."""
     own_bytes: int
     """Memory per node that its process does not share."""
     member_object_bytes: float | None
-    """Growth of a node's objects per member from the first nodes to all, but for connections; as tracemalloc counts."""
+    """Growth of a node's objects per member, without connections, as tracemalloc counts it."""
     member_rss_bytes: float | None
-    """Growth of a node's resident memory per member, with the connections open just then and the allocator's gaps."""
+    """Growth of a node's resident memory per member, including open connections and fragmentation."""
     killed: int
     detection: Detection
     detection_cores: float
     """How many cores of the machine were busy from the kill until all nodes knew."""
     falsely_failed: tuple[str, ...]
-    """Nodes that were declared failed though they lived."""
+    """Live nodes that were declared failed."""
 
 
 async def measure(cluster: Cluster, plan: Plan) -> Figures:
-    """Let the nodes join, keep still, and die."""
+    """Start the nodes, measure them while they are idle, and kill some."""
     seed, plain, traced, *_ = cluster.groups
     await cluster.start(seed)
     if not await cluster.until(lambda: bool(seed.addresses), plan.timeout):
@@ -114,14 +115,14 @@ async def measure(cluster: Cluster, plan: Plan) -> Figures:
     say("measuring memory")
     after = [await cluster.ask(group, "memory") for group in (plain, traced)]
     await cluster.ask(traced, "stop tracing")
-    await trio.sleep(plan.settle)  # until those that were held up by the measurement are as they were
+    await trio.sleep(plan.settle)  # until the nodes have recovered from the stall of the measurement
     objects = [each["object_bytes"] - each["connection_bytes"] for each in (before[1], after[1])]
     added = plan.nodes - FIRST
     say(f"killing {plan.kill} nodes")
     busy, began = busy_seconds(), time.monotonic()
     detection = await cluster.kill(plan.kill, plan.timeout)
     detection_cores = (busy_seconds() - busy) / (time.monotonic() - began)
-    await trio.sleep(5.0 if plan.kill else 0.0)  # whether somebody else is declared failed in the wake of it
+    await trio.sleep(5.0 if plan.kill else 0.0)  # to see whether a live node is declared failed as a consequence
     held = [  # last, because measuring this stalls all nodes of a process
         {key: size / len(group.names) for key, size in (await cluster.ask(group, "memory")).items()}
         for group in cluster.groups
@@ -144,7 +145,7 @@ async def measure(cluster: Cluster, plan: Plan) -> Figures:
 
 
 def _reached(cluster: Cluster) -> str:
-    """Return how far the nodes have come, without asking them: their processes may be too busy to answer."""
+    """Describe the progress of the nodes without asking them, because their processes may be too busy to answer."""
     complete = sum(len(group.names) for group in cluster.groups if group.completed_at)
     return (
         f"{cluster.joined} of {cluster.size} have joined, at least {complete} know all others, "
@@ -153,7 +154,7 @@ def _reached(cluster: Cluster) -> str:
 
 
 async def _keep_still(cluster: Cluster, plan: Plan, groups: Sequence[Any]) -> dict[str, Any]:
-    """Return what the nodes sent and computed while nothing happened."""
+    """Return the traffic and processor time of the idle nodes."""
     say(f"keeping still for {plan.seconds:.0f} s")
     counters, cpu, at = [], [], []
     for pause in (plan.seconds, 0.0):
@@ -184,12 +185,12 @@ async def _keep_still(cluster: Cluster, plan: Plan, groups: Sequence[Any]) -> di
 
 
 def say(what: str) -> None:
-    """Tell a person how far it is; standard output is for the result."""
+    """Report progress on standard error; standard output is for the result."""
     print(what, file=sys.stderr, flush=True)
 
 
 def table(figures: Figures) -> str:
-    """Return required and measured side by side."""
+    """Return the required and the measured values side by side."""
 
     def seconds(value: float | None) -> str:
         return "-" if value is None else f"{value:.1f} s"
@@ -228,7 +229,7 @@ def table(figures: Figures) -> str:
 
 
 def arguments() -> Plan:
-    """Return what the command line says, and whether to print JSON."""
+    """Parse the command line; also return whether to print JSON."""
     parser = argparse.ArgumentParser(description="Measure an idle cluster of real nodes on this host.")
     parser.add_argument("--nodes", type=int, default=50, help="at least 4 more than are killed")
     parser.add_argument(
@@ -262,7 +263,7 @@ def arguments() -> Plan:
 
 
 def run() -> int:
-    """Measure, print, and say by the exit code whether the detector was right."""
+    """Measure and print; the exit code says whether the detector was right."""
     given = arguments()
     os.environ.setdefault("RPCNET_SECRET", secrets.token_urlsafe(32))
     plan = Plan(**{field.name: getattr(given, field.name) for field in attrs.fields(Plan)})

@@ -1,7 +1,7 @@
-"""What importing rpcnet costs beyond what it depends on: processor time, the least of ten processes.
+"""Measure the processor time of importing rpcnet, without its dependencies; the minimum of ten processes.
 
-Each process imports the dependencies first, then ``rpcnet``, then asks for what it imports later. Modules of the
-standard library that only rpcnet needs count as its own. All are compiled before, as they are where they are installed.
+Each process imports the dependencies, then ``rpcnet``, then the parts that it loads lazily. Modules of the standard
+library that only rpcnet needs count as its own. All modules are compiled first, as in an installation.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ print(json.dumps([others, moments]))
 
 
 def run(others: list[str]) -> tuple[list[str], list[float]]:
-    """Return the modules of dependencies, and the moments between the steps of one process."""
+    """Return the modules of the dependencies, and the time after each step of one process."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     command = [sys.executable, "-c", PROGRAM]
     asked = json.dumps([others, STEPS])

@@ -1,10 +1,10 @@
-"""The loads, written once for all peers: calls, streams, connections, and what they cost in memory.
+"""The loads, written once for all peers: calls, streams and connections, and their cost in memory.
 
 The rules of this file:
 
-* Everything is compared: each answer with what was sent, each message of a stream with its number.
-* What is measured is counted where it is done: calls when they are answered, messages when a whole stream has arrived
-  at its reader, connections when the first call on them is answered.
+* Every answer is compared with its request, and every message of a stream with its number.
+* Only completed work counts: a call when it is answered, messages when the whole stream has arrived, and a connection
+  when its first call is answered.
 * A warm-up comes first and is not counted.
 """
 
@@ -149,7 +149,7 @@ async def echo_stream(peer: Peer, _loop: Loop, settings: Settings) -> Load:
 
 
 async def scatter(peer: Peer, _loop: Loop, settings: Settings) -> Load:
-    """Have ``count`` items echoed, with ``in_flight`` calls at a time, again and again."""
+    """Repeatedly echo ``count`` items, with ``in_flight`` calls at a time."""
     items = [message(number, settings.size) for number in range(settings.count)]
 
     async def one(client: Client) -> None:
@@ -179,7 +179,7 @@ async def _repeat(peer: Peer, settings: Settings, one: Callable[[Client], Awaita
 
 
 async def connections(peer: Peer, _loop: Loop, settings: Settings, *, resume: bool = False) -> Load:
-    """Open connections one after another: dial, one call, close. The time of one ends with the answer."""
+    """Open connections one after another: dial, make one call, and close. Each is timed until the answer."""
     meter = Meter()
     data = message(0, settings.size)
 
@@ -202,7 +202,7 @@ async def connections(peer: Peer, _loop: Loop, settings: Settings, *, resume: bo
 
 
 async def idle(peer: Peer, loop: Loop, settings: Settings) -> Load:
-    """Open ``in_flight`` connections with a call on each, and read what they hold while nothing happens on them."""
+    """Open ``in_flight`` connections, make a call on each, and measure their memory while they are idle."""
     meter = Meter()
     data = message(0, settings.size)
 
@@ -212,7 +212,7 @@ async def idle(peer: Peer, loop: Loop, settings: Settings) -> Load:
             raise AssertionError("the answer is not what was sent")
 
     async with peer.connect() as watcher, peer.dialling() as dial, AsyncExitStack() as stack:
-        for _ in range(8):  # what the first ones load or cache belongs to none
+        for _ in range(8):  # the first connections import modules and fill caches
             await open_one(stack)
         meter.start(await watcher.usage())
         for _ in range(settings.in_flight):
@@ -246,7 +246,7 @@ async def held(peer: Peer, loop: Loop, settings: Settings) -> Load:
 
 
 async def soak(peer: Peer, loop: Loop, settings: Settings) -> Load:
-    """Make ``count`` calls, ``in_flight`` at a time; memory is compared from a tenth of them to the end."""
+    """Make ``count`` calls, ``in_flight`` at a time, and measure the growth of memory after the first tenth."""
     meter = Meter()
     numbers = iter(range(settings.count))
     warm = int(settings.count * SOAK_WARM_UP)

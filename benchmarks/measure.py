@@ -1,7 +1,7 @@
-"""What every benchmark needs: one process's resources, quantiles, medians, and the machine they belong to.
+"""Tools for all benchmarks: the resource usage of a process, quantiles, medians, and a description of the machine.
 
-A program that serves or loads prints one JSON object per line on standard output and nothing else; :class:`Load` is
-what a load prints when it is done.
+A server or load program prints only JSON objects on standard output, one per line. A load prints a :class:`Load` when
+it is done.
 """
 
 from __future__ import annotations
@@ -42,41 +42,41 @@ _USAGE = struct.Struct("!dQQ")
 
 @attrs.frozen
 class Usage:
-    """What one process has used so far."""
+    """The resource usage of one process so far."""
 
     cpu_seconds: float
     """Processor time, user and system, of all threads."""
     rss_bytes: int
     """Resident memory now."""
     heap_bytes: int
-    """What tracemalloc counts now; 0 where it is off."""
+    """The memory that tracemalloc counts; 0 if it is off."""
 
     def pack(self) -> bytes:
-        """Return the figures as bytes, for peers that carry only these."""
+        """Return the figures as bytes, for peers that carry only bytes."""
         return _USAGE.pack(self.cpu_seconds, self.rss_bytes, self.heap_bytes)
 
     @classmethod
     def unpack(cls, data: bytes) -> Usage:
-        """Return the figures that :meth:`pack` made bytes of."""
+        """Read the result of :meth:`pack`."""
         return cls(*_USAGE.unpack(data))
 
 
 @attrs.frozen
 class Side:
-    """What one of the two processes used within the measured time."""
+    """The resource usage of one process during the measurement."""
 
     cpu_seconds: float
     """Processor time."""
     rss_bytes: int
     """Resident memory at the end."""
     rss_growth: int
-    """Resident memory at the end, less that at the beginning."""
+    """The growth of resident memory."""
     heap_growth: int
-    """The same of what tracemalloc counts; 0 where it is off."""
+    """The growth of the memory that tracemalloc counts; 0 if it is off."""
 
     @classmethod
     def between(cls, before: Usage, after: Usage) -> Side:
-        """Return what was used between two moments."""
+        """Return the usage between two moments."""
         return cls(
             after.cpu_seconds - before.cpu_seconds,
             after.rss_bytes,
@@ -87,16 +87,16 @@ class Side:
 
 @attrs.frozen
 class Load:
-    """What one load measured."""
+    """The result of one load."""
 
     count: int
-    """Calls answered, messages delivered or connections opened, rightly, within the measured time."""
+    """The calls, messages or connections that completed correctly during the measurement."""
     seconds: float
     """The measured time."""
     p50: float | None
-    """Median seconds of one call or connection; None where single ones are not timed."""
+    """The median seconds of a call or connection; None if they are not timed individually."""
     p99: float | None
-    """Seconds within which 99 of 100 were done."""
+    """The 99th percentile of the same."""
     client: Side
     """The client's process."""
     server: Side
@@ -109,18 +109,18 @@ class Load:
 
     @property
     def rate(self) -> float:
-        """How many per second."""
+        """The count per second."""
         return self.count / self.seconds
 
 
 @attrs.define(eq=False)
 class Meter:
-    """Counts what is done between :meth:`start` and :meth:`stop`; what is timed before is forgotten."""
+    """Counts the work between :meth:`start` and :meth:`stop`, and discards earlier timings."""
 
     durations: list[float] = attrs.field(factory=list)
     """Seconds of each call or connection that is timed."""
     count: int = 0
-    """What is done without being timed."""
+    """The number of operations that are not timed individually."""
     _began: float = 0.0
     _seconds: float = 0.0
     _timed: int = 0
@@ -128,7 +128,7 @@ class Meter:
     _after: Usage | None = None
 
     def start(self, server: Usage) -> None:
-        """Begin to count, given what the server has used."""
+        """Start counting, given the server's usage so far."""
         self.durations.clear()
         self._before = (usage(), server)
         self._began = time.perf_counter()
@@ -145,7 +145,7 @@ class Meter:
         self._after = usage()
 
     def load(self, server: Usage) -> Load:
-        """Return what was measured, given what the server had used when it was stopped."""
+        """Return the result, given the server's usage at the end."""
         if self._before is None or self._after is None:
             raise RuntimeError("start() and stop() come first")
         client_before, server_before = self._before
@@ -161,19 +161,19 @@ class Meter:
 
 
 def usage() -> Usage:
-    """Return what this process has used so far."""
+    """Return the resource usage of this process so far."""
     return Usage(time.process_time(), _rss_bytes(), tracemalloc.get_traced_memory()[0])
 
 
 def _rss_bytes() -> int:
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
-    except OSError:  # not Linux: the peak has to do
+    except OSError:  # other systems report only the peak
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 def quantile(ordered: Sequence[float], fraction: float) -> float | None:
-    """Return the nearest-rank quantile of values in ascending order; None of none."""
+    """Return the nearest-rank quantile of sorted values; None if there are none."""
     return ordered[min(int(len(ordered) * fraction), len(ordered) - 1)] if ordered else None
 
 
@@ -206,7 +206,7 @@ def median_load(rounds: Sequence[Load]) -> Load:
 
 
 def steal() -> tuple[int, int]:
-    """Return the ticks that the machine's processors were taken away, and all ticks; zeros where nobody counts."""
+    """Return the machine's steal time and total time in ticks; zeros if the system does not report them."""
     try:
         ticks = [int(number) for number in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
     except OSError:
@@ -215,7 +215,7 @@ def steal() -> tuple[int, int]:
 
 
 def busy_seconds() -> float:
-    """Return the processor time of all programs on this machine; 0 where nobody counts."""
+    """Return the processor time of all programs on this machine; 0 if the system does not report it."""
     try:
         ticks = [int(number) for number in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
     except OSError:
@@ -265,7 +265,7 @@ def versions(packages: Iterable[str]) -> dict[str, str]:
 
 
 def machine() -> dict[str, str | int]:
-    """Return what the figures depend on besides the programs."""
+    """Describe the machine."""
     return {
         "processor": _processor(),
         "cores": os.cpu_count() or 0,

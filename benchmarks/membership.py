@@ -4,7 +4,7 @@
 documentation, unless the machine was busy with other programs.
 
 Both run the same number of nodes, one per process, with their default settings for a LAN, in a network namespace. All
-nodes start at the same moment and join through one seed. Then they keep still, and finally five of them are killed.
+nodes start at the same moment and join through one seed. Then they stay idle, and finally five of them are killed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _MEASURED = re.compile(r"(?<=<!-- measured with memberlist -->\n).*?(?=<!-- end 
 
 @attrs.frozen
 class Condition:
-    """What the nodes have to cope with."""
+    """The conditions of a run."""
 
     title: str
     loss: float = 0.0
@@ -62,7 +62,7 @@ CONDITIONS = (
 
 @attrs.frozen(kw_only=True)
 class Result:
-    """What one peer did under one condition."""
+    """The result of one peer under one condition."""
 
     peer: str
     condition: str
@@ -72,16 +72,16 @@ class Result:
     sent_bytes: float
     """Per node and second, with all headers."""
     cpu_share: float
-    """Of one core, per node."""
+    """As a share of one core, per node."""
     detection: Detection
     falsely_failed: int
-    """Nodes that were declared failed though they lived."""
+    """Live nodes that were declared failed."""
     others_share: float
-    """What other programs used of the processors while the nodes kept still."""
+    """The share of the processors that other programs used while the nodes were idle."""
 
 
 async def measure(cluster: Cluster, given: argparse.Namespace, peer: str, condition: Condition) -> Result:
-    """Let the nodes join, keep still, and die."""
+    """Start the nodes, measure them while they are idle, and kill some."""
     joined = await cluster.join(TIMEOUT)
     await trio.sleep(condition.settle if given.settle is None else given.settle)
 
@@ -93,7 +93,7 @@ async def measure(cluster: Cluster, given: argparse.Namespace, peer: str, condit
     await trio.sleep(given.seconds)
     seconds, sent, cpu, busy = (b - a for a, b in zip(before, counters(), strict=True))
     detection = await cluster.kill(given.kill, TIMEOUT)
-    await trio.sleep(2.0)  # whether somebody else is declared failed in the wake of it
+    await trio.sleep(2.0)  # to see whether a live node is declared failed as a consequence
     return Result(
         peer=peer,
         condition=condition.title,
@@ -171,10 +171,10 @@ def publish(data: dict[str, Any]) -> None:
 
 
 def arguments() -> argparse.Namespace:
-    """Return what the command line says."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(description="Compare the membership of rpcnet with hashicorp/memberlist.")
     parser.add_argument("--nodes", type=int, default=50, help="each has a process of its own")
-    parser.add_argument("--seconds", type=float, default=30.0, help="how long they keep still")
+    parser.add_argument("--seconds", type=float, default=30.0, help="how long they stay idle")
     parser.add_argument("--settle", type=float, help="seconds before that; default: 70 if undisturbed, otherwise 10")
     parser.add_argument("--kill", type=int, default=5, help="how many are killed at once")
     parser.add_argument("--publish", action="store_true", help="write the tables into the documentation")

@@ -23,7 +23,7 @@ _CLONE_NEWNET = 0x40000000  # Linux, unshare(2); os.unshare came with Python 3.1
 
 
 class NoNetwork(Exception):
-    """This machine does not allow it; the text says why."""
+    """This machine does not allow the network; the message says why."""
 
 
 @attrs.frozen
@@ -33,7 +33,7 @@ class Side:
     address: str
     """The IP address of its sockets."""
     prefix: tuple[str, ...] = ()
-    """What its command starts with."""
+    """The prefix of its command."""
 
 
 @contextmanager

@@ -33,12 +33,12 @@ import rpcnet
 
 _PROFILES = {"local": rpcnet.NodeConfig.local, "lan": rpcnet.NodeConfig.lan, "wan": rpcnet.NodeConfig.wan}
 _MAX_EVENTS = 100_000
-_JOIN_TIMEOUT = 600.0  # longer than the program that measures waits
+_JOIN_TIMEOUT = 600.0  # longer than the measuring program waits
 
 
 @attrs.frozen(kw_only=True)
 class Start:
-    """What a process is to run."""
+    """The nodes that a process runs."""
 
     names: tuple[str, ...]
     ip: str

@@ -1,9 +1,10 @@
-"""What metrics, slow-call logs and traces cost: processor time per call, compared with the same calls without them.
+"""Measure the processor time that metrics, slow-call logs and traces add to a call.
 
-Two nodes in one process call each other over loopback, 64 calls in flight, 64 bytes each. The ways take turns, each of
-them many times and briefly, and the table shows the median of the ratios within a turn. It is processor time that is
-counted, so that other programs on the machine matter little. Run it with ``python benchmarks/observing.py``; it takes a
-minute or two, and says on standard error how far it is.
+Two nodes in one process call each other over loopback, with 64 calls of 64 bytes in flight. The variants alternate in
+many short rounds, and the table shows the median of the ratios within a round. Other programs on the machine have
+little effect on processor time.
+
+Run it with ``python benchmarks/observing.py``; it takes a minute or two, and reports progress on standard error.
 """
 
 from __future__ import annotations
@@ -32,15 +33,14 @@ Middleware = Callable[[], Sequence[Any]]
 
 
 class Nowhere(SpanExporter):
-    """Takes spans and does nothing with them, so that only their making is measured."""
+    """Discards spans, so that only their creation is measured."""
 
     def export(self, spans: Sequence[Any]) -> SpanExportResult:
-        """Forget spans."""
         return SpanExportResult.SUCCESS
 
 
 def tracing(share: float) -> Sequence[Tracing]:
-    """Return what traces a share of all calls."""
+    """Return the middleware that traces a share of all calls."""
     provider = TracerProvider(sampler=ParentBased(TraceIdRatioBased(share)))
     provider.add_span_processor(SimpleSpanProcessor(Nowhere()))
     return [Tracing(provider)]
@@ -59,17 +59,16 @@ WAYS: dict[str, tuple[bool, Middleware, Middleware]] = {
 
 @rpcnet.service
 class Echo:
-    """Gives back what it gets."""
+    """Returns its argument."""
 
     @rpcnet.rpc
     async def echo(self, data: bytes) -> bytes:
-        """Return ``data``."""
         return data
 
 
 @asynccontextmanager
 async def pair(way: str, security: rpcnet.Security) -> AsyncIterator[Echo]:
-    """Open two nodes; yield a stub of the one at the other."""
+    """Open two nodes, and yield a stub with which one calls the other."""
     is_measured, served, called = WAYS[way]
     server = rpcnet.Node("server", services=[Echo()], middleware=served(), security=security)
     async with server:

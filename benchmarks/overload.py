@@ -4,7 +4,7 @@ Run it with ``python benchmarks/overload.py``; it takes five minutes and prints 
 table and the plot into ``docs/resilience.md``.
 
 Each point has a new server process with default settings and a client process. The client starts calls at random
-times, whatever has become of the earlier ones, and does not retry. The handlers sleep instead of computing, so that
+times, regardless of the earlier ones, and does not retry. The handlers sleep instead of computing, so that
 both peers can run at the same time. More points at once would overload two cores, and measure that instead.
 """
 
@@ -66,7 +66,7 @@ WORKLOADS = {
 }
 
 Outcome = tuple[float, str, str, float]
-"""When a call was due, its method, ``answered``, ``refused`` or ``late``, and after how many seconds."""
+"""When a call was due, its method, its outcome (``answered``, ``refused`` or ``late``), and its duration."""
 
 
 def schedule(workload: Workload, load: float, seconds: float) -> Iterator[tuple[float, str]]:
@@ -104,7 +104,7 @@ class Work:
 
     @rpcnet.rpc
     async def use_pool(self, seconds: float) -> None:
-        """Occupy a place in the pool."""
+        """Occupy a slot in the pool."""
         async with self._pool:
             await trio.sleep(seconds)
 

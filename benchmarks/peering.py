@@ -1,4 +1,4 @@
-"""What a peer's program is made of: a server, a client of it, and the event loop they run on.
+"""The parts of a peer's program: a server, its client, and their event loop.
 
 The rules of this file:
 
@@ -31,18 +31,18 @@ T = TypeVar("T")
 
 @attrs.frozen(kw_only=True)
 class Settings:
-    """What server and load of one measurement are told."""
+    """The settings of one measurement, for the server and the load."""
 
     workload: str
     """The function of ``loads.py``."""
     directory: Path
-    """Where certificates are."""
+    """The directory of the certificates."""
     host: str = "127.0.0.1"
     """The IP address of this process."""
     address: str = ""
     """The server's address and port; empty for the server."""
     variant: str = ""
-    """A way through the peer, where it has several."""
+    """The variant of the peer, if it has several."""
     congestion_control: str = "cubic"
     """For QUIC; TCP takes it from the route."""
     in_flight: int = 1
@@ -52,39 +52,39 @@ class Settings:
     count: int = 0
     """Messages of one stream; calls of the load ``soak``."""
     seconds: float = 5.0
-    """How long to measure, where that is not decided by ``count``."""
+    """The duration of the measurement, unless ``count`` decides it."""
 
 
 class Client(Protocol):
     """One open connection, seen by a load."""
 
     async def echo(self, data: bytes) -> bytes:
-        """Return what the server gave back."""
+        """Send the payload, and return the server's echo."""
 
     async def usage(self) -> Usage:
-        """Return what the server's process has used so far."""
+        """Return the resource usage of the server's process so far."""
 
     async def hold(self, number: int, everybody: int) -> int:
         """Return the number, once that many of these calls have arrived at the server."""
 
     def count(self, count: int, size: int) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Return :func:`messages` of the server."""
+        """Stream :func:`messages` from the server."""
 
     async def total(self, chunks: AsyncIterator[bytes]) -> int:
-        """Return how many messages the server got."""
+        """Stream messages to the server, and return how many it received."""
 
     async def echo_array(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return what the server gave back; only the peers of the load ``arrays`` have this."""
+        """Return the server's echo of an array; only the peers of the load ``arrays`` have this."""
 
     def echo_all(self, chunks: AsyncIterator[bytes]) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Return what the server gave back, while it is still being sent."""
+        """Stream messages to the server, and read their echo at the same time."""
 
 
 class Echoer(Protocol):
-    """A connection that is opened only to see what that costs."""
+    """A connection that is opened only to measure its cost."""
 
     async def echo(self, data: bytes) -> bytes:
-        """Return what the server gave back; called once."""
+        """Return the server's echo; called once."""
 
 
 Dial = Callable[[], AbstractAsyncContextManager[Echoer]]
@@ -92,10 +92,10 @@ Dial = Callable[[], AbstractAsyncContextManager[Echoer]]
 
 
 class Event(Protocol):
-    """What the events of asyncio and Trio have in common."""
+    """The common interface of the events of asyncio and Trio."""
 
     def set(self) -> None:
-        """Wake who waits."""
+        """Wake the waiting tasks."""
 
     async def wait(self) -> object:
         """Wait until it is set."""
@@ -105,16 +105,16 @@ class Loop(Protocol):
     """An event loop."""
 
     def run(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run it to its end."""
+        """Run an async function to completion."""
 
     def event(self) -> Event:
         """Return a new event."""
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Wait for some seconds."""
 
     async def together(self, functions: Sequence[Callable[[], Awaitable[None]]]) -> None:
-        """Run all at the same time, until all have ended."""
+        """Run the functions concurrently, until all have ended."""
 
     async def in_thread(self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread."""
@@ -130,21 +130,20 @@ class Peer(Protocol):
         """Open a connection."""
 
     def dialling(self, *, resume: bool = False) -> AbstractAsyncContextManager[Dial]:
-        """Get ready to open many connections, at the same time or one after another.
+        """Prepare to open many connections, concurrently or one after another.
 
         Args:
             resume: leave out the certificates from the second connection on.
         """
 
     async def echo_each(self, client: Client, items: Sequence[bytes], in_flight: int) -> Sequence[bytes]:
-        """Return what the server gave back for each item; only the peers of the load ``scatter`` have this."""
+        """Return the server's echo of each item; only the peers of the load ``scatter`` have this."""
 
 
 class AsyncioLoop:
     """asyncio as a :class:`Loop`."""
 
     def run(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run it to its end."""
 
         async def main() -> T:
             return await function()
@@ -152,15 +151,12 @@ class AsyncioLoop:
         return asyncio.run(main())
 
     def event(self) -> Event:
-        """Return a new event."""
         return asyncio.Event()
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
         await asyncio.sleep(seconds)
 
     async def together(self, functions: Sequence[Callable[[], Awaitable[None]]]) -> None:
-        """Run all at the same time, until all have ended."""
 
         async def one(function: Callable[[], Awaitable[None]]) -> None:
             await function()
@@ -175,7 +171,7 @@ class AsyncioLoop:
 
 
 class Gate:
-    """Keeps all who arrive until everybody is there; the server's side of :meth:`Client.hold`."""
+    """Holds calls until all have arrived; the server's side of :meth:`Client.hold`."""
 
     def __init__(self, new_event: Callable[[], Event]) -> None:
         self._new_event = new_event
@@ -205,12 +201,12 @@ def message(number: int, size: int) -> bytes:
 
 
 async def messages(count: int, size: int) -> AsyncIterator[bytes]:
-    """Yield so many messages of that size."""
+    """Yield ``count`` messages of a size."""
     for number in range(count):
         yield message(number, size)
 
 
 def check(number: int, received: bytes) -> None:
-    """Compare what arrived as a message of :func:`messages` with what it must be."""
+    """Check that a received message is the one that :func:`messages` yields."""
     if received != message(number, len(received)):
         raise AssertionError(f"message {number} is not what was sent")

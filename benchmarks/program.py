@@ -18,7 +18,7 @@ __all__ = ["announce", "arguments", "main", "report"]
 
 
 def arguments(description: str | None) -> tuple[str, Settings]:
-    """Return the role and the settings from the program's arguments, and allow as many files as the system does."""
+    """Return the role and the settings from the command line, and raise the limit of open files to the maximum."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("role", choices=["serve", "load"])
     parser.add_argument("settings", help="as JSON")
@@ -30,12 +30,12 @@ def arguments(description: str | None) -> tuple[str, Settings]:
 
 
 def announce(address: str) -> None:
-    """Say where the server listens."""
+    """Print the server's address."""
     print(json.dumps({"address": address}), flush=True)
 
 
 def report(measured: Load) -> None:
-    """Say what was measured."""
+    """Print the result of the load."""
     print(json.dumps(attrs.asdict(measured)), flush=True)
 
 

@@ -1,4 +1,4 @@
-"""The table, and the file with everything that was measured."""
+"""Prints the table, and writes all results to a file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["medians", "save", "table", "write_results"]
 
 RESULTS = Path(__file__).resolve().parent / "results"
 SATURATED = 0.9
-"""A side that used more of one core than this was the limit."""
+"""A side that used more than this share of a core was the bottleneck."""
 ENGINES = ("rpcnet", NATIVE)
 """The peers that the others are compared with."""
 BULK_BYTES = 4096
@@ -80,19 +80,19 @@ def _micro(seconds: float | None) -> str:
 
 
 def limit(load: Load) -> str:
-    """Return which side had no processor time left."""
+    """Return the side that was the bottleneck."""
     sides = {"client": load.client, "server": load.server}
     busy = [side for side, used in sides.items() if used.cpu_seconds / load.seconds > SATURATED]
     return "both" if len(busy) == len(sides) else "".join(busy)
 
 
 def save(results: Sequence[Result], conditions: dict[str, Any], verdicts: Sequence[str]) -> Path:
-    """Write everything to a file of its own under ``results/``; return it.
+    """Write the results to a new file under ``results/``, and return its path.
 
     Args:
-        results: what was measured.
-        conditions: how: rounds, seconds, what others took of the processors.
-        verdicts: what was said of the budgets.
+        results: the measurements.
+        conditions: the rounds, the seconds, and the load of other programs.
+        verdicts: the lines about the budgets.
     """
     packages = sorted({package for result in results for package in PEERS[result.peer].packages})
     data = {

@@ -29,19 +29,15 @@ class TrioLoop:
     """Trio as a :class:`Loop`."""
 
     def run(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run it to its end."""
         return trio.run(function)
 
     def event(self) -> Event:
-        """Return a new event."""
         return trio.Event()
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
         await trio.sleep(seconds)
 
     async def together(self, functions: Sequence[Callable[[], Awaitable[None]]]) -> None:
-        """Run all at the same time, until all have ended."""
         async with trio.open_nursery() as nursery:
             for function in functions:
                 nursery.start_soon(function)
@@ -53,36 +49,31 @@ class TrioLoop:
 
 @rpcnet.service
 class Echo:
-    """Gives back what it gets."""
+    """An echo service."""
 
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
 
     @rpcnet.rpc(idempotent=True)
     async def echo(self, data: bytes) -> bytes:
-        """Return ``data``."""
         return data
 
     @rpcnet.rpc(idempotent=True)
     async def usage(self) -> Usage:
-        """Return what the server's process has used so far."""
         return usage()
 
     @rpcnet.rpc
     async def hold(self, number: int, everybody: int) -> int:
-        """Return the number, once everybody is there."""
         await self._gate.pass_through(everybody)
         return number
 
     @rpcnet.rpc
     async def count(self, count: int, size: int) -> AsyncIterator[bytes]:
-        """Yield messages."""
         async for chunk in messages(count, size):
             yield chunk
 
     @rpcnet.rpc
     async def total(self, chunks: AsyncIterator[bytes]) -> int:
-        """Return how many messages came."""
         number = 0
         async for chunk in chunks:
             check(number, chunk)
@@ -91,12 +82,10 @@ class Echo:
 
     @rpcnet.rpc(idempotent=True)
     async def echo_array(self, values: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return ``values``."""
         return values
 
     @rpcnet.rpc
     async def echo_all(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        """Yield what comes."""
         async for chunk in chunks:
             yield chunk
 
@@ -104,8 +93,8 @@ class Echo:
 class Again:
     """A connection of a node that dials one peer again and again.
 
-    A node has one connection with each peer. So once the first call is answered, the node is made to forget the
-    connection, and the next call dials.
+    A node has one connection with each peer. So once the first call is answered, the benchmark removes the connection
+    from the node, and the next call dials.
     """
 
     def __init__(self, endpoint: Endpoint, address: str, stub: Echo) -> None:
@@ -115,7 +104,6 @@ class Again:
         self._session: ClientSession | None = None
 
     async def echo(self, data: bytes) -> bytes:
-        """Return what the server gave back."""
         answer = await self._stub.echo(data)
         dialler = self._endpoint._dialler  # noqa: SLF001 - no public way to forget
         self._session = dialler._current.pop(self._key)  # noqa: SLF001 - as above
@@ -123,7 +111,6 @@ class Again:
         return answer
 
     def close(self) -> None:
-        """Close the connection."""
         if self._session is not None:
             self._session.close(CLOSE_NORMAL, "done")
 
@@ -156,14 +143,12 @@ class RpcnetPeer:
         return rpcnet.Node(name, bind=bind, seeds=seeds, services=services, security=self._security, config=config)
 
     async def serve(self) -> None:
-        """Serve until killed."""
         async with self._node(SERVER, services=[Echo(self._gate)]) as node:
             announce(node.address)
             await trio.sleep_forever()
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Echo]:
-        """Open a connection."""
         async with self._node("client") as node:
             await node.registry.wait_for(2)
             if self._settings.variant == "client":
@@ -173,7 +158,7 @@ class RpcnetPeer:
 
     @asynccontextmanager
     async def dialling(self, *, resume: bool = False) -> AsyncIterator[Dial]:
-        """Get ready to open many connections, all of one node."""
+        """Prepare to open many connections from one node."""
         async with self._node("dialler", resumption=resume) as node:
             await node.registry.wait_for(2)
             endpoint, stub = node._client_host().endpoint, node.stub(Echo, node=SERVER)  # noqa: SLF001 - as above
@@ -192,7 +177,6 @@ class RpcnetPeer:
                 raise AssertionError(f"connections were not resumed: {statistics}")
 
     async def echo_each(self, client: Client, items: Sequence[bytes], in_flight: int) -> Sequence[bytes]:
-        """Return what the server gave back for each item."""
         async with rpcnet.scatter(client.echo, items, concurrency=in_flight) as results:
             return [result async for result in results]
 

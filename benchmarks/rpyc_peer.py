@@ -20,14 +20,12 @@ from rpyc.utils.server import ThreadedServer
 
 
 class Echo(rpyc.Service):  # type: ignore[misc] # rpyc has no types
-    """Gives back what it gets."""
+    """An echo service."""
 
     def exposed_echo(self, data: bytes) -> bytes:
-        """Return ``data``."""
         return data
 
     def exposed_usage(self) -> bytes:
-        """Return what this process has used so far."""
         return usage().pack()
 
 

@@ -1,4 +1,4 @@
-"""The Rust crate ``rpcnet`` as a peer: builds the program in ``rust_crate/``, and takes its place when started."""
+"""The Rust crate ``rpcnet`` as a peer: builds the program in ``rust_crate/``, and executes it."""
 
 from __future__ import annotations
 

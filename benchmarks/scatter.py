@@ -1,9 +1,9 @@
-"""What ``rpcnet.scatter`` costs and saves: the same calls by a loop of ``start_soon``, in turn.
+"""Compare ``rpcnet.scatter`` with the same calls from a loop of ``start_soon``.
 
-Run it with ``python benchmarks/scatter.py``. A second process runs five nodes that serve the same. This one has each of
-many items echoed, so many at once, and collects the results in the order of the items: through ``scatter``, and through
-a nursery with a task for each item behind a limiter, as one would write it by hand. Both take turns, so that whatever
-else the machine does meets them alike. Printed are medians over the rounds, and how they compare within them.
+Run it with ``python benchmarks/scatter.py``. A second process runs five echo nodes. This process sends many items with
+limited concurrency and collects the results in order: once with ``scatter``, and once with a nursery that has a task
+per item and a limiter. The two alternate, so that other load on the machine affects them equally. The output lists the
+medians of the rounds, and of their ratios.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ Way = Callable[[Echo, list[bytes], int], Awaitable[list[bytes]]]
 
 @attrs.frozen
 class Taken:
-    """What one round took, for each call."""
+    """The cost of one round, per call."""
 
     seconds: float
     """From the first call to the last result."""
     cpu_seconds: float
-    """Of this process: the callers' part."""
+    """The processor time of the calling process."""
 
 
 async def with_scatter(echo: Echo, items: list[bytes], concurrency: int) -> list[bytes]:
@@ -58,7 +58,7 @@ WAYS: dict[str, Way] = {"scatter": with_scatter, "start_soon": with_start_soon}
 
 
 async def measure(address: str, chosen: argparse.Namespace) -> dict[str, list[Taken]]:
-    """Let both ways take turns, after one round that opens the connections."""
+    """Alternate between both variants, after one round that opens the connections."""
     items = [number.to_bytes(64, "big") for number in range(chosen.items)]
     taken: dict[str, list[Taken]] = {name: [] for name in WAYS}
     async with rpcnet.Node("caller", seeds=[address]) as node:

@@ -1,11 +1,11 @@
-"""What it costs to choose a worker: every strategy, among 3, 100, 1,000 and 10,000 workers.
+"""Measure the cost of choosing a worker with each strategy, among 3, 100, 1,000 and 10,000 workers.
 
-Run it with ``python benchmarks/selection.py``. It prints the machine and, in microseconds of processor time, what a
-choice takes, the making of its view included. Half of the workers have calls in flight. With ``--all-busy`` all have.
+Run it with ``python benchmarks/selection.py``. It prints the machine, and the processor time of a choice in
+microseconds, including the creation of its view. Half of the workers have calls in flight; with ``--all-busy``, all do.
 
-A column is the median of several rounds of choices, all among one tuple of workers as a snapshot gives it. The last
-rows are what comes before: the first choice of a slot of ``ConsistentHash``, which is asked with the same keys again
-and again after that, and a choice among workers in a new tuple each time, as when one of them cannot be reached.
+Each figure is the median of several rounds of choices from one tuple of workers, as a snapshot provides it. The last
+rows show the uncached cases: the first choice for a slot of ``ConsistentHash``, and a choice from a new tuple each
+time, as happens when a worker is unreachable.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ STRATEGIES: Mapping[str, Callable[[], rpcnet.LoadBalancingStrategy]] = {
 
 @attrs.frozen(eq=False)
 class Crowd:
-    """Workers, and what is in flight on them."""
+    """Workers, and their calls in flight."""
 
     nodes: tuple[NodeInfo, ...]
     active: Mapping[str, int]
@@ -47,13 +47,13 @@ class Crowd:
 
     @classmethod
     def of(cls, size: int, *, is_all_busy: bool) -> Crowd:
-        """Make so many workers in three zones, with four capacities."""
+        """Create workers in three zones, with four capacities."""
         rng = Random(size)
         nodes = tuple(_worker(number) for number in range(size))
         return cls(nodes, {node.id: rng.randint(1, 3) for node in nodes[:: 1 if is_all_busy else 2]}, rng)
 
     def microseconds(self, strategy: rpcnet.LoadBalancingStrategy, keys: list[str], *, is_new: bool = False) -> float:
-        """Return what a choice takes, from the same tuple or a new one each time."""
+        """Return the duration of a choice, from the same tuple or from a new one each time."""
         begun = time.process_time()
         for key in keys:
             nodes = (*self.nodes[1:],) if is_new else self.nodes

@@ -29,16 +29,14 @@ class PeerFailed(Exception):
 
 @attrs.frozen
 class Result:
-    """What one peer showed under one workload."""
+    """The result of one peer under one workload."""
 
     workload: Workload
-    """What was asked of it."""
     peer: str
-    """Its name."""
     rounds: tuple[Load, ...]
     """Every round that succeeded."""
     failures: tuple[str, ...] = ()
-    """Why one did not; the peer has no further turn then."""
+    """The reason why a round failed; the peer then gets no further rounds."""
 
     @property
     def median(self) -> Load | None:
@@ -51,16 +49,16 @@ class Session:
     """Runs workloads."""
 
     directory: Path
-    """Where the certificates of the session are."""
+    """The directory of the session's certificates."""
     rounds: int
-    """How often each peer has its turn."""
+    """The number of rounds per peer."""
     seconds: float
-    """How long each is measured."""
+    """The duration of each round."""
     networks: Mapping[str, tuple[Side, Side]]
     """Where server and client run, by the network of a workload."""
 
     def run(self, workload: Workload, peers: Sequence[str]) -> list[Result]:
-        """Let the peers take turns (A B A B); say so as it goes."""
+        """Run the peers alternately (A B A B), and report progress."""
         loads: dict[str, list[Load]] = {peer: [] for peer in peers}
         failures: dict[str, list[str]] = {peer: [] for peer in peers}
         for number in range(1, (workload.rounds or self.rounds) + 1):

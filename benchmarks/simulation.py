@@ -1,7 +1,7 @@
-"""How fast simulations run: whole nodes in virtual time, in processor seconds of one core.
+"""Measure the processor time of simulations, which run whole nodes in virtual time.
 
-Run it with ``python benchmarks/simulation.py``. It prints the machine, and for each case how long it took, what it may
-take, and how many datagrams and turns of nodes that were. It ends with 1 if a case took longer than it may.
+Run it with ``python benchmarks/simulation.py``. It prints the machine, and for each case its duration, its limit, and
+the number of datagrams and turns of nodes. The exit code is 1 if a case exceeds its limit.
 
 * ``calls``: 5 nodes for 60 virtual seconds, and 1,000 calls between them, evenly spread.
 * ``idle``: 100 nodes for 60 virtual seconds, without a call. They start in that time, and find each other.
@@ -29,26 +29,25 @@ CALLS = 1000
 
 @rpcnet.service(name="echo")
 class Echo:
-    """Answers."""
+    """An echo service."""
 
     @rpcnet.rpc(idempotent=True)
     async def echo(self, data: bytes) -> bytes:
-        """Return what was sent."""
         return data
 
 
 @attrs.frozen
 class Case:
-    """One thing to measure."""
+    """One benchmark."""
 
     name: str
     scenario: Callable[[SimulatedCluster], Awaitable[None]]
     limit: float
-    """Processor seconds that it may take."""
+    """The limit of its processor time in seconds."""
 
 
 async def calls(cluster: SimulatedCluster) -> None:
-    """Call evenly for the whole time, each node each other one."""
+    """Make calls between all pairs of nodes at an even rate."""
     nodes = await cluster.start(5, services=lambda _: [Echo()])
     await cluster.converged()
     begun = trio.current_time()
@@ -62,7 +61,7 @@ async def calls(cluster: SimulatedCluster) -> None:
 
 
 async def idle(cluster: SimulatedCluster) -> None:
-    """Start a hundred nodes and let them be."""
+    """Start a hundred nodes, and leave them idle."""
     await cluster.start(100)
     await cluster.converged()
     await trio.sleep_until(SECONDS)

@@ -1,15 +1,14 @@
-"""A cluster under load and churn for half an hour: do the processes that live through it end where they began?
+"""Run a cluster under load and churn for half an hour, and check that its long-lived processes do not leak.
 
-Some nodes, a client of the cluster and a client of one node live from beginning to end. They make calls of every kind,
-whichever node answers, and publish events. Beside them nodes come and go: each is killed, or leaves in good order, and
-is started again, for ever. Objects, memory, tasks and descriptors of those who live are sampled. After a warm-up the
-time is divided into windows; the median of the last one is compared with that of the first.
+Some nodes, a client of the cluster and a client of one node run from start to end. They make calls of every kind and
+publish events. Other nodes are repeatedly killed or stopped gracefully, and restarted. The objects, memory, tasks and
+descriptors of the long-lived processes are sampled. After a warm-up, the time is divided into windows, and the median
+of the last window is compared with that of the first.
 
-What may differ: tasks by a few (attempts to find dead nodes again, exchanges of tables), descriptors not at all,
-objects by what ``--blocks`` says and memory by what ``--growth`` says. What a node keeps of others that have gone is
-bounded, and the bound of the largest of it, the tickets of connections (2 KiB each, 5120 of them by default), is
-reached within the warm-up: ``TICKETS``.
-Calls must end with a result or an error that is documented. Exit code 1 means that something of this is not so.
+Tasks may grow by a few (attempts to find dead nodes again, and full-state syncs), descriptors not at all, objects by
+``--blocks`` and memory by ``--growth``. A node keeps a bounded amount of state about departed nodes. The largest part
+is the session tickets (2 KiB each, 5120 by default), whose limit ``TICKETS`` is reached during the warm-up. Every call
+must end with a result or a documented error. Exit code 1 means that one of these checks failed.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ class Soak:
     """One run.
 
     Args:
-        opened: where the actors are.
+        opened: runs the processes.
         given: the arguments.
     """
 
@@ -70,7 +69,7 @@ class Soak:
         self.begun = 0
 
     async def run(self) -> None:
-        """Start everybody, let them live, sample, and stop."""
+        """Start all processes, sample them for the duration of the run, and stop them."""
         nodes = await self._stage.nodes(self._given.living, rpc=TICKETS)
         clients = [
             await self._stage.start("client", "client", nodes, rpc=TICKETS),
@@ -108,7 +107,7 @@ class Soak:
             await trio.sleep(self._given.every * self._rng.uniform(0.0, 2.0))
 
     async def _ended(self, actor: Member) -> None:
-        while not self._stage.forks.has_ended(actor.process.pid):  # noqa: ASYNC110 - nobody tells of it
+        while not self._stage.forks.has_ended(actor.process.pid):  # noqa: ASYNC110 - there is no event for this
             await trio.sleep(0.1)
 
     async def _publish(self, nodes: list[Member]) -> None:
@@ -136,7 +135,7 @@ class Soak:
         )
 
     def story(self) -> str:
-        """Return what happened."""
+        """Return the report."""
         return (
             f"{self._gone} nodes killed, {self._left} left; {self.begun} calls of those who lived: {dict(self.endings)}"
         )

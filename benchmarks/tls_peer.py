@@ -31,7 +31,7 @@ _MOST_UNREAD = 1 << 20
 
 
 class Frames(asyncio.Protocol):
-    """Cuts what arrives into frames, and sends frames; both sides are made of it."""
+    """Splits the input into frames, and sends frames; the base of both sides."""
 
     def __init__(self) -> None:
         self._received = bytearray()
@@ -43,11 +43,9 @@ class Frames(asyncio.Protocol):
         self.closed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
         self.transport = transport
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Note that it is over."""
         self.closed.set()
 
     def data_received(self, data: bytes) -> None:
@@ -70,7 +68,7 @@ class Frames(asyncio.Protocol):
             del received[:start]
 
     def handle(self, kind: int, body: bytes) -> None:
-        """Do what a frame asks for."""
+        """Handle one frame."""
         raise NotImplementedError
 
     def send(self, kind: int, body: bytes) -> None:
@@ -86,11 +84,9 @@ class Frames(asyncio.Protocol):
         self.transport.write(data)
 
     def pause_writing(self) -> None:
-        """Let writers wait."""
         self._room.clear()
 
     def resume_writing(self) -> None:
-        """Let writers go on."""
         self._room.set()
 
     async def send_all(self, kind: int, chunks: AsyncIterator[bytes]) -> None:
@@ -115,17 +111,15 @@ class ServerFrames(Frames):
         self._tasks: set[asyncio.Task[None]] = set()
 
     def pause_writing(self) -> None:
-        """Take nothing from a client that does not read its answers."""
+        """Stop reading from a client that does not read its answers."""
         super().pause_writing()
         self.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """Go on."""
         super().resume_writing()
         self.transport.resume_reading()
 
     def handle(self, kind: int, body: bytes) -> None:
-        """Answer."""
         if kind == _ECHO:
             self.send(_ECHO, body)
         elif kind == _CHUNK:
@@ -167,7 +161,7 @@ class TlsClient(Frames):
         self._is_streaming = False
 
     def handle(self, kind: int, body: bytes) -> None:
-        """Give an answer to who waits for it."""
+        """Pass an answer to the caller that waits for it."""
         if not self._is_streaming:
             self._waiting.popleft().set_result(body)
             return
@@ -186,11 +180,9 @@ class TlsClient(Frames):
         return await waiter
 
     async def echo(self, data: bytes) -> bytes:
-        """Return what the server gave back."""
         return await self._ask(_ECHO, data)
 
     async def usage(self) -> Usage:
-        """Return what the server's process has used so far."""
         return Usage.unpack(await self._ask(_USAGE, b""))
 
     async def hold(self, number: int, everybody: int) -> int:
@@ -199,20 +191,17 @@ class TlsClient(Frames):
 
     @asynccontextmanager
     async def count(self, count: int, size: int) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Return messages of the server."""
         self.send(_COUNT, _PAIR.pack(count, size))
         self._is_streaming = True
         yield self._read()
         self._is_streaming = False
 
     async def total(self, chunks: AsyncIterator[bytes]) -> int:
-        """Return how many messages the server got."""
         await self.send_all(_CHUNK, chunks)
         return int.from_bytes(await self._ask(_END, b""), "big")
 
     @asynccontextmanager
     async def echo_all(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Return what the server gave back."""
 
         async def send() -> None:
             await self.send_all(_ECHO, chunks)
@@ -238,12 +227,12 @@ class TlsClient(Frames):
 
 
 class _ResumingContext(ssl.SSLContext):
-    """Offers a session kept from before; asyncio has no argument for it."""
+    """Offers an earlier session, for which asyncio has no argument."""
 
     kept: ssl.SSLSession | None = None
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Return an object that resumes, if there is what to resume."""
+        """Return an object that resumes the earlier session, if there is one."""
         return super().wrap_bio(*args, **{**kwargs, "session": self.kept})
 
 
@@ -258,7 +247,6 @@ class TlsPeer:
         configure(self._resuming, settings.directory, "client")
 
     async def serve(self) -> None:
-        """Serve until killed."""
         loop = asyncio.get_running_loop()
         server = await loop.create_server(
             ServerFrames, self._settings.host, 0, ssl=tls_context(self._settings.directory, "server"), backlog=4096
@@ -267,12 +255,10 @@ class TlsPeer:
         await server.serve_forever()
 
     def connect(self) -> AbstractAsyncContextManager[TlsClient]:
-        """Open a connection."""
         return self._connect(self._full)
 
     @asynccontextmanager
     async def dialling(self, *, resume: bool = False) -> AsyncIterator[Dial]:
-        """Get ready to open many connections."""
         yield functools.partial(self._connect, self._resuming if resume else self._full)
 
     @asynccontextmanager
@@ -286,7 +272,7 @@ class TlsPeer:
                 ssl_object = transport.get_extra_info("ssl_object")
                 if context.kept is not None and not ssl_object.session_reused:
                     raise AssertionError("the connection was not resumed")
-                context.kept = ssl_object.session  # came with the first answer
+                context.kept = ssl_object.session  # it arrived with the first answer
             transport.close()
             await client.closed.wait()
 

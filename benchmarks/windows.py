@@ -1,10 +1,10 @@
-"""What a process held over a long time, in windows: whether it ends where it began.
+"""Divides the samples of a long run into windows, to find out whether a process leaks.
 
 The rules of this file:
 
-* The samples of the warm-up, which is one window long, count for nothing.
-* A window stands for its median: what a process holds at one moment says little.
-* Windows have as many samples as each other. So none is empty, however seldom a busy machine lets one be taken.
+* The samples of the warm-up, which is one window long, are ignored.
+* A window is represented by its median, because single samples vary widely.
+* All windows have the same number of samples, so none is empty, even if a busy machine takes few samples.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ class TooFewSamplesError(ValueError):
 
 @attrs.frozen(kw_only=True)
 class Sample:
-    """What one process held at one moment."""
+    """The resources of one process at one moment."""
 
     blocks: int
-    """Blocks of memory in which the interpreter has objects."""
+    """The interpreter's allocated blocks."""
     memory: int
-    """Bytes of memory that are its own."""
+    """Private memory in bytes."""
     tasks: int
-    """But for workers, of which up to 64 wait for calls."""
+    """Excluding workers, of which up to 64 wait for calls."""
     workers: int
     descriptors: int
 
 
 KINDS = tuple(field.name for field in attrs.fields(Sample))
-"""What is sampled, in the order of the table."""
+"""The sampled resources, in the order of the table."""
 
 
 def windows(samples: Sequence[Sample], count: int) -> list[Sequence[Sample]]:
-    """Return the samples after the warm-up, in so many windows.
+    """Return the samples after the warm-up, divided into windows.
 
     Raises:
-        TooFewSamplesError: there is not one for each and for the warm-up.
+        TooFewSamplesError: there are too few for the windows and the warm-up.
     """
     length = len(samples) // (count + 1)
     if not length:
@@ -55,12 +55,12 @@ def windows(samples: Sequence[Sample], count: int) -> list[Sequence[Sample]]:
 
 
 def table(samples: Mapping[str, Sequence[Sample]], count: int, allowed: Mapping[str, float]) -> tuple[str, bool]:
-    """Return the medians of the windows, for people, and whether all processes ended where they began.
+    """Return a table of the windows' medians, and whether all processes stayed within the allowed growth.
 
     Args:
         samples: those of each process.
         count: how many windows.
-        allowed: by how much the last window may be above the first, by kind; MiB of memory. Others may be anything.
+        allowed: by how much the last window may be above the first, by kind (memory in MiB). Other kinds are unlimited.
 
     Raises:
         TooFewSamplesError: a process has fewer samples than windows.

@@ -1,4 +1,4 @@
-"""What is measured, and with whom: the peers, and the rows of the table, as data."""
+"""The peers and the workloads, as data."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ PATHS = {
 
 @attrs.frozen
 class Program:
-    """How one peer is called."""
+    """How to run one peer."""
 
     file: str
     """The program in this directory."""
     variant: str = ""
-    """The way through it."""
+    """The variant of that program."""
     packages: tuple[str, ...] = ()
-    """What its figures depend on."""
+    """The packages whose versions affect its figures."""
     engine: str = "aioquic"
     """The QUIC engine, if the program uses rpcnet."""
 
@@ -51,7 +51,7 @@ PEERS = {
     "RPyC": Program("rpyc_peer.py", packages=("rpyc",)),
     "asyncio TLS": Program("tls_peer.py"),
 }
-"""In the order of the table; the first is what the others are compared with."""
+"""In the order of the table; the others are compared with the first."""
 
 
 @attrs.frozen(kw_only=True)
@@ -59,17 +59,17 @@ class Workload:
     """One block of the table."""
 
     part: str
-    """What ``--only`` selects it by."""
+    """Its name for ``--only``."""
     name: str
-    """What the table and the budgets call it."""
+    """Its name in the table and the budgets."""
     load: str
     """The function of ``loads.py``."""
     peers: tuple[str, ...]
-    """Who takes part."""
+    """The peers that run it."""
     network: str = LOOPBACK
-    """What connects server and client."""
+    """The network between server and client."""
     unit: str = "calls"
-    """What is counted."""
+    """The unit of its count."""
     in_flight: int = 1
     """Calls at a time, or connections."""
     size: int = 64
@@ -77,13 +77,13 @@ class Workload:
     count: int = 0
     """Messages of a stream, or calls."""
     rounds: int | None = None
-    """How many, where one run says it all; otherwise as ``--rounds`` says."""
+    """A fixed number of rounds, which overrides ``--rounds``."""
     least_seconds: float = 0.0
-    """How long it is measured at least, whatever ``--seconds`` says."""
+    """The minimum duration, which overrides a lower ``--seconds``."""
     is_memory: bool = False
-    """Whether what each costs in memory is what matters."""
+    """Whether the result is the memory per unit."""
     is_traced: bool = False
-    """Whether tracemalloc counts; it makes everything slow, so rates mean nothing then."""
+    """Whether tracemalloc runs; it is so slow that rates are meaningless."""
 
 
 _ALL = ("rpcnet", NATIVE, "grpc.aio", "grpclib", "asyncio TLS")
