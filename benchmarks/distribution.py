@@ -91,7 +91,7 @@ class _Client:
     strategy: rpcnet.LoadBalancingStrategy
     rng: Random
     active: dict[str, int] = attrs.field(factory=dict)
-    board: LoadEstimator = attrs.field(factory=LoadEstimator)
+    estimator: LoadEstimator = attrs.field(factory=LoadEstimator)
 
 
 class Simulation:
@@ -140,7 +140,7 @@ class Simulation:
 
     def _call(self, number: int, size: float, now: float) -> None:
         client = self._rng.choice(self._clients)
-        loads = client.board.loads(self._crowded, now)
+        loads = client.estimator.loads(self._crowded, now)
         chosen = client.strategy.select(WorkerView(self._nodes, client.active, client.rng, loads=loads)).id
         worker = self._by_id[chosen]
         client.active[chosen] = client.active.get(chosen, 0) + 1
@@ -158,8 +158,8 @@ class Simulation:
             own = active[node_id]
             if not own:
                 del active[node_id]
-            client.board.answered(node_id, now - begun, now)
-            client.board.reported(node_id, worker.calls - own, now)
+            client.estimator.answered(node_id, now - begun, now)
+            client.estimator.reported(node_id, worker.calls - own, now)
             if now >= WARM_UP * self._plan.seconds:
                 self._durations.append(now - begun)
 

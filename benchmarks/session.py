@@ -119,11 +119,11 @@ def _running(
             process.kill()
 
 
-def _wait(load: subprocess.Popen[str], patience: float) -> Load:
+def _wait(load: subprocess.Popen[str], timeout: float) -> Load:
     try:
-        said, _ = load.communicate(timeout=patience)
+        said, _ = load.communicate(timeout=timeout)
     except subprocess.TimeoutExpired:
-        raise PeerFailed(f"the load was not done after {patience:.0f} s") from None
+        raise PeerFailed(f"the load was not done after {timeout:.0f} s") from None
     if load.returncode or not said:
         raise PeerFailed(f"the load ended with code {load.returncode}")
     measured = Load.from_json(json.loads(said))

@@ -64,7 +64,7 @@ class ClientHost:
     rtt: Callable[[str], float | None] = attrs.field(default=lambda _node_id: None)
     """Estimates the round-trip time to a node."""
     own_tags: Callable[[], Mapping[str, str]] = dict
-    """Returns the tags of the node; empty if there is no node."""
+    """Returns the tags of the node; empty if there is not a node."""
 
 
 class ClientOwner(Protocol):

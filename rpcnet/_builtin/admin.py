@@ -150,7 +150,7 @@ class AdminService(Admin):
     def _active_calls(self) -> int:
         """Return the number of active calls on the node, without this one, which has not waited for anything yet.
 
-        Calls of built-in services do not count while they wait, because watching a node is no load.
+        Calls of built-in services do not count while they wait, because watching a node is not load.
         """
         return self._endpoint().calls.in_progress - 1
 

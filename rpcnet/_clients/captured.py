@@ -104,7 +104,7 @@ class ArgumentCopies:
                 as in an ordinary call: only their outer parts are copied now, and the call checks them in a thread.
 
         Raises:
-            InvalidArgument: they do not fit the annotations of the method.
+            InvalidArgument: they do not match the annotations of the method.
             ResourceExhausted: they are too large to send.
         """
         try:

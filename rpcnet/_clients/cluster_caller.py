@@ -180,17 +180,21 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
 
     def compatible(self, target: Target, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
         """Return those of the nodes whose version is compatible, as far as is known."""
-        return self._compatibility.fitting(target.contracted, n_arguments, nodes)
+        return self._compatibility.compatible_nodes(target.contracted, n_arguments, nodes)
 
     def usable(self, target: Target, n_arguments: int) -> tuple[NodeInfo, ...]:
         """Return the matching workers whose version is compatible, as far as is known."""
         snapshot, (service, _) = self._registry.snapshot(), target.name
-        nodes = self._compatibility.fitting(target.contracted, n_arguments, snapshot.workers(service, target.where))
+        nodes = self._compatibility.compatible_nodes(
+            target.contracted, n_arguments, snapshot.workers(service, target.where)
+        )
         if nodes or target.contracted not in self._compatibility.known:
             return nodes
         # The other workers are alive, but this call can only go to one that is slow or suspected.
         return best_of(
-            self._compatibility.fitting(target.contracted, n_arguments, snapshot.all_workers(service, target.where))
+            self._compatibility.compatible_nodes(
+                target.contracted, n_arguments, snapshot.all_workers(service, target.where)
+            )
         )
 
     def _matching(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
@@ -198,7 +202,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         if target.node is None:
             service, count = target.name[0], count_arguments(body)
             ready = self._registry.snapshot().ready_workers(service, target.where)
-            compatible = self._compatibility.fitting(target.contracted, count, ready)
+            compatible = self._compatibility.compatible_nodes(target.contracted, count, ready)
             return compatible or ready_first(self.usable(target, count), service)
         pinned = self._registry.snapshot().get(target.node)
         return (pinned,) if pinned is not None and pinned.is_usable else ()

@@ -224,7 +224,7 @@ class ClusterNursery:
             kwargs: its keyword arguments.
 
         Raises:
-            InvalidArgument: the arguments do not fit the annotations of the method.
+            InvalidArgument: the arguments do not match the annotations of the method.
             ConfigError: it is not a method of a service, or its result is a stream.
             RuntimeError: the nursery is closed.
         """
@@ -265,7 +265,7 @@ class ClusterNursery:
             kwargs: its keyword arguments.
 
         Raises:
-            InvalidArgument: the arguments do not fit the annotations of the method.
+            InvalidArgument: the arguments do not match the annotations of the method.
             ConfigError: it is not a method of a service, or its result is not a stream.
             RuntimeError: the child ended without reporting that it had started, or the nursery is closed.
             RpcNetError: the child failed before it had started; the nursery is not affected.

@@ -26,7 +26,7 @@ def arguments(method: MethodDescription, values: Values, words: Sequence[str], d
         data: JSON: an object by name or an array by position.
 
     Raises:
-        InvalidInput: they do not fit the method; the message names method and parameter.
+        InvalidInput: they do not match the method; the message names method and parameter.
     """
     try:
         given = {} if data is None else _from_data(data, values, method)
@@ -69,7 +69,7 @@ def convert_argument(
     """Convert the value of one parameter with ``Values.from_json`` or ``Values.from_text``.
 
     Raises:
-        InvalidInput: there is no such parameter, or the value does not fit it.
+        InvalidInput: there is no such parameter, or the value does not match it.
     """
     parameter = next((parameter for parameter in method.parameters if parameter.name == name), None)
     if parameter is None:

@@ -10,7 +10,7 @@ The rules of this file:
   sent with a name is ``[name, value]``; the value alone is accepted if only one member fits.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
   string, whichever is expected.
-* Outgoing values must fit their type; errors name the place, the expected and the actual value. Incoming values are
+* Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
   shown even if they do not fit: the node may be newer than its description.
 * JSON may come from the web, so the time and memory for a conversion are proportional to its size.
 """
@@ -164,7 +164,7 @@ class Values:
         """Convert JSON data to the value to send.
 
         Raises:
-            InvalidInput: it does not fit the type.
+            InvalidInput: it does not match the type.
         """
         try:
             return self._from_json(value, kind)
@@ -288,7 +288,7 @@ class Values:
     # --- from the network
 
     def to_json(self, value: Any, kind: TypeDescription) -> Any:
-        """Convert received data to JSON data; values that do not fit the type are converted as plain data."""
+        """Convert received data to JSON data; values that do not match the type are converted as plain data."""
         if type(value) not in _WIRE_TYPES.get(kind.type, (type(value),)):
             return plain(value)
         match kind.type:

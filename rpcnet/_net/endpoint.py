@@ -276,7 +276,7 @@ class Endpoint:
             RuntimeError: this port does not belong to a node.
         """
         if self._keys is None:
-            raise RuntimeError(f"the {self._role.value} is no node and has no keys of membership datagrams")
+            raise RuntimeError(f"the {self._role.value} is not a node, so it has no keys for membership datagrams")
         return self._keys
 
     def port_statistics(self) -> PortStatistics:
@@ -457,7 +457,7 @@ class Endpoint:
     async def _exchange_state(self, address: str, payload: bytes, name: str | None) -> bytes:
         session = await self.connect(address, name, pause=Pause.IGNORE)
         if session.peer_hello is None or not session.peer_hello.node_id:
-            raise Unavailable(f"{session.peer_name} at {address} is no node of a cluster", never_ran=True)
+            raise Unavailable(f"{session.peer_name} at {address} is not a node of a cluster", never_ran=True)
         if self._keys is None:
             return await session.exchange_state(payload)
         return await self._keys.exchange_state(session, payload)

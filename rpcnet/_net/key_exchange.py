@@ -94,7 +94,7 @@ class KeyExchange:
         """
         peer = session.peer_name or ""
         if not self._is_node(session):
-            raise Unavailable(f"{peer} is no node of a cluster", never_ran=True)
+            raise Unavailable(f"{peer} is not a node of a cluster", never_ran=True)
         note = self.ring_sync.ask()
         for _ in range(_MAX_ROUNDS):
             answer = await session.exchange_state(note)

@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* numpy is no dependency, and nothing here imports it: an annotation can only name its classes if the program has
+* numpy is optional, and nothing here imports it: an annotation can only name its classes if the program has
   imported it, and no peer can cause an import.
 * A packed array refers to the memory of the original, unless that is not contiguous.
 * An array that arrives uses the memory in which it was received, if that can be modified.

@@ -308,7 +308,7 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
             first.
 
     Raises:
-        ConfigError: the override does not fit the contract.
+        ConfigError: the override does not match the contract.
     """
     where = f"{cls.__name__}.{method.name}"
     member = getattr(cls, method.name)

@@ -119,7 +119,7 @@ _DESCRIPTIVE = (
     *("cls", "values", "name", "encode_name", "required", "default", "default_factory"),
     *("tag_field", "tag", "array_like", "forbid_unknown_fields"),
 )
-"""The attributes of a type's description that are no constraints."""
+"""The attributes of a type's description that are not constraints."""
 
 
 def _is_plain_struct(cls: type) -> bool:

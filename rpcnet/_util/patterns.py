@@ -1,4 +1,4 @@
-"""Regular expressions in bounded time: a text is read once, whatever the pattern.
+"""Regular expressions in bounded time: the input is read once, whatever the pattern.
 
 The rules of this file:
 

@@ -56,7 +56,7 @@ def decode_text(data: bytes, *, errors: Literal["strict", "replace"] = "strict",
 
 
 def unquoted(text: str) -> str:
-    """Strip spaces and one pair of quotes from a text."""
+    """Strip spaces and one pair of quotes from a string."""
     text = text.strip()
     mark = text[:1]
     is_quoted = len(text) > 1 and mark in "\"'" and text.find(mark, 1) == len(text) - 1

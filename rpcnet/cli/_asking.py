@@ -38,7 +38,7 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, keep_log_quiet, report_error
-from ._running import beside, ending_signals
+from ._running import ending_signals, in_background
 from ._versions import Member, Members, StubMaker
 
 __all__ = ["Asked", "Question", "StubMaker", "asking"]
@@ -156,7 +156,7 @@ class Question:
                     code = BROKEN_PIPE_CODE
                     scope.cancel()
 
-            async with beside(listen), beside(notice_closed_pipe):
+            async with in_background(listen), in_background(notice_closed_pipe):
                 await ask()
         return code
 

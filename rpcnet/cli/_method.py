@@ -108,7 +108,7 @@ class DescribedMethod:
         """Return the arguments of a call, ready to be sent.
 
         Raises:
-            InvalidInput: they do not fit the method, or are too large to be sent.
+            InvalidInput: they do not match the method, or are too large to be sent.
         """
         args = arguments(self.method, self.values, words, data)
         try:
@@ -156,7 +156,7 @@ class DescribedMethod:
         """Return a function that makes the same call each time.
 
         Raises:
-            InvalidInput: the arguments do not fit, or the method has streams.
+            InvalidInput: the arguments are invalid, or the method has streams.
         """
         if Shape(self.method.shape) is not Shape.UNARY:
             raise InvalidInput(f"{self.method.full_name}: has a stream, and cannot be measured")

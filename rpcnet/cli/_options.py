@@ -85,7 +85,7 @@ def split_seeds(texts: Iterable[str] | None) -> tuple[str, ...]:
 
 
 def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
-    """Return the ``KEY=VALUE`` texts in a text that may hold several.
+    """Return the ``KEY=VALUE`` items of a string that may hold several.
 
     A comma separates two tags if ``KEY=`` follows; any other comma belongs to the value, as does everything between
     quotes.

@@ -60,7 +60,7 @@ def ending_signals() -> Iterator[AsyncIterator[int] | None]:
 
 
 @asynccontextmanager
-async def beside(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
+async def in_background(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
     """Run a task concurrently with a block, and cancel it at the end of the block."""
 
     async def run(task_status: trio.TaskStatus[None]) -> None:

@@ -47,7 +47,7 @@ from ._lines import Output
 from ._metrics import metrics_endpoint
 from ._options import LOCAL, is_taken
 from ._outcomes import may_pass
-from ._running import beside, ending_signals, started_in_background
+from ._running import ending_signals, in_background, started_in_background
 
 __all__ = ["Server", "notify_service_manager", "run_until_signal", "serve"]
 
@@ -80,7 +80,11 @@ async def serve(
     async with endpoint as serve_metrics:
         with ending_signals() as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
-            async with beside(output.run), beside(partial(serving.listen, signals)), beside(serving.notify_starting):
+            async with (
+                in_background(output.run),
+                in_background(partial(serving.listen, signals)),
+                in_background(serving.notify_starting),
+            ):
                 try:
                     await serving.run()
                     serving.notify_stopped()
@@ -133,7 +137,7 @@ class _Serving:
     async def _serve(self, metrics: str | None) -> None:
         self._notify_ready(metrics)
         telling = partial(notify_service_manager, self._asked)
-        async with beside(self._print_events), beside(self._notice_leaving), beside(telling):
+        async with in_background(self._print_events), in_background(self._notice_leaving), in_background(telling):
             await self._asked.wait()
             if self._signal is not None:
                 await self._drain(self._signal)

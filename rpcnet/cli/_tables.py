@@ -23,7 +23,7 @@ from rich.text import Text
 
 from ._keyboard import read_keys, unbuffered_keys
 from ._lines import print_raw, printable
-from ._running import beside
+from ._running import in_background
 
 _WIDE = 10_000
 _STYLES = {"alive": "green", "suspect": "yellow", "failed": "red", "left": "dim"}
@@ -122,7 +122,7 @@ async def until_q(terminal: int = 0) -> AsyncGenerator[None, None]:
         yield
         return
     with unbuffered_keys(terminal), trio.CancelScope() as scope:
-        async with beside(partial(_wait_for_q, terminal, scope)):
+        async with in_background(partial(_wait_for_q, terminal, scope)):
             yield
 
 

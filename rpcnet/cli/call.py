@@ -90,7 +90,7 @@ def call(
     interrupted, repeat the command with --continue. The method needs an int parameter called start, offset or position.
 
     Ctrl-C cancels the call. The exit code is 0, or 64 + the number of the call's status: 69 for NOT_FOUND, 76 for
-    UNIMPLEMENTED, 78 for UNAVAILABLE. It is 2 if the arguments do not fit.
+    UNIMPLEMENTED, 78 for UNAVAILABLE. It is 2 if the arguments are invalid.
 
     The secret is read from RPCNET_SECRET, or from the user's file.
     """

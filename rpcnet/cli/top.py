@@ -20,7 +20,7 @@ from rpcnet._dashboard.watcher import MOST_WORKERS, ask_workers
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
-from ._running import beside
+from ._running import in_background
 from ._tables import text_of, watch_live
 from .members import members_table, read_members
 
@@ -52,7 +52,7 @@ def top(
             await _print_pictures(admin, interval, count)
             return
         view = _View(admin)
-        async with beside(view.listen), beside(partial(view.count_calls, question.security, interval)):
+        async with in_background(view.listen), in_background(partial(view.count_calls, question.security, interval)):
             await watch_live(view.look, interval=interval, count=count)
 
     question.ask(ask)

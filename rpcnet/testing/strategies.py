@@ -166,7 +166,7 @@ def fault_schedules(
     chosen = [kind for kind in SIMPLEST_FIRST if _is_possible(kind, nodes, survivors)] if kinds is None else _all(kinds)
     for kind in chosen:
         if kind not in _MADE or not _is_possible(kind, nodes, survivors):
-            raise ConfigError(f"kinds: {kind!r} is no fault, or needs more than {nodes} nodes, or fewer survivors")
+            raise ConfigError(f"kinds: {kind!r} is not a fault, or needs more than {nodes} nodes, or fewer survivors")
     if not chosen:
         raise ConfigError(f"fault_schedules: kinds = {kinds!r}: must be one kind at least")
     return _schedules(tuple(chosen), nodes, seconds, max_faults, survivors)

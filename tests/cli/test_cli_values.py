@@ -182,7 +182,7 @@ def test_text_is_converted_to_the_type(text: str, kind: TypeDescription, wire: o
         ('{"id": 1, "id": 2}', JOB, "expected Job"),
     ],
 )
-def test_text_that_does_not_fit_is_rejected_with_place_expected_and_actual_value(
+def test_invalid_text_is_rejected_with_path_expected_and_actual_value(
     text: str, kind: TypeDescription, words: str
 ) -> None:
     with pytest.raises(InvalidInput) as caught:
@@ -196,7 +196,7 @@ def test_data_must_be_json(text: str) -> None:
         read_json(text)
 
 
-def test_a_value_that_two_members_fit_must_be_named() -> None:
+def test_a_value_that_matches_two_members_must_be_named() -> None:
     both = TypeDescription("union", items=(several("list", INT), several("set", INT)), tags=("list", "set"))
     with pytest.raises(InvalidInput, match=r"fits list and set: write \[name, value\]"):
         VALUES.from_text("[1]", both)

@@ -35,7 +35,7 @@ COMPOSED = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))[
 
 @pytest.mark.parametrize("name", [name for name in MANIFESTS if name != "autoscaling ScaledObject"])  # KEDA's own
 @pytest.mark.parametrize("version", ["1.30", "1.37"])
-def test_a_manifest_fits_the_schemas_of_kubernetes(name: str, version: str) -> None:
+def test_a_manifest_matches_the_schemas_of_kubernetes(name: str, version: str) -> None:
     kubernetes_validate.validate(MANIFESTS[name], version, strict=True)
 
 
@@ -56,7 +56,7 @@ def drain_timeout(arguments: list[str]) -> float:
     return float(arguments[arguments.index("--drain-timeout") + 1])
 
 
-def test_whoever_ends_a_node_waits_longer_than_it_drains() -> None:
+def test_every_stop_timeout_is_longer_than_the_drain_timeout() -> None:
     for workload in WORKLOADS:
         pod = workload["spec"]["template"]["spec"]
         assert pod["terminationGracePeriodSeconds"] > drain_timeout(pod["containers"][0]["args"])

@@ -37,5 +37,5 @@ def test_every_field_of_a_policy_is_listed_with_its_default(heading: str) -> Non
 
 
 def test_every_counter_is_explained() -> None:
-    listed = [name for cells in tables_of(PAGE, "What happened") for name in names(cells[0])]
+    listed = [name for cells in tables_of(PAGE, "Counters") for name in names(cells[0])]
     assert sorted(listed) == sorted(field.name for field in attrs.fields(ClientStatistics))

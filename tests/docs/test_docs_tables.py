@@ -67,7 +67,7 @@ def test_every_status_is_explained_with_its_class() -> None:
 
 def test_every_name_for_asyncio_programs_is_listed() -> None:
     listed = {
-        call.partition("(")[0] for first, _ in tables_of(DOCS / "asyncio.md", "What there is") for call in code(first)
+        call.partition("(")[0] for first, _ in tables_of(DOCS / "asyncio.md", "Reference") for call in code(first)
     }
     assert listed == set(rpcnet.ext.asyncio.__all__)
 
@@ -84,7 +84,7 @@ def test_every_setting_is_in_a_table() -> None:
     assert [name for name in config.__all__ if f"<!-- settings: {name} -->" not in pages] == []
 
 
-def test_all_that_a_handler_can_know_of_its_call_is_listed() -> None:
+def test_every_attribute_of_the_current_call_is_listed() -> None:
     listed = [code(name)[0] for name, _ in tables_of(DOCS / "services.md", "The current call")]
     assert sorted(listed) == [name for name in dir(rpcnet.ServerCall) if not name.startswith("_")]
 
@@ -178,12 +178,12 @@ def declare(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", shown(kept=True))
-def test_an_annotation_that_is_said_to_travel_is_taken(text: str) -> None:
+def test_an_annotation_documented_as_supported_is_accepted(text: str) -> None:
     declare(text)
 
 
 @pytest.mark.parametrize("text", shown(kept=False))
-def test_an_annotation_that_is_said_not_to_travel_is_refused(text: str) -> None:
+def test_an_annotation_documented_as_unsupported_is_rejected(text: str) -> None:
     with pytest.raises(rpcnet.ConfigError, match=r"Service\.method: .* is not supported: "):
         declare(text)
 
@@ -263,8 +263,8 @@ CHANGES: list[tuple[Any, Any]] = [
 """The old and the new contract for each row of the table, in its order, so that the rows can be reworded."""
 
 
-def test_every_change_of_a_contract_fits_as_the_table_says() -> None:
+def test_every_change_of_a_contract_is_as_compatible_as_documented() -> None:
     _, *rows = tables_of(DOCS / "values.md", "Schemas and versions")  # a new method has no old contract to compare
     for (change, *cells), (old, new) in zip(rows, CHANGES, strict=True):
-        found = ["fits" if not differences(*pair) else "does not fit" for pair in ((old, new), (new, old))]
-        assert [cell.partition(";")[0] for cell in cells] == found, change
+        found = [not differences(*pair) for pair in ((old, new), (new, old))]
+        assert [{"yes": True, "no": False}[re.split(r"\W", cell)[0]] for cell in cells] == found, change

@@ -43,7 +43,7 @@ def test_every_fault_is_listed_with_its_fields() -> None:
         assert sorted(code(fields)[0].split(", ")) == sorted(field.name for field in attrs.fields(kind)), name
 
 
-def test_the_checks_that_are_listed_are_those_that_there_are() -> None:
+def test_every_check_is_listed() -> None:
     rows = tables_of(PAGE, "Check your own components")
     listed = {re.sub(r"^await |\(.*", "", code(first)[0]) for first, *_ in rows}
     assert listed == {name for name in testing.__all__ if name.startswith("check_")}

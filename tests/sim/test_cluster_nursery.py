@@ -440,7 +440,7 @@ def test_a_child_started_in_a_handler_inherits_the_deadline_of_its_call() -> Non
 
 
 async def nobody() -> None:
-    """Do nothing: a function that is no method of a service."""
+    """Do nothing: a function that is not a method of a service."""
 
 
 def test_invalid_calls_are_rejected_by_start_soon() -> None:

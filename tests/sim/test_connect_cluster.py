@@ -22,7 +22,7 @@ pytestmark = pytest.mark.traced
 
 
 @pytest.mark.slow
-def test_a_client_can_call_every_node_and_is_no_member() -> None:
+def test_a_client_can_call_every_node_and_is_not_a_member() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
         nodes = await world.start(4, tags=lambda name: {"zone": "eu" if name < "n2" else "us"})

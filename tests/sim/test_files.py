@@ -276,7 +276,7 @@ def test_an_upload_can_be_resumed_soon_after_its_sender_was_killed(tmp_path: Pat
     run(scenario)
 
 
-def test_slow_transfers_do_not_displace_each_other_for_ever(tmp_path: Path) -> None:
+def test_slow_transfers_do_not_displace_each_other_forever(tmp_path: Path) -> None:
     async def slowly() -> AsyncIterator[bytes]:
         await trio.sleep(10)
         yield CONTENT

@@ -417,7 +417,7 @@ def test_an_unresponsive_node_delays_a_change_for_a_limited_time() -> None:
 
 
 def test_a_client_may_list_the_keys_but_not_read_or_change_them() -> None:
-    """This one even knows the key; it is refused because it is no node."""
+    """This one even knows the key; it is refused because it is not a node."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         (handle,) = await cluster.start()
@@ -430,7 +430,7 @@ def test_a_client_may_list_the_keys_but_not_read_or_change_them() -> None:
             assert await session.exchange_state(ring_sync.ask()) == b""
             ring_sync.change(ring_sync.ring.install(GossipKey.of(secret(1))))
             assert await session.exchange_state(ring_sync._note(has_keys=True)) == b""
-            with pytest.raises(RuntimeError, match="is no node"):
+            with pytest.raises(RuntimeError, match="is not a node"):
                 _ = endpoint.keys
         assert listing == rpcnet.KeyListing(0, [rpcnet.KeyInfo(first.key_id, first.fingerprint, is_in_use=True)])
         assert rings([handle]) == {(first.key_id,)}

@@ -96,7 +96,7 @@ def test_when_clusters_with_the_same_member_name_merge_the_later_member_ends(see
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_a_node_restarted_at_another_address_is_no_conflict(seed: int) -> None:
+def test_a_node_restarted_at_another_address_is_not_a_conflict(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(5)
         await cluster.converged()

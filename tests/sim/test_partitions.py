@@ -135,7 +135,7 @@ def test_an_isolated_node_stops_being_writable_before_the_others_declare_it_fail
 
 
 @pytest.mark.slow
-def test_individual_crashes_restarts_and_leaves_are_no_partition() -> None:
+def test_individual_crashes_restarts_and_leaves_are_not_a_partition() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await started(cluster, 5)
         await cluster.crash(nodes[4])

@@ -214,7 +214,7 @@ def test_membership_datagrams_sent_to_a_server_are_dropped_and_counted() -> None
 def test_a_node_that_uses_a_server_as_a_seed_is_told_that_it_is_not_a_node() -> None:
     async def scenario(cluster: SimulatedCluster, nursery: trio.Nursery) -> None:
         served = await serve(nursery, cluster)
-        with pytest.raises(rpcnet.JoinError, match="is no node of a cluster"):
+        with pytest.raises(rpcnet.JoinError, match="is not a node of a cluster"):
             async with rpcnet.Node("n", seeds=[served.address], security=cluster.security):
                 pass
 

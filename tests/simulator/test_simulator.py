@@ -53,21 +53,21 @@ SMALL = Scenario(name="small", nodes=8, loss=0.2, seconds=25, faults=(HostGone(a
 # --- invariants
 
 
-def test_the_world_notices_when_somebody_else_raises_an_incarnation() -> None:
+def test_the_world_notices_when_another_node_raises_an_incarnation() -> None:
     town = settled(1, 3)
     forged = encode_age(0.0) + encode_update(attrs.evolve(town.hosts[1].local, incarnation=9))
     datagram = SendDatagram(town.address(2), encode_datagram(encode_head(None), [forged]))
     town.perform(town.hosts[0], [datagram])
-    with pytest.raises(InvariantBroken, match="raised by somebody else"):
+    with pytest.raises(InvariantBroken, match="raised by another node"):
         town.run(1)
 
 
-def test_the_world_notices_when_somebody_else_raises_a_version_of_tags() -> None:
+def test_the_world_notices_when_another_node_raises_a_version_of_tags() -> None:
     town = settled(1, 3)
     forged = encode_age(0.0) + encode_update(attrs.evolve(town.hosts[1].local, meta_version=9))
     datagram = SendDatagram(town.address(2), encode_datagram(encode_head(None), [forged]))
     town.perform(town.hosts[0], [datagram])
-    with pytest.raises(InvariantBroken, match="raised by somebody else"):
+    with pytest.raises(InvariantBroken, match="raised by another node"):
         town.run(1)
 
 
@@ -210,7 +210,7 @@ def test_the_first_moment_is_when_the_last_pair_agrees_and_starting_anew_forgets
     assert log.first_moment(lambda o, s: True, lambda c: c.state == state_log.ALIVE, after=4.5, initially=True) is None
 
 
-def test_what_nobody_could_know_in_time_counts_as_never() -> None:
+def test_a_failure_that_no_node_detects_in_time_counts_as_never() -> None:
     result = simulate(attrs.evolve(SMALL, seconds=6.0))
     assert result.value("all_know.max") == math.inf
     assert result.value("false_deaths.sum") == 0
@@ -262,7 +262,7 @@ def test_a_paused_process_leaves_when_it_resumes() -> None:
     assert result.value("failed_leavers.sum") == 0
 
 
-def test_a_node_that_is_restarted_while_it_says_goodbye_stays() -> None:
+def test_a_node_that_is_restarted_while_it_leaves_stays() -> None:
     town = settled(1, 4)
     town.leave(3)
     town.kill(3)

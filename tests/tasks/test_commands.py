@@ -58,7 +58,7 @@ async def test_commands_are_processed_in_the_order_in_which_they_were_sent() -> 
     assert processed == [str(number) for number in range(50)]
 
 
-async def test_a_command_in_hand_goes_to_the_next_task_until_it_is_done() -> None:
+async def test_a_command_in_progress_goes_to_the_next_task_until_it_is_done() -> None:
     channel, processed = CommandChannel(), list[str]()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(channel.request, command("a"))

@@ -44,7 +44,7 @@ def test_an_object_is_copied_and_not_used_up() -> None:
     assert not strategy._rotations
 
 
-def test_a_strategy_may_prefer_one_worker_for_ever() -> None:
+def test_a_strategy_may_prefer_one_worker_forever() -> None:
     class First:
         def select(self, workers: WorkerView) -> NodeInfo:
             return workers.nodes[0]
@@ -223,13 +223,13 @@ BROKEN: dict[type[Base], str] = {
 
 
 @pytest.mark.parametrize("kind", BROKEN, ids=lambda kind: kind.__name__)
-def test_a_broken_strategy_is_told_by_its_rule(kind: type[Base], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_broken_strategy_is_reported_with_its_rule(kind: type[Base], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rpcnet.testing._conformance.common.PATIENCE", 0.05 if kind is TriesForEver else 60.0)
     with pytest.raises(AssertionError, match=BROKEN[kind]):
         check_balancing(kind, remembers=FAST)
 
 
-def test_one_rotation_for_all_sets_of_candidates_starves_somebody() -> None:
+def test_one_rotation_for_all_sets_of_candidates_starves_a_worker() -> None:
     @attrs.define
     class OneRotation:
         turn: int = 0
@@ -261,7 +261,7 @@ def test_a_strategy_that_remembers_as_much_as_it_says_passes() -> None:
 
 
 @pytest.mark.parametrize("strategy", [7, object, lambda: 7])
-def test_what_is_no_strategy_is_refused(strategy: Any) -> None:
+def test_an_object_that_is_not_a_strategy_is_rejected(strategy: Any) -> None:
     with pytest.raises(ConfigError, match=r"must have a method select\(\)"):
         check_balancing(strategy)
 
@@ -276,7 +276,7 @@ def test_what_cannot_be_copied_must_be_made() -> None:
     check_balancing(Locked, remembers=FAST)
 
 
-def test_what_cannot_be_made_is_told() -> None:
+def test_a_type_that_cannot_be_generated_is_reported() -> None:
     class Needy(Base):
         def __init__(self, tag: str) -> None:
             self.tag = tag

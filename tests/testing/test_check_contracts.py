@@ -243,7 +243,7 @@ def one_method(name: str) -> type:
         ),
     ],
 )
-def test_what_does_not_arrive_as_it_was_sent_is_told(method: str, told: str) -> None:
+def test_a_value_that_does_not_round_trip_is_reported(method: str, told: str) -> None:
     with pytest.raises(AssertionError, match=told):
         check_service(one_method(method), generated=40)
 
@@ -279,7 +279,7 @@ def test_values_are_made_with_an_extra_only(monkeypatch: pytest.MonkeyPatch) -> 
 # --- descriptions
 
 
-def test_an_error_whose_name_only_its_own_class_knows_is_told() -> None:
+def test_an_error_whose_name_only_its_own_class_knows_is_reported() -> None:
     class Größe(rpcnet.ApplicationError):  # noqa: PLC2401 - that is what is broken
         cm: int
 
@@ -302,7 +302,7 @@ class Mood:
         return str(next(_numbers)) if name == "name" else super().__getattribute__(name)
 
 
-def test_a_default_that_is_another_one_each_time_is_told() -> None:
+def test_a_default_that_differs_each_time_is_reported() -> None:
     @rpcnet.service
     class Feeling:
         @rpcnet.rpc
@@ -329,7 +329,7 @@ class Old:
     async def drop(self, key: str) -> None: ...
 
 
-def test_a_service_that_has_grown_fits_what_is_deployed() -> None:
+def test_an_extended_service_is_compatible_with_the_deployed_one() -> None:
     @rpcnet.service(name="Store")
     class New:
         @rpcnet.rpc
@@ -346,7 +346,7 @@ def test_a_service_that_has_grown_fits_what_is_deployed() -> None:
     check_service(New, generated=0, deployed=described(Old))
 
 
-def test_what_old_clients_cannot_call_any_more_is_told() -> None:
+def test_a_change_that_breaks_old_clients_is_reported() -> None:
     @rpcnet.service(name="Store")
     class New:
         @rpcnet.rpc
@@ -360,7 +360,7 @@ def test_what_old_clients_cannot_call_any_more_is_told() -> None:
         check_service(New, generated=0, deployed=described(Old))
 
 
-def test_what_new_clients_cannot_call_yet_is_told() -> None:
+def test_a_change_that_breaks_new_clients_is_reported() -> None:
     @rpcnet.service(name="Store")
     class New:
         @rpcnet.rpc
@@ -374,7 +374,7 @@ def test_what_new_clients_cannot_call_yet_is_told() -> None:
         check_service(New, generated=0, deployed=described(Old))
 
 
-def test_a_method_that_is_gone_is_told() -> None:
+def test_a_removed_method_is_reported() -> None:
     @rpcnet.service(name="Store")
     class New:
         @rpcnet.rpc
@@ -386,11 +386,11 @@ def test_a_method_that_is_gone_is_told() -> None:
 
 
 @pytest.mark.parametrize("deployed", [{}, {"name": "Other", "methods": {}}, {"name": "Store", "methods": {"get": {}}}])
-def test_what_is_no_description_of_the_service_is_refused(deployed: Mapping[str, Any]) -> None:
+def test_an_invalid_description_is_rejected(deployed: Mapping[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"check_service: deployed"):
         check_service(Old, generated=0, deployed=deployed)
 
 
-def test_what_is_no_service_is_refused() -> None:
+def test_an_object_that_is_not_a_service_is_rejected() -> None:
     with pytest.raises(ConfigError, match="is not a service"):
         check_service(Color)

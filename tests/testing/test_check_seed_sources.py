@@ -36,7 +36,7 @@ class Says:
         return self.said
 
 
-async def test_an_honest_source_keeps_the_rules(autojump_clock: MockClock) -> None:
+async def test_a_correct_source_passes(autojump_clock: MockClock) -> None:
     await check_seed_source(Source())
 
 
@@ -63,7 +63,7 @@ async def test_a_source_with_tasks_and_timeouts_of_its_own_keeps_the_rules(autoj
     await check_seed_source(Several())
 
 
-async def test_a_source_that_is_said_to_fail_must_fail(autojump_clock: MockClock) -> None:
+async def test_a_source_that_is_expected_to_fail_must_fail(autojump_clock: MockClock) -> None:
     class Down(Source):
         async def addresses(self) -> Any:
             await trio.sleep(1)
@@ -93,7 +93,7 @@ async def test_a_source_that_is_said_to_fail_must_fail(autojump_clock: MockClock
         (["::1:7946"], r"returned '::1:7946'; .* an IPv6 host in brackets"),
     ],
 )
-async def test_an_answer_that_is_no_sequence_of_addresses_is_told(
+async def test_an_answer_that_is_not_a_sequence_of_addresses_is_reported(
     said: object, told: str, autojump_clock: MockClock
 ) -> None:
     with pytest.raises(AssertionError, match=told):
@@ -218,12 +218,12 @@ BROKEN: dict[type[Source], str] = {
 
 
 @pytest.mark.parametrize("kind", BROKEN, ids=lambda kind: kind.__name__)
-async def test_a_broken_source_is_told_by_its_rule(kind: type[Source], autojump_clock: MockClock) -> None:
+async def test_a_broken_source_is_reported_with_its_rule(kind: type[Source], autojump_clock: MockClock) -> None:
     with pytest.raises(AssertionError, match=BROKEN[kind]):
         await check_seed_source(kind())
 
 
-async def test_a_source_that_holds_the_loop_each_time_is_told(
+async def test_a_source_that_blocks_the_loop_each_time_is_reported(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seconds = [0.0]
@@ -257,6 +257,6 @@ async def test_a_source_that_holds_the_loop_once_had_bad_luck(
 
 
 @pytest.mark.parametrize("source", [Source, 7, "a:1"])
-async def test_what_is_no_source_is_refused(source: Any) -> None:
+async def test_an_object_that_is_not_a_source_is_rejected(source: Any) -> None:
     with pytest.raises(ConfigError, match=r"must be an object with an async method addresses\(\)"):
         await check_seed_source(source)

@@ -84,7 +84,7 @@ class Printing:
         raise KeyError("nobody declared this")
 
 
-def test_honest_handlers_of_every_shape_keep_the_rules() -> None:
+def test_correct_handlers_of_every_shape_pass() -> None:
     check_service(
         Printing,
         generated=0,
@@ -296,7 +296,7 @@ class Urgent(Job):
         ("add", ((1, 2), "3"), r"example 1: its result: '3' cannot be sent: TypeError"),
     ],
 )
-def test_a_broken_handler_is_told_by_its_rule(method: str, example: Any, told: str) -> None:
+def test_a_broken_handler_is_reported_with_its_rule(method: str, example: Any, told: str) -> None:
     _shared["calls"] = 0
     with pytest.raises(AssertionError, match=told):
         check_service(Broken, generated=0, examples={method: [example]})
@@ -336,7 +336,7 @@ class Other:
         ),
     ],
 )
-def test_an_example_that_fits_no_method_is_refused(examples: Any, told: str) -> None:
+def test_an_example_that_matches_no_method_is_rejected(examples: Any, told: str) -> None:
     with pytest.raises(ConfigError, match=told):
         check_service(Printing, generated=0, examples=examples)
 

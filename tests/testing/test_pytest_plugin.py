@@ -91,7 +91,7 @@ def test_an_async_test_runs_in_a_cluster_beside_other_fixtures_and_parameters(ru
     result.assert_outcomes(passed=5)
 
 
-def test_what_is_said_to_pytest_inside_of_a_cluster_reaches_it(run_pytest: Run) -> None:
+def test_outcomes_raised_inside_a_cluster_reach_pytest(run_pytest: Run) -> None:
     result = run_pytest(
         """
         async def test_skipped(simulated_cluster):
@@ -166,7 +166,7 @@ def test_a_test_that_fails_says_what_repeats_it_alone_and_where_its_trace_is(run
         run_pytest("", *shlex.split(command)[1:]).assert_outcomes(failed=1)
 
 
-def test_what_a_fixture_runs_is_told_too_and_what_passes_that_should_not(run_pytest: Run) -> None:
+def test_runs_in_fixtures_and_unexpected_passes_are_reported_too(run_pytest: Run) -> None:
     text = said(
         run_pytest(
             """
@@ -214,7 +214,7 @@ def test_the_command_repeats_what_hypothesis_found_and_the_order_of_sets(
     assert f"The same again: PYTHONHASHSEED=7 {command}\n" in again
 
 
-def test_the_trace_is_kept_where_pytest_keeps_things_if_nobody_says_where(run_pytest: Run) -> None:
+def test_the_trace_is_kept_in_the_directory_of_pytest_by_default(run_pytest: Run) -> None:
     text = said(run_pytest(FAILING, "--rpcnet-seed", "6", "-k", "cluster"))
     (file,) = re.findall(r"^The trace is saved; see it with: rpcnet sim replay (.*)$", text, re.MULTILINE)
     assert "rpcnet-traces" in file

@@ -226,7 +226,7 @@ def _elements(name: str) -> str:
 
 
 def _meaning(method: MethodDescription, name: str) -> str:
-    """Return a text that is equal for two definitions if they, and everything that they refer to, are equal."""
+    """Return a string that is equal for two definitions if they, and everything that they refer to, are equal."""
     reached: dict[str, str] = {}
     waiting = [name]
     while waiting:

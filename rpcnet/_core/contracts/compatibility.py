@@ -90,7 +90,9 @@ class Compatibility:
             known.limits = {node_id: entry for node_id, entry in known.limits.items() if node_id in present}
         known.selections.clear()
 
-    def fitting(self, contract: Contracted, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
+    def compatible_nodes(
+        self, contract: Contracted, n_arguments: int, nodes: tuple[NodeInfo, ...]
+    ) -> tuple[NodeInfo, ...]:
         """Return the workers that may handle a call; the same arguments return the same tuple."""
         known = self.known.get(contract)
         if known is None:

@@ -32,7 +32,7 @@ def duration_text(value: dt.timedelta) -> str:
 
 
 def read_duration(text: str) -> dt.timedelta:
-    """Return the duration that a text describes.
+    """Return the duration that a string describes.
 
     Raises:
         ValueError: it is not a duration in days, hours, minutes and seconds.

@@ -13,7 +13,7 @@ The rules of this file:
 * An enum member is sent as its value, so one that both sides know must have the same value on both.
 * Some changes are allowed, but may change what a value means: a renamed parameter or enum member, a field that the
   reader ignores, another default, another type with the same encoding. Each gives a warning.
-* An error that only one side declares is no difference, because its status arrives. One that both declare must be
+* An error that only one side declares is compatible, because its status arrives. One that both declare must be
   readable.
 * Descriptions are untrusted: the work only grows with their length, and at most ``MAX_PROBLEMS`` are reported.
 * Some problems only show in calls: ints beyond the range of a float, and dicts with keys other than text in an ``Any``

@@ -12,7 +12,7 @@ The rules of this file:
   for raw input, as from a call by name. The sender creates the model from a copy of its fields, and rejects the call if
   that changes it. The class's code never sees the caller's own objects.
 * The sender of a model accepts a correction only if it cannot be the second application of a conversion. A second run
-  is no proof of that: decoding Base64 again may leave nothing, and nothing decodes to nothing.
+  does not prove that: decoding Base64 again may leave nothing, and nothing decodes to nothing.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class TypeDescription:
     format: str = ""
     """For ``str``: ``time`` or ``timedelta`` if the text has that format; unknown formats are ignored.
 
-    ``array`` means an array of numbers, which is no text; nodes that do not know it must not call the method.
+    ``array`` means an array of numbers, which is not text; nodes that do not know it must not call the method.
     """
     elements: tuple[str, ...] = ()
     """For arrays: the accepted types of elements, such as ``float32``; empty if all are."""

@@ -73,7 +73,7 @@ class Reader:
         """Return the next text."""
         data, start = self.data, self.position + 1
         if start > len(data) or start + data[start - 1] > len(data):
-            raise MessageError(f"truncated: a text at {self.position} of {len(data)}")
+            raise MessageError(f"truncated: a string at {self.position} of {len(data)}")
         self.position = end = start + data[start - 1]
         try:
             return data[start:end].decode()

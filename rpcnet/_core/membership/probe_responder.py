@@ -8,7 +8,7 @@ The rules of this file:
   sender lists it. If the hash is correct, and the target lists the sender as alive, the answer is short, too. All
   further pings of a probe are complete, so that the target can refute what they say, or answer for another id.
 * A ping for another id means that this node now uses that node's port, and the answer says so.
-* If a host reports a member's port as closed, that is no evidence while the member's pings come from another address:
+* If a host reports a member's port as closed, that is not evidence while the member's pings come from another address:
   its port is not published, or its advertised address is wrong. The member is notified, and datagrams go to the source
   of its pings.
 * A helper pings the target with its own sequence number, and relays the answer with the asker's number (SWIM's indirect

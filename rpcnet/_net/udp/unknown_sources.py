@@ -13,7 +13,7 @@ The rules of this file:
   loss.
 * No host gets more than a quarter of a budget, so that a flood from one host does not block the others.
 * Turns stay short: unused budget accumulates for at most a twentieth of a second.
-* An address is no proof: datagrams with the forged address of a member are processed as usual.
+* An address proves nothing: datagrams with the forged address of a member are processed as usual.
 """
 
 from __future__ import annotations

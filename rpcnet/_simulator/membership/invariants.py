@@ -76,9 +76,9 @@ def _watch_roster(roster: Roster, owner_of: Callable[[str], MemberRecord]) -> No
     ) -> list[ClusterEvent] | None:
         owner = owner_of(record.id)
         if (record.boot_id, record.incarnation) > (owner.boot_id, owner.incarnation):
-            raise InvariantBroken(f"{record.name} was raised by somebody else at {origin.at}: {record}")
+            raise InvariantBroken(f"{record.name} was raised by another node at {origin.at}: {record}")
         if (record.boot_id, record.meta_version) > (owner.boot_id, owner.meta_version):
-            raise InvariantBroken(f"the tags of {record.name} were raised by somebody else at {origin.at}: {record}")
+            raise InvariantBroken(f"the tags of {record.name} were raised by another node at {origin.at}: {record}")
         return apply(record, origin, accusations)
 
     roster.apply = checked  # type: ignore[method-assign]

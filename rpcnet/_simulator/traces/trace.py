@@ -298,7 +298,7 @@ def _check_keys(data: Mapping[str, Any], known: frozenset[str]) -> None:
 def _text(data: Mapping[str, Any], key: str, default: str = _MISSING) -> str:
     value = data.get(key, default)
     if not isinstance(value, str):
-        raise _WrongError(f"{key}: must be a text")
+        raise _WrongError(f"{key}: must be a string")
     return value
 
 

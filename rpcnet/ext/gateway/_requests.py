@@ -78,7 +78,7 @@ class IncomingRequest:
         """Return the arguments for one version of a method, with its stream of requests if it takes one.
 
         Raises:
-            InvalidInput: they do not fit.
+            InvalidInput: they do not match the method.
             HttpError: the request has the wrong content type, or exceeds a limit.
         """
         description = method.description

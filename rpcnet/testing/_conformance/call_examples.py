@@ -3,7 +3,7 @@
 The rules of this file:
 
 * An example is a pair of arguments and result. A stream is written as a list of its items.
-* An example that does not fit its method is rejected before anything runs, with its number.
+* An example that does not match its method is rejected before anything runs, with its number.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def read_examples(definition: ServiceDefinition, examples: Examples) -> dict[str
     """Return a user's examples by method.
 
     Raises:
-        ConfigError: one does not fit its method; the message says which.
+        ConfigError: one does not match its method; the message says which.
     """
     found: dict[str, list[CallExample]] = {}
     for name, pairs in examples.items():

@@ -159,7 +159,7 @@ def _check_description(method: MethodDefinition, described: Mapping[str, Any]) -
     require(copied == described, where, "is not the same after JSON", "it is plain data")
     require(schema_hash(copied) == schema_hash(described), where, "has another hash after JSON", "it is plain data")
     found = differences(described, copied)
-    require(not found, where, f"does not fit itself: {'; '.join(found)}", "a client fits a server of the same class")
+    require(not found, where, f"conflicts with itself: {'; '.join(found)}", "a client matches a server of its class")
     read = definition_of(described_service(copied)).methods[method.name]
     rule = "the description alone is enough to call the method"
     for field in ("shape", "idempotent", "service_name", "requests_name", "requests_index"):

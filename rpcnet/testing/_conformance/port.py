@@ -316,7 +316,7 @@ async def _error_of_reader(bench: _Bench, port: _Port) -> Exception | None:
 
 async def _check_binding(bench: _Bench) -> None:
     a, old = await bench.ports()
-    for address, why in ((old.text, "it is taken"), ("nowhere", "it is no address")):
+    for address, why in ((old.text, "it is taken"), ("nowhere", "it is not an address")):
         where, rule = f"bind({address!r}), and {why}", "it raises ConfigError, whose message names the address"
         error = await must_raise(ConfigError, where, partial(bench.bind, address), rule)
         require(address in str(error), where, f"said {str(error)!r}", rule)

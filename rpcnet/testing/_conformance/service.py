@@ -65,7 +65,7 @@ def check_service(
 
     Raises:
         AssertionError: a rule is broken; the message says where, what was observed, and the rule.
-        ConfigError: the class is not a service, an example does not fit its method, or Hypothesis is missing.
+        ConfigError: the class is not a service, an example does not match its method, or Hypothesis is missing.
     """
     definition = definition_of(service)
     calls = read_examples(definition, examples or {})

@@ -36,32 +36,32 @@ def told(*loads: tuple[str, int], until: float = 100.0, at: float = 0.0) -> Repo
 
 
 def test_a_reported_load_counts_half_after_four_seconds() -> None:
-    board = LoadEstimator()
-    view = WorkerView((worker("a"),), {"a": 2}, random.Random(1), loads=board.loads(nobody, 0.0))
+    estimator = LoadEstimator()
+    view = WorkerView((worker("a"),), {"a": 2}, random.Random(1), loads=estimator.loads(nobody, 0.0))
     assert view.load("a") == 2
-    board.reported("a", 8, 0.1)
-    view = attrs.evolve(view, loads=board.loads(nobody, 0.1))
+    estimator.reported("a", 8, 0.1)
+    view = attrs.evolve(view, loads=estimator.loads(nobody, 0.1))
     assert view.load("a") == 10
     assert view.latency("a") is None
-    assert [board.loads(nobody, 0.1 + 4.0 * step).others.get("a", 0) for step in range(1, 6)] == [4, 2, 1, 0, 0]
+    assert [estimator.loads(nobody, 0.1 + 4.0 * step).others.get("a", 0) for step in range(1, 6)] == [4, 2, 1, 0, 0]
 
 
 def test_a_report_of_no_other_calls_applies_immediately() -> None:
-    board = LoadEstimator()
-    board.reported("a", 8, 0.1)
-    board.reported("a", 0, 0.1)
-    board.reported("b", 0, 0.1)
-    assert board.loads(nobody, 0.1).others == {}
-    board.reported("a", 8, 0.2)
-    board.reported("a", 0, 0.2)
-    assert board.loads(lambda _: {"a": 30.0}, 60.0).others == {"a": 30}
+    estimator = LoadEstimator()
+    estimator.reported("a", 8, 0.1)
+    estimator.reported("a", 0, 0.1)
+    estimator.reported("b", 0, 0.1)
+    assert estimator.loads(nobody, 0.1).others == {}
+    estimator.reported("a", 8, 0.2)
+    estimator.reported("a", 0, 0.2)
+    assert estimator.loads(lambda _: {"a": 30.0}, 60.0).others == {"a": 30}
 
 
 def test_a_report_after_a_long_silence_counts_in_full() -> None:
-    board = LoadEstimator()
-    board.loads(nobody, 0.0)
-    board.reported("a", 8, 1000.0)
-    assert board.loads(nobody, 1000.0).others == {"a": 8}
+    estimator = LoadEstimator()
+    estimator.loads(nobody, 0.0)
+    estimator.reported("a", 8, 1000.0)
+    assert estimator.loads(nobody, 1000.0).others == {"a": 8}
 
 
 def test_only_gossiped_loads_above_twice_the_average_count() -> None:
@@ -73,10 +73,10 @@ def test_only_gossiped_loads_above_twice_the_average_count() -> None:
 
 
 def test_gossip_replaces_old_reports() -> None:
-    board = LoadEstimator()
-    board.reported("b", 50, 0.0)
+    estimator = LoadEstimator()
+    estimator.reported("b", 50, 0.0)
     crowded = {"a": 30.0}
-    shares = [board.loads(lambda _: crowded, float(second)).others for second in range(0, 61, 20)]
+    shares = [estimator.loads(lambda _: crowded, float(second)).others for second in range(0, 61, 20)]
     assert shares[0] == {"a": 30, "b": 50}
     assert shares[-1] == {"a": 30}
 
@@ -121,63 +121,63 @@ def test_several_events_have_the_same_effect_together() -> None:
 
 
 def test_the_latency_of_a_node_gains_weight_with_its_answers() -> None:
-    board = LoadEstimator()
+    estimator = LoadEstimator()
     for _ in range(900):
-        board.answered("a", 0.1, 1.0)
-    board.answered("b", 10.0, 1.0)
-    loads = board.loads(nobody, 1.0)
+        estimator.answered("a", 0.1, 1.0)
+    estimator.answered("b", 10.0, 1.0)
+    loads = estimator.loads(nobody, 1.0)
     assert loads.usual_latency == pytest.approx(0.1, rel=0.02)
     assert loads.latencies["a"] == pytest.approx(0.1, rel=0.02)
     assert 0.14 < loads.latencies["b"] < 0.16
     for _ in range(99):
-        board.answered("b", 10.0, 1.0)
-    assert board.loads(nobody, 2.0).latencies["b"] > 6.0
+        estimator.answered("b", 10.0, 1.0)
+    assert estimator.loads(nobody, 2.0).latencies["b"] > 6.0
 
 
 def test_old_answers_fade_and_uncalled_nodes_are_forgotten() -> None:
-    board = LoadEstimator()
+    estimator = LoadEstimator()
     for _ in range(900):
-        board.answered("a", 0.1, 0.0)
+        estimator.answered("a", 0.1, 0.0)
     for _ in range(10):
-        board.answered("b", 10.0, 0.0)
+        estimator.answered("b", 10.0, 0.0)
     latencies = []
     for later in range(0, 300, 60):
-        latencies.append(board.loads(nobody, float(later)).latencies["b"])
-        board.answered("a", 0.1, float(later))
+        latencies.append(estimator.loads(nobody, float(later)).latencies["b"])
+        estimator.answered("a", 0.1, float(later))
     assert latencies == sorted(latencies, reverse=True)
     assert latencies[0] > 0.9
     assert latencies[-1] < 0.2
-    assert board.loads(nobody, 301.0).latencies.keys() == {"a"}
+    assert estimator.loads(nobody, 301.0).latencies.keys() == {"a"}
 
 
 def test_an_unanswered_call_counts_with_its_waiting_time() -> None:
-    board = LoadEstimator()
-    board.answered("a", 0.1, 0.0)
-    board.sent("a", 1.0)
-    board.sent("b", 1.0)
-    loads = board.loads(nobody, 31.0)
+    estimator = LoadEstimator()
+    estimator.answered("a", 0.1, 0.0)
+    estimator.sent("a", 1.0)
+    estimator.sent("b", 1.0)
+    loads = estimator.loads(nobody, 31.0)
     assert loads.latencies == {"a": 30.0, "b": 30.0}
-    board.abandoned("b")
-    board.answered("a", 30.1, 31.1)
-    assert board.loads(nobody, 42.0).latencies.keys() == {"a"}
+    estimator.abandoned("b")
+    estimator.answered("a", 30.1, 31.1)
+    assert estimator.loads(nobody, 42.0).latencies.keys() == {"a"}
 
 
 def test_the_number_of_remembered_nodes_is_bounded() -> None:
-    board = LoadEstimator()
+    estimator = LoadEstimator()
     for number in range(5000):
-        board.answered(f"n{number}", 0.1, 1.0)
-    assert len(board._answers) == len(board._latencies) == 4096
+        estimator.answered(f"n{number}", 0.1, 1.0)
+    assert len(estimator._answers) == len(estimator._latencies) == 4096
 
 
 def test_estimates_are_not_recomputed_for_every_choice() -> None:
-    board, asked = LoadEstimator(), []
+    estimator, asked = LoadEstimator(), []
 
     def crowded(now: float) -> dict[str, float]:
         asked.append(now)
         return {}
 
     for millisecond in range(2000):
-        board.loads(crowded, millisecond / 1000)
+        estimator.loads(crowded, millisecond / 1000)
     assert len(asked) == 4
 
 

@@ -147,7 +147,7 @@ def test_old_evidence_refuses_nothing() -> None:
     assert queued().refusal(TIMEOUT, 60.0) is None
 
 
-def test_handlers_that_hang_do_not_keep_the_limit_for_ever() -> None:
+def test_handlers_that_hang_do_not_keep_the_limit_forever() -> None:
     limit = queued()
     refusals = [limit.refusal(TIMEOUT, now) for now in range(30)]
     assert refusals[0] is not None

@@ -374,7 +374,7 @@ def test_a_difference_between_arrays_is_described() -> None:
     assert towards.endswith("the client sends array, the server reads array[uint8, (*, 3)]")
 
 
-def test_an_unknown_type_of_elements_is_no_description() -> None:
+def test_a_description_with_an_unknown_element_type_is_rejected() -> None:
     description = Version.of(array_of("float64"), []).description
     description["result"]["elements"] = ["float13"]
     with pytest.raises(ValueError, match="no element of arrays is called 'float13'"):

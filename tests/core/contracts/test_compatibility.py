@@ -31,18 +31,18 @@ def test_arguments_are_counted_without_decoding(count: int) -> None:
 def test_a_worker_that_knows_fewer_parameters_gets_calls_without_the_others() -> None:
     table, nodes = Compatibility(), (node("a"), node("b"))
     table.learn(CONTRACT, nodes[0], 1, Limit(2, 1, "takes 2"), here=["a", "b"])
-    assert table.fitting(CONTRACT, 2, nodes) is nodes
-    assert table.fitting(CONTRACT, 3, nodes) == nodes[1:]
-    assert table.fitting(CONTRACT, 3, nodes) is table.fitting(CONTRACT, 3, nodes)
-    assert table.fitting((CONTRACT[0], "other"), 3, nodes) is nodes
+    assert table.compatible_nodes(CONTRACT, 2, nodes) is nodes
+    assert table.compatible_nodes(CONTRACT, 3, nodes) == nodes[1:]
+    assert table.compatible_nodes(CONTRACT, 3, nodes) is table.compatible_nodes(CONTRACT, 3, nodes)
+    assert table.compatible_nodes((CONTRACT[0], "other"), 3, nodes) is nodes
 
 
 def test_limits_do_not_apply_to_a_restarted_process() -> None:
     table = Compatibility()
     table.learn(CONTRACT, node("a", 1), 2, NONE_FITS, here=["a"])  # the connection showed a boot that is not known yet
-    assert not table.fitting(CONTRACT, 0, (node("a", 1),))
-    assert not table.fitting(CONTRACT, 0, (node("a", 2),))
-    assert table.fitting(CONTRACT, 0, (node("a", 3),))
+    assert not table.compatible_nodes(CONTRACT, 0, (node("a", 1),))
+    assert not table.compatible_nodes(CONTRACT, 0, (node("a", 2),))
+    assert table.compatible_nodes(CONTRACT, 0, (node("a", 3),))
 
 
 def test_the_compatibility_table_is_bounded() -> None:
@@ -59,7 +59,7 @@ def test_the_number_of_cached_selections_per_contract_is_bounded() -> None:
     table, nodes = Compatibility(), (node("a"),)
     table.learn(CONTRACT, nodes[0], 1, Limit(100, 1, "takes 100"), here=["a"])
     for count in range(200):
-        assert table.fitting(CONTRACT, count, nodes) == (nodes if count <= 100 else ())
+        assert table.compatible_nodes(CONTRACT, count, nodes) == (nodes if count <= 100 else ())
     assert len(table.known[CONTRACT].selections) <= 64
 
 

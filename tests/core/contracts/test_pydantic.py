@@ -564,7 +564,7 @@ class Job(BaseModel):
         self._size = len(self.name)
 
 
-def test_private_attributes_that_the_receiver_sets_alike_are_no_obstacle() -> None:
+def test_private_attributes_that_the_receiver_sets_alike_are_allowed() -> None:
     arrived = round_trip(Job, Job(name="report"))
     assert (arrived._size, arrived._tenant.name, arrived._lock.locked()) == (6, "public", False)
 

@@ -267,7 +267,7 @@ def test_a_clock_that_jumps_ahead_counts_as_a_lag() -> None:
 # --- news
 
 
-def test_the_patience_follows_the_measured_dissemination_time() -> None:
+def test_the_minimum_timeout_follows_the_measured_dissemination_time() -> None:
     slow, fast = Bench(names(20)), Bench(names(20))
     for _ in range(200):
         slow.hear(NewsAgeMeasured(age=3.0, at=0.0))

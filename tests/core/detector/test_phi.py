@@ -223,7 +223,7 @@ def test_phi_stays_finite_for_any_evidence_and_time(
 
 @given(st.floats(2, 12), st.floats(0, 40), st.floats(1, 12), st.floats(0.5, 60))
 @settings(max_examples=300, deadline=None)
-def test_a_verdict_is_due_at_the_threshold_or_after_four_times_the_patience(
+def test_a_verdict_is_due_at_the_threshold_or_after_four_times_the_minimum_timeout(
     phi: float, evidence: float, need: float, min_timeout: float
 ) -> None:
     elapsed = conviction_time(phi, evidence, need, min_timeout)
@@ -235,7 +235,7 @@ def test_a_verdict_is_due_at_the_threshold_or_after_four_times_the_patience(
         assert joint_phi(phi, evidence, need, 0.99 * elapsed, min_timeout) < phi
 
 
-def test_evidence_alone_does_not_convict_much_before_the_patience_ends() -> None:
+def test_evidence_alone_does_not_convict_much_before_the_minimum_timeout_ends() -> None:
     assert conviction_time(8.0, 1000.0, 8.0, 6.6) > 0.96 * 6.6
 
 

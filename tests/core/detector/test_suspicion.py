@@ -22,7 +22,7 @@ def accused(n: int, *accusers: str, refused: int = 0, phi: float = 3.0) -> OpenS
     return found
 
 
-def test_the_patience_is_the_pause_plus_the_time_for_a_refutation() -> None:
+def test_the_minimum_timeout_is_the_pause_plus_the_time_for_a_refutation() -> None:
     assert case().min_timeout == 6.5
     assert accused(20, "a", "b", "c").verdict_at == pytest.approx(6.5, rel=0.05)
     assert accused(20, "a").verdict_at == 4 * 6.5

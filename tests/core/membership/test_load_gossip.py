@@ -94,7 +94,7 @@ def test_a_late_event_loop_increases_the_load() -> None:
     assert 6 <= meter.load <= 12
 
 
-def test_a_late_event_loop_is_no_load_without_a_call_in_the_last_minute() -> None:
+def test_a_late_event_loop_is_not_load_without_a_call_in_the_last_minute() -> None:
     meter = LoadMeter(0.0)
     assert measured(meter, 0, 20.0, lateness=0.1) == []
     meter.observe(0, 0.0, 20.0, was_called=True)

@@ -105,7 +105,7 @@ def test_a_restarted_node_answers_a_short_ping_with_its_new_record() -> None:
     assert record_of(asker, "b").boot_id == 2
 
 
-def test_a_stranger_is_told_that_it_is_unknown() -> None:
+def test_an_unknown_sender_is_told_that_it_is_unknown() -> None:
     asker, target = machine(new("a"), new("b")), machine(new("b"))
     _, answer, effects = pair(asker, target)
     assert isinstance(answer, Ack)
