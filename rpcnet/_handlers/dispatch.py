@@ -598,7 +598,13 @@ class _Worker:
                 raise
             pool.fail(self._clear(call), handler, error)
         else:
+            # No other answer can share the flush of the only call, which has already taken turns in two processes.
+            is_only = handler.is_forwarded and pool.queue.in_progress == 1
+            if is_only:
+                pool.pump.busy = True
             pool.finish(self._clear(call), handler, result)
+            if is_only:
+                pool.pump.finish()
 
     def _clear(self, call: IncomingCall) -> IncomingCall:
         self._call = self.slot = None

@@ -186,10 +186,13 @@ class Channel:
     async def keep_receiving(self, take: Callable[[list[Frame]], None]) -> None:
         """Pass on the frames that arrive, until the other side has closed its end."""
         while not self.has_ended:
-            await trio.lowlevel.wait_readable(self._socket)
-            if frames := self.receive():
-                take(frames)
-            del frames  # a long body would stay in memory until the next frame
+            await self.wait_and_receive(take)
+
+    async def wait_and_receive(self, take: Callable[[list[Frame]], None]) -> None:
+        """Wait until the socket is readable, read once, and pass on the complete frames. A checkpoint."""
+        await trio.lowlevel.wait_readable(self._socket)
+        if frames := self.receive():
+            take(frames)
 
     def receive_rest(self, take: Callable[[list[Frame]], None]) -> None:
         """Pass on the frames that have already arrived."""

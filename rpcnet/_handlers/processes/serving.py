@@ -76,15 +76,38 @@ def header_of(call: IncomingCall) -> CallHeader:
     return cast("ForwardedSession", call.session).header
 
 
-class _NoPort:
-    """Stands for the pump: the channel has a reader of its own, and answers are sent immediately."""
+class _ChannelPump:
+    """Stands for ``PortPump``: reading is a role that the dispatcher's leader takes, and answers need no flush."""
 
-    def __init__(self) -> None:
+    def __init__(self, channel: Channel, take: Callable[[list[Frame]], None]) -> None:
+        self._channel, self._take = channel, take
+        self._reader = trio.lowlevel.ParkingLot()
+        self._is_offered = False
+        self._scope = trio.CancelScope()
         self.busy = False
         self.thread = get_ident()
 
+    async def run(self, on_calls: Callable[[], None]) -> None:
+        """Read whenever no worker has the role, until the node has closed the channel."""
+        with self._scope:
+            while True:
+                await self.wait_and_read()
+                self._is_offered = True
+                on_calls()
+                if not self.take_reading():  # a worker has taken it
+                    await self._reader.park()
+
+    async def wait_and_read(self) -> None:
+        await self._channel.wait_and_receive(self._take)
+        if self._channel.has_ended:
+            self._scope.cancel()
+
     def take_reading(self) -> bool:
-        return False
+        was_offered, self._is_offered = self._is_offered, False
+        return was_offered
+
+    def release_reading(self) -> None:
+        self._reader.unpark()
 
     def finish(self) -> None:
         pass
@@ -130,17 +153,12 @@ class WorkerServer:
     async def run(self) -> None:
         """Serve until the node closes the channel, or until cancelled; then end the handlers."""
         async with trio.open_nursery() as nursery:
-            dispatcher = self._dispatcher(nursery)
-
-            def take(frames: list[Frame]) -> None:
-                for frame in frames:
-                    self._take(frame)
-                dispatcher.on_calls()
-
+            pump = _ChannelPump(self._channel, self._take_all)
+            dispatcher = self._dispatcher(nursery, pump)
             try:
                 nursery.start_soon(self._channel.keep_sending)
                 nursery.start_soon(self._report_counters)
-                await self._channel.keep_receiving(take)
+                await pump.run(dispatcher.on_calls)
             finally:
                 with trio.CancelScope(shield=True):
                     await dispatcher.end()
@@ -158,11 +176,11 @@ class WorkerServer:
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in self._table.batchers.items()}
         self._channel.tell(Message.COUNTERS, (self._table.waiting_calls(()), batches))  # the node counts the queue
 
-    def _dispatcher(self, nursery: trio.Nursery) -> Dispatcher:
+    def _dispatcher(self, nursery: trio.Nursery, pump: _ChannelPump) -> Dispatcher:
         config = self._config
         dispatcher = _ClaimingDispatcher(
             nursery,
-            pump=cast("PortPump", _NoPort()),
+            pump=cast("PortPump", pump),
             queue=self._queue,
             table=self._table,
             draining=trio.Event(),
@@ -176,6 +194,10 @@ class WorkerServer:
         )
         dispatcher.tickets = self._tickets
         return dispatcher
+
+    def _take_all(self, frames: list[Frame]) -> None:
+        for frame in frames:
+            self._take(frame)
 
     def _take(self, frame: Frame) -> None:
         kind = frame.kind
