@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from contextlib import AbstractAsyncContextManager
+from contextlib import AsyncContextDecorator
 from types import TracebackType
 from typing import Any
 
@@ -19,7 +19,7 @@ deadlines: dict[object, float] = {}
 """The deadlines of the asyncio tasks that are inside :func:`timeout`, in the time of their loop."""
 
 
-def timeout(delay: float) -> AbstractAsyncContextManager[None]:
+def timeout(delay: float) -> _Timeout:
     """Limit the duration of a block, like ``asyncio.timeout``, and pass the deadline on to calls made in it.
 
     ``asyncio.timeout`` also cancels a call in time. But only a known deadline is sent with the call, so that the server
@@ -37,8 +37,8 @@ def timeout(delay: float) -> AbstractAsyncContextManager[None]:
     return _Timeout(delay)
 
 
-class _Timeout:
-    """One block of :func:`timeout`."""
+class _Timeout(AsyncContextDecorator):
+    """One block of :func:`timeout`; it can also decorate an async function."""
 
     _task: asyncio.Task[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
@@ -47,6 +47,9 @@ class _Timeout:
 
     def __init__(self, delay: float) -> None:
         self._delay = delay
+
+    def _recreate_cm(self) -> _Timeout:
+        return _Timeout(self._delay)
 
     async def __aenter__(self) -> None:
         loop = asyncio.get_running_loop()

@@ -217,6 +217,17 @@ async def test_a_timeout_does_not_hide_another_cancellation() -> None:
 
 
 @in_loops("asyncio")
+async def test_a_timeout_can_decorate_a_function() -> None:
+    @aio.timeout(0)
+    async def wait() -> None:
+        await asyncio.Event().wait()
+
+    for _ in range(2):
+        with pytest.raises(TimeoutError):
+            await wait()
+
+
+@in_loops("asyncio")
 async def test_a_timeout_rejects_misuse() -> None:
     with pytest.raises(ValueError, match="number of seconds"):
         aio.timeout(float("nan"))
