@@ -7,23 +7,39 @@ handler does. The rules of this file:
   takes a call and leaves others behind therefore wakes the next one. So a handler that blocks never delays another one,
   and short handlers run one after another in the same thread.
 * The event loop is woken once for all results that are ready.
+* If no other call waits or has a thread, the event loop blocks for a short handler, because suspending and resuming its
+  task costs more than the handler does. It blocks for a tenth of the time for which any thread may keep the GIL, and
+  ever more rarely for a function that has taken longer.
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
 * The threads come from Trio's cache, which ends idle ones. ``ThreadPool`` limits how many calls get here.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any
+from typing import Any, cast
 
+import attrs
 import trio
 from outcome import Outcome, capture
 
 from rpcnet._util.trio_internals import ThreadWait
+
+_SHORT_WAIT = 0.0 if sys.platform == "win32" else 0.0005  # the timers of Windows are too coarse
+_MAX_SKIPPED = 1024
+
+
+@attrs.define
+class _Backoff:
+    """For how many calls of a function the event loop does not wait."""
+
+    left: int = 0
+    last: int = 0
 
 
 class _Job(ThreadWait):
@@ -32,6 +48,9 @@ class _Job(ThreadWait):
     def __init__(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
         super().__init__()
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
+        self.outcome: Outcome[Any] | None = None
+        self.done: threading.Lock | None = None
+        """Released at the end, if the event loop is blocked on it."""
 
 
 class HandlerThreads:
@@ -42,22 +61,48 @@ class HandlerThreads:
         self._waiting: deque[_Job] = deque()
         self._looking = 0
         """The number of threads that are going to look at the waiting calls."""
-        self._ended: deque[tuple[_Job, Outcome[Any]]] = deque()
+        self._ended: deque[_Job] = deque()
         self._is_reported = False
+        self._backoffs = defaultdict[object, _Backoff](_Backoff)
 
-    async def run(self, function: Callable[..., object], arguments: Sequence[object]) -> Any:
-        """Call a function in a thread, and return its result. A checkpoint; cancelling waits until it returns.
+    async def run(self, function: Callable[..., object], arguments: Sequence[object], *, is_alone: bool = False) -> Any:
+        """Call a function in a thread, and return its result. Cancelling waits until it returns.
+
+        Args:
+            function: one of a fixed set of functions.
+            arguments: its arguments.
+            is_alone: whether no other call waits or has a thread. Unless it is true, this is a checkpoint.
 
         Raises:
             RuntimeError: the system refuses to start a thread.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        job = _Job(function, arguments)
+        job, done = _Job(function, arguments), None
+        if is_alone and _SHORT_WAIT and self._expects_short(function):
+            job.done = done = threading.Lock()
+            done.acquire()
         with self._lock:
             if not self._looking:
                 self._wake_thread()
             self._waiting.append(job)
+        if done is not None and (outcome := self._wait_briefly(job, done, self._backoffs[function])) is not None:
+            return outcome.unwrap()
         return await job.wait_for_thread()
+
+    def _expects_short(self, function: object) -> bool:
+        backoff = self._backoffs[function]
+        if backoff.left:
+            backoff.left -= 1
+            return False
+        return True
+
+    def _wait_briefly(self, job: _Job, done: threading.Lock, backoff: _Backoff) -> Outcome[Any] | None:
+        """Block the event loop until a job has ended; return None if that takes too long."""
+        done.acquire(timeout=_SHORT_WAIT)
+        with self._lock:
+            job.done, outcome = None, job.outcome
+        backoff.left = backoff.last = min(2 * backoff.last + 1, _MAX_SKIPPED) if outcome is None else 0
+        return outcome
 
     def _wake_thread(self) -> None:
         trio.lowlevel.start_thread_soon(self._work, lambda outcome: outcome.unwrap())
@@ -72,7 +117,11 @@ class HandlerThreads:
             job.call = ()  # the result may be an argument, and is copied if anything refers to it
             with self._lock:
                 self._looking += 1
-                self._ended.append((job, outcome))
+                job.outcome = outcome
+                if job.done is not None:
+                    job.done.release()
+                    continue
+                self._ended.append(job)
                 is_reported, self._is_reported = self._is_reported, True
             if not is_reported:
                 with suppress(trio.RunFinishedError):  # the thread was abandoned
@@ -92,5 +141,5 @@ class HandlerThreads:
     def _deliver(self) -> None:
         self._is_reported = False  # before looking, so that no result is missed
         for _ in range(len(self._ended)):
-            job, outcome = self._ended.popleft()
-            job.finish(outcome)
+            job = self._ended.popleft()
+            job.finish(cast("Outcome[Any]", job.outcome))

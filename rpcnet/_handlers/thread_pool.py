@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Sized
 from typing import TypeVar
 
 import attrs
@@ -54,6 +54,8 @@ class ThreadPool:
     def __init__(self, config: RpcConfig) -> None:
         self.limiter = trio.CapacityLimiter(config.max_threads)
         """Counts the threads of streams, and those of a simulation."""
+        self.queued: Sized | None = None
+        """The calls of the server that have not been started; None if they are unknown."""
         self._threads = HandlerThreads()
         self._config = config
         self._policy = QueuePolicy(config.max_threads)
@@ -102,7 +104,8 @@ class ThreadPool:
     def run(self, function: Callable[..., T], arguments: Sequence[object]) -> Awaitable[T]:
         """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``."""
         if uses_trio_threads():
-            return self._threads.run(function, arguments)
+            is_alone = len(self._running) == 1 and self.queued is not None and not self.queued
+            return self._threads.run(function, arguments, is_alone=is_alone)
         return run_in_thread(function, *arguments, limiter=self.limiter)
 
     def release(self, use: ThreadUse) -> None:

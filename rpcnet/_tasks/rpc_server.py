@@ -55,6 +55,7 @@ class RpcServerTask:
         async with trio.open_nursery() as nursery:
             config = self._config.rpc
             clock = trio.lowlevel.current_clock().current_time  # faster than trio.current_time; virtual in simulations
+            self._table.threads.queued = endpoint.calls.waiting
             dispatcher = Dispatcher(
                 nursery,
                 pump=endpoint.pump,
