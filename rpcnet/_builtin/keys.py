@@ -353,8 +353,8 @@ class ClusterKeys:
                 if is_given:
                     try:
                         await host.exchange.compare(await host.endpoint.connect(node.address, node.name))
-                    except SecurityError as stranger:
-                        error = stranger
+                    except SecurityError as rejection:
+                        error = rejection
                 return _answer(await host.stub(node).list(), error)
         except RpcNetError as failure:
             return NodeKeys(error=failure)

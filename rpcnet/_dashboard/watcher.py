@@ -29,13 +29,13 @@ from .figures import CallBook
 MOST_WORKERS = 64
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
 
-_LOOK_INTERVAL = 1.0
+_MEMBERS_INTERVAL = 1.0
 _CALLS_INTERVAL = 2.0
 _UNSEEN_INTERVAL = 10.0
 _SOON = 0.1
 """Seconds between an event and the update that it causes, so that simultaneous events cause only one."""
 _SHARE = 20
-_PATIENCE = 5.0
+_TIMEOUT = 5.0
 _AT_ONCE = 16
 
 log = logging.getLogger("rpcnet.dashboard")
@@ -90,8 +90,8 @@ class Watcher:
         """Watch until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._listen)
-            nursery.start_soon(self._look_again_and_again)
-            nursery.start_soon(self._ask_again_and_again)
+            nursery.start_soon(self._poll_members)
+            nursery.start_soon(self._poll_workers)
 
     async def _listen(self) -> None:
         while True:
@@ -102,19 +102,19 @@ class Watcher:
                             self.board.take_event(event, _time_of_day())
                             self._happened.set()
                             self._ring()
-            await trio.sleep(_LOOK_INTERVAL)
+            await trio.sleep(_MEMBERS_INTERVAL)
 
-    async def _look_again_and_again(self) -> None:
+    async def _poll_members(self) -> None:
         while True:
             self._happened = trio.Event()
             begun = trio.current_time()
-            problem = await self._look()
+            problem = await self._read_members()
             if problem is not None:
                 self.board.take_cluster({**self.board.cluster, "problem": problem})
             self._ring()
             took = trio.current_time() - begun
-            await trio.sleep(max(_SOON, _SHARE * took if problem is None else _LOOK_INTERVAL))
-            await self._pause(_LOOK_INTERVAL, self._happened.wait)
+            await trio.sleep(max(_SOON, _SHARE * took if problem is None else _MEMBERS_INTERVAL))
+            await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
 
     async def _pause(self, seconds: float, wait_for_reason: Callable[[], Awaitable[None]]) -> None:
         """Wait for the next update: until there is a reason, or for some time, which is longer without viewers."""
@@ -123,10 +123,10 @@ class Watcher:
             with trio.move_on_after(seconds):
                 await wait_for_reason()
 
-    async def _look(self) -> str | None:
+    async def _read_members(self) -> str | None:
         """Update the board from the node; return the reason if that failed."""
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_TIMEOUT):
                 here = self.source.here()
                 report = await here.info()
                 async with here.members() as members:
@@ -147,7 +147,7 @@ class Watcher:
         )
         return None
 
-    async def _ask_again_and_again(self) -> None:
+    async def _poll_workers(self) -> None:
         while True:
             await ask_workers(self.source.admin_of, self._workers(), self.board.calls)
             self.board.sample(_time_of_day())
@@ -173,7 +173,7 @@ async def ask_workers(admin_of: Callable[[str], Admin], asked: Sequence[str], ca
 
     async def ask(node_id: str) -> None:
         async with limiter:
-            with _failures(f"{node_id} does not tell its calls"), trio.move_on_after(_PATIENCE):
+            with _failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 calls.take(node_id, await admin_of(node_id).served(), trio.current_time())
 
     async with trio.open_nursery() as nursery:

@@ -45,7 +45,7 @@ _PACE = 0.25
 """Seconds between two differences."""
 _SILENCE = 10.0
 """Seconds without changes after which a page gets an empty message, which shows that the server is alive."""
-_PATIENCE = 5.0
+_TIMEOUT = 5.0
 
 
 def application(watcher: Watcher, token: str | None = None) -> ASGIApp:
@@ -87,7 +87,7 @@ class _Api:
         if node_id not in self.watcher.board.members:
             return JSONResponse({"error": "no such member is known"}, 404)
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_TIMEOUT):
                 report = await self.watcher.source.admin_of(node_id).info()
         except (RpcNetError, trio.TooSlowError) as error:
             return JSONResponse({"error": str(error) or "it does not answer"}, 504)

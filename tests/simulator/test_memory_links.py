@@ -247,7 +247,7 @@ def test_no_latency_is_above_an_hour_however_long_its_tail_is() -> None:
 async def test_a_link_carries_a_bounded_number_of_datagrams_at_a_time(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(memory_network, "_MAX_FLYING", 100)
+    monkeypatch.setattr(memory_network, "_MAX_IN_FLIGHT", 100)
     async with running(MemoryNetwork(Random(1), latency=(3600.0, 3600.0))) as network:
         a, _, _ = network.bind(A), network.bind(B), network.bind(C)
         for _ in range(110):

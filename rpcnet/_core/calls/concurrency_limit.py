@@ -32,7 +32,7 @@ _MIN_RUNNING = 2
 _LATE_SHARE = 1 / 3
 _STRONG_RATIO, _WEAK_RATIO = 1.5, 1.2
 _STANDARD_ERRORS = 3.0
-_LESS_COMPANY = 0.75
+_LESS_CONCURRENCY = 0.75
 _MARGIN = 0.05
 _GROWTH = 1.3
 _SURGE = 2.0
@@ -67,7 +67,7 @@ class ConcurrencyLimit:
         self.running = 0
         """Calls that have started and not ended; counted by the owner."""
         self._by_octave: dict[int, _Average] = {}
-        self._seconds, self._company, self._per_call = _Average(), _Average(), _Average()
+        self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
         self._ended_at = self._limited_until = -math.inf
         self._work = 0.0
         self._late_in_a_row = self._most_served = self._running_at_end = 0
@@ -90,7 +90,7 @@ class ConcurrencyLimit:
         if is_late and seconds < self._seconds.mean / 2:
             return  # its timeout was unusually short, which says nothing about the others
         if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
-            self._seconds, self._company, self._per_call = _Average(), _Average(), _Average()
+            self._seconds, self._concurrency, self._per_call = _Average(), _Average(), _Average()
             self._late_in_a_row = self._most_served = 0
         self._ended_at, self._running_at_end = now, self.running
         self._late_in_a_row = self._late_in_a_row + 1 if is_late and was_full else 0
@@ -103,13 +103,13 @@ class ConcurrencyLimit:
             self._noise.add(abs(seconds - self._last), _RECENT_CALLS / 2)
         self._last = seconds
         self._seconds.add(seconds)
-        self._company.add(ahead + 1)
+        self._concurrency.add(ahead + 1)
         self._last_per_call = max(2 * per_call, self._per_call.mean) if is_late else per_call
         self._per_call.add(self._last_per_call)
 
     def _has_become_faster(self, ahead: int, seconds: float, now: float) -> bool:
         """Return whether a call with little company makes the recent ones look queued, only because it is newer."""
-        if ahead + 1 > _LESS_COMPANY * self._company.mean or now < self._limited_until:
+        if ahead + 1 > _LESS_CONCURRENCY * self._concurrency.mean or now < self._limited_until:
             return False
         similar = self._by_octave.get(ahead.bit_length())
         return similar is not None and similar.mean > _STRONG_RATIO * seconds
@@ -136,11 +136,11 @@ class ConcurrencyLimit:
             self._limited_until = now + 2 * max(time_left, self._seconds.mean)
             return expected
         # This does not prolong the limit: handlers that hang would keep it forever.
-        return expected if now < self._limited_until and self.running >= _GROWTH * self._company.mean else None
+        return expected if now < self._limited_until and self.running >= _GROWTH * self._concurrency.mean else None
 
     def _may_be_in_time(self, time_left: float) -> bool:
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
-        usual = min(self._company.mean, self._running_at_end)
+        usual = min(self._concurrency.mean, self._running_at_end)
         is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
         return has_served_as_many or is_gradual or self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
 
@@ -152,7 +152,7 @@ class ConcurrencyLimit:
             return True
         seconds = weight = 0.0
         for octave, average in sorted(self._by_octave.items()):
-            if 1 << octave > _LESS_COMPANY * self._company.mean:
+            if 1 << octave > _LESS_CONCURRENCY * self._concurrency.mean:
                 break
             seconds, weight = seconds + average.mean * average.weight, weight + average.weight
             base = seconds / weight

@@ -461,7 +461,7 @@ class DetectorMachine:
             self._isolation.postpone(now + self._grace)
             return []
         reason = "no answer, and this node is cut off"
-        return [_verdict(node.id, node, reason, now, is_local=True) for node in self._evidence.given_up(now)]
+        return [_verdict(node.id, node, reason, now, is_local=True) for node in self._evidence.expired_members(now)]
 
     def _next_period(self, now: float) -> list[ClusterEvent]:
         self._period_at = max(self._period_at + self._period * self._prober.slowdown, now)

@@ -183,7 +183,7 @@ class Evidence:
         self._suspicions.delay(0.0, now, judge_from=now, is_long=True)
         return []
 
-    def given_up(self, now: float) -> list[NodeInfo]:
+    def expired_members(self, now: float) -> list[NodeInfo]:
         """Return the members to give up, once this is due."""
         nodes = [self._peers.get(node_id) for node_id in self.isolation.give_up(list(self._peers), now)]
         return [node for node in nodes if node is not None]

@@ -101,7 +101,7 @@ _MAX_AGE = 65.535
 _SHARED_METADATA = 256
 _SHARED_VITALS = 64
 _STATE_MASK, _HAS_DIGEST, _HAS_VITALS = 0x3F, 0x40, 0x80
-_HAS_YOU, _IS_STRANGER, _IS_RELAYED, _WAS_ASKED = 1, 2, 4, 8
+_HAS_YOU, _SENDER_UNKNOWN, _IS_RELAYED, _WAS_ASKED = 1, 2, 4, 8
 _LEAST_STALL = 0.25
 _MAX_STALL_CLASS = 10
 _STALL_MASK, _IS_FOLLOWING, _IS_HALTED = 0x3F, 0x40, 0x80
@@ -259,10 +259,10 @@ def encode_head(head: Head | None) -> bytes:
 
 def _ack_bytes(ack: Ack) -> bytes:
     status, tail, flags = ack.status, b"", 0
-    if ack.you is not None and not ack.is_stranger:
+    if ack.you is not None and not ack.is_sender_unknown:
         flags, tail = _HAS_YOU, _status_bytes(ack.you)
-    if ack.is_stranger:
-        flags |= _IS_STRANGER
+    if ack.is_sender_unknown:
+        flags |= _SENDER_UNKNOWN
     if ack.node != ack.sender:
         flags, tail = flags | _IS_RELAYED, tail + bytes.fromhex(ack.node)
     if ack.asked is not None:
@@ -532,7 +532,7 @@ def _decode_ack(reader: Reader) -> Ack:
         sender,
         status=_status(boot_id, incarnation, state, meta_version),
         you=_status(*reader.unpack(_STATUS)) if flags & _HAS_YOU else None,
-        is_stranger=bool(flags & _IS_STRANGER),
+        is_sender_unknown=bool(flags & _SENDER_UNKNOWN),
         node=reader.take(16).hex() if flags & _IS_RELAYED else sender,
         asked=reader.take(16).hex() if flags & _WAS_ASKED else None,
         stall=_stall(stall_class),

@@ -114,7 +114,7 @@ class Ack:
     """The answering node's own status."""
     you: Status | None = None
     """The asker's status as the answering node lists it, if that is not simply alive."""
-    is_stranger: bool = False
+    is_sender_unknown: bool = False
     """Whether the asker is unknown to the answering node."""
     asked: str | None = None
     """The id that the ping was for, if the answering node has another one and now uses that node's port."""

@@ -203,7 +203,7 @@ class ProbeResponder:
         self._refute(ping.known, now)
         local, asker = self._roster.local, self._roster.get(ping.sender)
         listed = None if asker is None or asker.record.state is NodeState.ALIVE else Status.of(asker.record)
-        ack = self._ack(ping.seq, you=listed, is_stranger=asker is None)
+        ack = self._ack(ping.seq, you=listed, is_sender_unknown=asker is None)
         is_outdated = (ping.known.boot_id, ping.known.meta_version) != (local.boot_id, local.meta_version)
         first = [Update(local)] if is_outdated else []
         return [self._builder.send(source, ack, now, about=ping.sender, first=first)]
@@ -212,7 +212,7 @@ class ProbeResponder:
         """Answer a short ping: briefly if both nodes list each other correctly, otherwise with this node's record."""
         local, asker = self._roster.local, self._roster.by_key(ping.key)
         if asker is None:
-            return [self._builder.send(source, self._ack(ping.seq, is_stranger=True), now, first=[Update(local)])]
+            return [self._builder.send(source, self._ack(ping.seq, is_sender_unknown=True), now, first=[Update(local)])]
         listed, about = asker.record, asker.record.id
         if ping.check == _check(local) and listed.state is NodeState.ALIVE:
             table, place = self._roster.summary, local.vitals.coordinates
@@ -221,7 +221,9 @@ class ProbeResponder:
         ack = self._ack(ping.seq, you=None if listed.state is NodeState.ALIVE else Status.of(listed))
         return [self._builder.send(source, ack, now, about=about, first=[Update(local)])]
 
-    def _ack(self, seq: int, *, you: Status | None = None, is_stranger: bool = False, asked: str | None = None) -> Ack:
+    def _ack(
+        self, seq: int, *, you: Status | None = None, is_sender_unknown: bool = False, asked: str | None = None
+    ) -> Ack:
         local = self._roster.local
         return Ack(
             seq,
@@ -229,7 +231,7 @@ class ProbeResponder:
             local.id,
             Status.of(local),
             you=you,
-            is_stranger=is_stranger,
+            is_sender_unknown=is_sender_unknown,
             asked=asked,
             stall=local.vitals.stall,
             coordinates=local.vitals.coordinates,

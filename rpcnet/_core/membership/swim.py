@@ -371,7 +371,7 @@ class SwimMachine:
             effects += self._notify(member, origin.at)
         if ack.you is not None:
             self._own.refute(ack.you, origin.at)
-        if ack.is_stranger or (ack.you is not None and ack.you != Status.of(self.local)):
+        if ack.is_sender_unknown or (ack.you is not None and ack.you != Status.of(self.local)):
             effects.append(self._builder.send(source, None, origin.at, first=[Update(self.local)]))
         return effects
 

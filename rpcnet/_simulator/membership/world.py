@@ -572,7 +572,7 @@ class World:
 
 
 @attrs.define(eq=False)
-class _Talk:
+class _StreamExchange:
     """One open stream."""
 
     host: Host
@@ -608,7 +608,7 @@ class Streams:
                     world.perform(host, swim.fetched(fetch, reply, world.now))
 
                 request = encode_fetch(fetch.digests)
-                took = self._talk(
+                took = self._run_exchange(
                     host,
                     address,
                     ("fetch", address),
@@ -624,7 +624,7 @@ class Streams:
                 def heard(_reply: bytes, now: float) -> None:
                     world.perform(host, [PeerHeard(node_id, at=now)])
 
-                self._talk(host, address, ("ask", node_id), request, take=heard)
+                self._run_exchange(host, address, ("ask", node_id), request, take=heard)
 
     def _sync(self, host: Host, address: str) -> None:
         swim = host.machines.swim
@@ -635,7 +635,7 @@ class Streams:
             self._world.perform(host, swim.receive(exchange.records, now, address))
             return request
 
-        self._talk(host, address, ("sync", address), exchange.start(self._world.now), take=take)
+        self._run_exchange(host, address, ("sync", address), exchange.start(self._world.now), take=take)
 
     # --- joining
 
@@ -659,18 +659,18 @@ class Streams:
             host.is_joined = True
             world.perform(host, swim.joined(heard, address, now))
             shown = AskerExchange.show(EmptyView(), [host.local])
-            self._talk(host, address, ("show", address), shown.start(now), take=lambda _reply, _now: None)
+            self._run_exchange(host, address, ("show", address), shown.start(now), take=lambda _reply, _now: None)
             return None
 
         def fail() -> None:
             again = min(2 * pause, _LONGEST_PAUSE)
             world.at(world.now + pause * (0.5 + world.rng.random() / 2), lambda: self._listen(host, address, again))
 
-        self._talk(host, address, ("join", address), listing.start(world.now), take=take, fail=fail)
+        self._run_exchange(host, address, ("join", address), listing.start(world.now), take=take, fail=fail)
 
     # --- exchanges
 
-    def _talk(
+    def _run_exchange(
         self,
         host: Host,
         address: str,
@@ -684,13 +684,13 @@ class Streams:
         other = world.host_at(address)
         if other is None or key in host.streams or len(host.streams) >= _MAX_STREAMS:
             return False
-        talk = _Talk(host, other, key, take, fail, world.now + _TIMEOUT)
+        talk = _StreamExchange(host, other, key, take, fail, world.now + _TIMEOUT)
         host.streams[key] = None
         world.at(talk.ends_at, lambda: self._give_up(talk))
         self._ask(talk, request, world.network.opening(host.number, other.number, world.now))
         return True
 
-    def _ask(self, talk: _Talk, request: bytes, opening: float) -> None:
+    def _ask(self, talk: _StreamExchange, request: bytes, opening: float) -> None:
         world, host, other = self._world, talk.host, talk.other
 
         def answer() -> None:
@@ -714,11 +714,11 @@ class Streams:
         else:
             world.deliver(host, other, opening + world.network.transfer(len(request)), answer)
 
-    def _end(self, talk: _Talk) -> None:
+    def _end(self, talk: _StreamExchange) -> None:
         talk.is_over = True
         talk.host.streams.pop(talk.key, None)
 
-    def _give_up(self, talk: _Talk) -> None:
+    def _give_up(self, talk: _StreamExchange) -> None:
         if not talk.is_over:
             self._end(talk)
             if talk.host.is_up:

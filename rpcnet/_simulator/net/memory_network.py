@@ -38,7 +38,7 @@ from .memory_port import MemoryPort
 
 T = TypeVar("T")
 _MAX_HELD = 4096
-_MAX_FLYING = 65_536
+_MAX_IN_FLIGHT = 65_536
 _DEFAULT_PORT = 7946
 _FOREVER = float("inf")
 
@@ -255,7 +255,7 @@ class MemoryNetwork:
         """Send a datagram or a refusal, subject to the settings of its link."""
         link, settings = flight.link, flight.link.settings
         if link.is_plain:
-            self._fly(flight, self._seconds(link))
+            self._transmit(flight, self._seconds(link))
             return
         if settings.is_blocked:
             self._block(flight)
@@ -264,23 +264,23 @@ class MemoryNetwork:
         elif flight.data is not None and len(flight.data) > settings.mtu:
             self._lose(flight, "too large")
         elif not settings.is_held:
-            self._fly_as_set(flight, settings)
+            self._transmit_with_faults(flight, settings)
         elif len(link.waiting) < _MAX_HELD:
             link.waiting.append(flight)
             self._tell("held", flight)
         else:
             self._lose(flight, "too many are held")
 
-    def _fly_as_set(self, flight: _Flight, settings: LinkSettings) -> None:
+    def _transmit_with_faults(self, flight: _Flight, settings: LinkSettings) -> None:
         link, rng = flight.link, self._rng
         late = 0.0
         if settings.reordering and rng.random() < settings.reordering:
             link.reordered += 1
             late = settings.reordered_by * rng.uniform(0.5, 1.0)
-        self._fly(flight, self._seconds(link) + late)
+        self._transmit(flight, self._seconds(link) + late)
         if settings.duplication and rng.random() < settings.duplication:
             link.duplicated += 1
-            self._fly(flight, self._seconds(link))
+            self._transmit(flight, self._seconds(link))
 
     def _release_held(self, link: LinkState[_Flight]) -> None:
         waiting, link.waiting = link.waiting, deque()
@@ -289,13 +289,13 @@ class MemoryNetwork:
             if link.settings.is_blocked:
                 self._block(flight)
             else:
-                self._fly(flight, seconds)
+                self._transmit(flight, seconds)
 
     def _seconds(self, link: LinkState[_Flight]) -> float:
         return link.settings.latency.draw(self._rng) if link.fixed is None else link.fixed
 
-    def _fly(self, flight: _Flight, seconds: float) -> None:
-        if flight.link.flying >= _MAX_FLYING:
+    def _transmit(self, flight: _Flight, seconds: float) -> None:
+        if flight.link.flying >= _MAX_IN_FLIGHT:
             self._lose(flight, "too many are on their way")
             return
         at = self.clock() + seconds

@@ -207,7 +207,7 @@ def test_a_node_that_lost_its_name_sends_nothing() -> None:
     swim.handle_datagram(datagram(claim_of(record("a", boot_id=30, address="z:1"), 30)), "z:1", 3.0)
     caused = [
         *swim.handle_datagram(datagram(ping_from(B, swim.local)), "b:1", 3.1),
-        *swim.handle_datagram(datagram(Ack(1, B.id, B.id, Status.of(B), is_stranger=True)), "b:1", 3.1),
+        *swim.handle_datagram(datagram(Ack(1, B.id, B.id, Status.of(B), is_sender_unknown=True)), "b:1", 3.1),
         *swim.handle_datagram(datagram(PingReq(9, B.id, C.id, Status.of(C), 1.0, "c:1")), "b:1", 3.1),
         *gossip(swim, NAMESAKE, now=5.0),
         *gossip(swim, record("b", state=FAILED), now=5.0),

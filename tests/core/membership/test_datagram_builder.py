@@ -26,7 +26,7 @@ HEADS: tuple[Head | None, ...] = (
     PING,
     Ack(1, A.id, A.id, Status.of(A)),
     Ack(1, A.id, B.id, LARGE_STATUS, you=LARGE_STATUS),
-    Ack(1, A.id, A.id, LARGE_STATUS, is_stranger=True, asked=C.id),
+    Ack(1, A.id, A.id, LARGE_STATUS, is_sender_unknown=True, asked=C.id),
     PingReq(1, A.id, B.id, LARGE_STATUS, 1.0, LONG_ADDRESS),
     Nack(1, A.id, B.id, refused=True),
     Claim(A.id, LARGE_STATUS, MAX_BOOT_ID, LONG_ADDRESS),

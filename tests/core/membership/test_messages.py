@@ -107,7 +107,7 @@ def as_update(record: MemberRecord, entries: list[Accusation], age: float) -> Up
 
 
 def as_ack(ack: Ack) -> Ack:
-    return attrs.evolve(ack, you=None) if ack.is_stranger else ack
+    return attrs.evolve(ack, you=None) if ack.is_sender_unknown else ack
 
 
 updates = st.builds(as_update, records, st.lists(accusations, max_size=MAX_ACCUSERS), ages)
@@ -118,7 +118,7 @@ acks = st.builds(
     ids,
     statuses,
     you=st.none() | statuses,
-    is_stranger=st.booleans(),
+    is_sender_unknown=st.booleans(),
     asked=st.none() | ids,
     stall=stalls,
     coordinates=places,
@@ -204,7 +204,7 @@ def test_a_datagram_is_decoded_as_it_was_encoded(
         Ack(1, PLAIN.id, OTHER, STATUS),
         Ack(1, PLAIN.id, PLAIN.id, STATUS, you=Status(5, 6, NodeState.FAILED, 7)),
         Ack(1, PLAIN.id, OTHER, STATUS, you=Status(5, 6, NodeState.FAILED, 7), asked="ef" * 16),
-        Ack(1, PLAIN.id, PLAIN.id, STATUS, is_stranger=True, asked=OTHER),
+        Ack(1, PLAIN.id, PLAIN.id, STATUS, is_sender_unknown=True, asked=OTHER),
         Ack(1, PLAIN.id, PLAIN.id, STATUS, stall=128.0, coordinates=(0.5, -0.25, 0.125, 2.0)),
         PingReq(1, PLAIN.id, OTHER, STATUS, 0.5, "[2001:db8::1]:65535"),
         Nack(1, PLAIN.id, OTHER),

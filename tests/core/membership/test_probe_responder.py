@@ -97,7 +97,7 @@ def test_an_answer_tells_a_suspected_asker_its_listed_status() -> None:
 def test_an_answer_to_an_alive_asker_omits_its_status() -> None:
     head = sent(machine(A, B).handle_datagram(datagram(ping_from(B, A)), "b:1", 3.0))["b:1"].head
     assert isinstance(head, Ack)
-    assert (head.you, head.is_stranger) == (None, False)
+    assert (head.you, head.is_sender_unknown) == (None, False)
 
 
 # --- hearing answers

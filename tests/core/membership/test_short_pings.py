@@ -109,7 +109,7 @@ def test_an_unknown_sender_is_told_that_it_is_unknown() -> None:
     asker, target = machine(new("a"), new("b")), machine(new("b"))
     _, answer, effects = pair(asker, target)
     assert isinstance(answer, Ack)
-    assert answer.is_stranger
+    assert answer.is_sender_unknown
     assert asker.local in [update.record for update in sent(effects)["b:1"].updates]
 
 
