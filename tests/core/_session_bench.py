@@ -6,6 +6,7 @@ and closes. Programs of such steps are read from bytes, so that Hypothesis and a
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator
 from types import MappingProxyType, SimpleNamespace
 from typing import TYPE_CHECKING, cast
@@ -90,6 +91,7 @@ class Pump:
 
     def __init__(self) -> None:
         self.busy = False
+        self.thread = threading.get_ident()
         self._writers: list[Writer] = []
 
     @property
