@@ -192,7 +192,7 @@ class Player:
             return self._shell(example.text)
         if _PROGRAM.search(example.text):
             program = self._directory / f"line_{example.line}.py"
-            program.write_text(example.text, encoding="utf-8")
+            program.write_text(example.text.replace(self._shown, self._port), encoding="utf-8")
             return self._finish(self._start(sys.executable, program.name))
         return await self._inside(example)
 
