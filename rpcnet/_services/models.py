@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* msgspec and pydantic are no dependencies: their classes are recognized by their attributes, and the library is only
+* msgspec and pydantic are optional: their classes are recognized by their attributes, and the library is only
   imported for a program that uses such a class.
 * msgspec and pydantic create and validate their own objects; for pydantic, see ``_services/pydantic_classes.py``.
 * pydantic's own types for fields are sent as what they contain: text, a date or a number. Only a model checks more.
