@@ -275,6 +275,24 @@ def test_closing_ends_running_calls_and_later_ones(address, shop):
         connection.call(Shop.double, 1)
 
 
+def test_closing_fails_open_streams_and_calls_that_wait_for_a_worker(address):
+    with sync.connect_cluster([address]) as cluster:
+        waiting = sync.scatter(cluster.stub(Shop, where="zone=b", wait_for_worker=600).double, [1])
+        with cluster.stub(Shop).count(0, "stall") as numbers, waiting as results:
+            cluster.close()
+            with pytest.raises(rpcnet.Unavailable):
+                next(numbers)
+            with pytest.raises(rpcnet.RpcNetError):
+                next(results)
+
+
+def test_a_call_that_reaches_an_ended_run_fails(address):
+    with sync.connect(address) as connection:
+        loop, remote, until = connection.stub(Shop).double.bind()
+    with pytest.raises(rpcnet.Unavailable, match="closed"):
+        sync._jobs.TaskJob(loop, remote.name, until, trio.sleep_forever).run()
+
+
 def test_a_client_that_is_dropped_closes_but_not_while_a_stub_lives(address):
     before = client_threads()
     stub = sync.connect(address).stub(Shop)
