@@ -45,7 +45,7 @@ from rpcnet._services.text_types import text_type
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
 from .conversion import Conversions
-from .scalars import Mismatch, is_closed_flag
+from .scalars import Conversion, Mismatch, is_closed_flag
 
 _MAX_DEPTH = 64
 _MAX_PLACE = 120
@@ -202,7 +202,7 @@ def read_description(description: Mapping[str, Any]) -> MethodDescription:
         ValueError: it is not a valid description; the message names the place.
     """
     try:
-        read = _conversions().of(MethodDescription).unpack(dict(description), None)
+        read = _description_conversion().unpack(dict(description), None)
     except RecursionError as error:
         raise ValueError(f"not the description of a method: {error}") from None
     except Mismatch as mismatch:
@@ -223,8 +223,8 @@ def _check_names(read: MethodDescription) -> None:
 
 
 @functools.cache
-def _conversions() -> Conversions:
-    return Conversions(_MAX_DEPTH)
+def _description_conversion() -> Conversion:
+    return Conversions(_MAX_DEPTH).of(MethodDescription)  # threads may share a conversion only once it is complete
 
 
 def every_type(method: MethodDescription) -> Iterator[TypeDescription]:
@@ -396,7 +396,7 @@ def _default(annotation: Any, default: Any) -> Any:
     if default is not None and any(map(_is_secret, parts(annotation))):
         return ABSENT
     try:
-        packed = _conversions().of(annotation).pack(default)
+        packed = Conversions(_MAX_DEPTH).of(annotation).pack(default)
     except (Mismatch, RecursionError):
         return ABSENT
     return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT  # without subclasses of builtins
