@@ -5,8 +5,10 @@ import multiprocessing
 import os
 import queue
 import signal
+import socket
 import sys
 import warnings
+from contextlib import suppress
 
 from _shop import Shop
 
@@ -22,10 +24,23 @@ def double(number):
     return shop.double(number)
 
 
+def udp_sockets():
+    """Count the open UDP sockets."""
+    count = 0
+    for descriptor in range(3, 256):
+        with suppress(OSError):
+            opened = socket.socket(fileno=descriptor)
+            count += opened.type == socket.SOCK_DGRAM
+            opened.detach()
+    return count
+
+
 def child(numbers):
     """Use everything that was inherited, while the parent is stopped."""
     sys.stdin.readline()
+    assert udp_sockets() == 0
     assert shop.double(2) == 4
+    assert udp_sockets() == 1
     try:
         next(numbers)
     except RuntimeError as error:
