@@ -18,6 +18,7 @@ The rules of this file:
 from __future__ import annotations
 
 import base64
+import collections
 import contextlib
 import copy
 import datetime as dt
@@ -34,6 +35,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
+from rpcnet._core.contracts.conversion import MAX_COLLISIONS
 from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import ABSENT, MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side
@@ -183,11 +185,7 @@ class Values:
                 pairs = zip(items, kind.items, strict=True)
                 return [_at(f"[{number}]", self._from_json, *pair) for number, pair in enumerate(pairs)]
             case "dict":
-                key_type, value_type = kind.items
-                return {
-                    self._key(key, key_type): _at(f"[{key!r:.40}]", self._from_json, item, value_type)
-                    for key, item in _of_type(dict, value, kind).items()
-                }
+                return self._dict_from_json(_of_type(dict, value, kind), *kind.items)
             case "union":
                 return self._union_from_json(value, kind)
             case "int" if self._for_programs and _is_whole(value):
@@ -200,6 +198,19 @@ class Values:
                 return self._choice(value, kind)
             case _:
                 return _SCALARS[kind.exact_type](value, kind)
+
+    def _dict_from_json(
+        self, found: dict[str, Any], key_type: TypeDescription, value_type: TypeDescription
+    ) -> dict[Any, Any]:
+        keys = [self._key(text, key_type) for text in found]
+        if len(keys) > MAX_COLLISIONS and max(collections.Counter(map(hash, keys)).values()) > MAX_COLLISIONS:
+            raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys have the same hash")
+        converted: dict[Any, Any] = {}
+        for key, (text, item) in zip(keys, found.items(), strict=True):
+            if key in converted:
+                raise InvalidInput("is the same key as an earlier one", f"[{text!r:.40}]")
+            converted[key] = _at(f"[{text!r:.40}]", self._from_json, item, value_type)
+        return converted
 
     def _key(self, text: str, kind: TypeDescription) -> Any:
         try:
