@@ -65,6 +65,7 @@ class _Options:
     max_upload_bytes: Annotated[int, _limit("--max-upload-bytes", "N", "The size of a stream of requests.")] = 1 << 30
     max_depth: Annotated[int, _limit("--max-depth", "N", "How deep JSON may nest.")] = 32
     max_requests: Annotated[int, _limit("--max-requests", "N", "How many requests may be in progress.")] = 1024
+    max_connections: Annotated[int, typer.Option(metavar="N", min=1, help="How many connections may be open.")] = 2048
     timeout: Annotated[float, _limit("--timeout", "SECONDS", "The time for a call without streams.")] = 60.0
     stream_timeout: Annotated[float, _limit("--stream-timeout", "SECONDS", "The time for one with streams.")] = 3600.0
     drain_timeout: Annotated[
@@ -105,7 +106,13 @@ def gateway(
         headers=options.headers or (),
         limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
     )
-    server = GatewayServer(application, options.bind, _tls(options), options.drain_timeout)
+    server = GatewayServer(
+        application,
+        options.bind,
+        _tls(options),
+        drain_timeout=options.drain_timeout,
+        max_connections=options.max_connections,
+    )
     security = security_of(options.ca, options.cert, options.key)
 
     def started(url: str) -> None:

@@ -9,6 +9,7 @@ import gzip
 import hashlib
 import json
 import logging
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -18,6 +19,7 @@ import httpx
 import pytest
 from _store import BLOCK, Store, Types
 from fastapi import FastAPI
+from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 import rpcnet
 import rpcnet.ext.asyncio
@@ -149,7 +151,13 @@ def nested(depth: int) -> bytes:
     return b'{"wrapping":' + b'{"inside":' * depth + b"7" + b"}" * (depth + 1)
 
 
+def with_keys(keys) -> bytes:
+    return json.dumps({"value": {**EVERYTHING, "counts": {str(key): [] for key in keys}}}).encode()
+
+
 INVALID = [
+    ("everything", with_keys(number * sys.hash_info.modulus for number in range(257)), "keys have the same hash"),
+    ("everything", with_keys(["1", "1.0"]), "value.counts['1.0']: is the same key"),
     ("order", b"{", "not valid JSON"),
     ("order", b'"\xff"', "not UTF-8"),
     ("order", b"[]", "must be a JSON object"),
@@ -276,6 +284,7 @@ async def test_only_what_is_exposed_can_be_called_or_seen():
         ({"expose": ["*"]}, "write 'Service'"),
         ({"expose": [Store]}, "write 'Service'"),
         ({"token": ""}, "at least 16"),
+        ({"no_token": "false"}, "True or False"),
         ({"token": TOKEN, "no_token": True}, "also told to have none"),
         ({"token": TOKEN, "headers": ["Authorization"]}, "services must not get"),
         *[
@@ -327,6 +336,17 @@ async def test_without_a_token_other_machines_need_an_explicit_setting(no_token)
     for address, is_local in [("192.0.2.1", False), ("localhost", False), ("::1", True), ("::ffff:127.0.0.1", True)]:
         async with client_of(gateway, address) as http:
             assert (await http.get("/")).status_code == (404 if is_local or no_token else 403)
+
+
+@pytest.mark.parametrize(("options", "status"), [({}, 403), ({"no_token": True}, 404), ({"token": TOKEN}, 404)])
+@in_asyncio
+async def test_the_clients_of_a_proxy_on_this_machine_are_not_local(options, status):
+    trusting = ProxyHeadersMiddleware(Gateway(["Store"], **options), "*")  # it takes the address from the header
+    async with client_of(trusting) as http:
+        http.headers["authorization"] = f"Bearer {TOKEN}"
+        assert (await http.get("/")).status_code == 404
+        for name in ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP", "Via"):
+            assert (await http.get("/", headers={name: "127.0.0.1"})).status_code == status
 
 
 @pytest.mark.parametrize("no_token", [False, True])

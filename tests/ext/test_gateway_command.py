@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -234,7 +234,7 @@ def test_a_signal_ends_it_after_the_drain_timeout_at_the_latest(node, url, numbe
 
 @slow
 def test_connections_without_progress_are_closed_but_running_requests_are_not(node):
-    prelude = "import rpcnet.ext.gateway._server as server; server.IDLE_TIMEOUT = 1"
+    prelude = "import rpcnet.ext.gateway._connections as connections; connections.IDLE_TIMEOUT = 1"
     with gateway(node, prelude=prelude) as (_, url), client_of(url) as http:
         address = (http.base_url.host, http.base_url.port)
         with socket.create_connection(address, PATIENCE) as running:
@@ -248,15 +248,73 @@ def test_connections_without_progress_are_closed_but_running_requests_are_not(no
             assert running.recv(12) == b"HTTP/1.1 200"
 
 
-@slow
-@needs_program("openssl")
-def test_https(node, tmp_path):
+@pytest.fixture
+def https(tmp_path) -> tuple[tuple[str, ...], ssl.SSLContext]:
+    """Returns the options of the command for HTTPS, and the context of a client."""
     cert, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
     subject = ("-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1")
     run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", cert, "-keyout", key, *subject)
     trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusted.load_verify_locations(cert)
-    with gateway(node, "--tls-cert", cert, "--tls-key", key) as (_, url), client_of(url, verify=trusted) as http:
+    return ("--tls-cert", cert, "--tls-key", key), trusted
+
+
+def connect(url: str) -> socket.socket:
+    return socket.create_connection((httpx.URL(url).host, httpx.URL(url).port), PATIENCE)
+
+
+def is_closed(connection: socket.socket) -> bool:
+    with suppress(ConnectionError):
+        return connection.recv(1) == b""
+    return True
+
+
+NO_IDLE_TIMEOUT = "import rpcnet.ext.gateway._connections as connections; connections.IDLE_TIMEOUT = 3600"
+
+
+@slow
+def test_a_new_connection_replaces_an_idle_one_but_not_a_running_request(node):
+    def start_request(connection):
+        head = f"POST /Store/history HTTP/1.1\r\nHost: a\r\n{AUTHORIZATION}\r\nContent-Type: application/json\r\n"
+        connection.sendall(f"{head}Content-Length: 2\r\nExpect: 100-continue\r\n\r\n".encode())
+        assert connection.recv(1000).startswith(b"HTTP/1.1 100")
+
+    with gateway(node, "--max-connections", "2", prelude=NO_IDLE_TIMEOUT) as (_, url), connect(url) as first:
+        start_request(first)
+        with connect(url) as idle, connect(url) as second:
+            assert is_closed(idle)
+            start_request(second)
+            with connect(url) as refused:
+                assert is_closed(refused)
+            for running in (first, second):
+                running.sendall(b"{}")
+                assert running.recv(12) == b"HTTP/1.1 200"
+
+
+@slow
+@posix
+def test_idle_connections_give_way_when_no_more_files_can_be_opened(node):
+    prelude = f"{NO_IDLE_TIMEOUT}; import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))"
+    with gateway(node, prelude=prelude) as (_, url), ExitStack() as stack:
+        with client_of(url) as http:
+            http.post("/Store/history", json={}).raise_for_status()  # which imports all that a call needs
+        idle = [stack.enter_context(connect(url)) for _ in range(80)]
+        assert is_closed(idle[0])
+        with client_of(url) as http:
+            http.post("/Store/history", json={}).raise_for_status()
+
+
+@slow
+@needs_program("openssl")
+def test_https_counts_connections_before_their_handshake(node, https):
+    options, trusted = https
+    with gateway(node, *options, "--max-connections", "1") as (_, url), client_of(url, verify=trusted) as http:
+        with connect(url) as silent, connect(url) as plain:
+            silent.settimeout(50)  # asyncio ends a handshake after 60 seconds in any case
+            assert is_closed(silent)
+            plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
+            while not is_closed(plain):
+                pass
         assert url.startswith("https://")
         assert http.post("/Types/customer", json={"name": "Ann"}).json()["name"] == "Ann"
 

@@ -4,7 +4,8 @@ The rules of this file:
 
 * With a token, every request needs it, except the preflight of a browser. It is compared in constant time, and only
   read from the ``Authorization`` header, which browsers never add by themselves.
-* Without a token, only this machine may connect, unless the gateway is explicitly open to everyone.
+* Without a token, only this machine may connect, unless the gateway is explicitly open to everyone. A request
+  that a proxy has forwarded is not from this machine, whichever address its headers claim.
 * Without a token, the request must name an IP address, ``localhost`` or a listed host. Otherwise a web page could
   reach the gateway through its own name, by pointing that name here (DNS rebinding).
 * A request from a web page of another origin is rejected unless that origin is listed. The content types are a second
@@ -33,6 +34,7 @@ _NAME = r"[a-z0-9_.-]+"
 _HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
 _ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{_HOST.pattern}")
 _PROTOCOL_HEADERS = ("authorization", "content-encoding", "connect-protocol-version", "connect-timeout-ms")
+_PROXY_HEADER = re.compile(r"forwarded|via|x-real-ip|x-forwarded-.*")
 _RESPONSE_HEADERS = {
     "cache-control": "no-store",
     "content-security-policy": "default-src 'none'; frame-ancestors 'none'; sandbox",
@@ -70,6 +72,8 @@ class Guard:
     ) -> None:
         if token is not None and not (isinstance(token, str) and _TOKEN.fullmatch(token)):  # type: ignore[redundant-expr]
             raise ConfigError("the token must have at least 16 printable ASCII characters, and no spaces")
+        if type(no_token) is not bool:  # the text "false" would open the gateway
+            raise ConfigError(f"no_token = {no_token!r}: must be True or False")
         if token is not None and no_token:
             raise ConfigError("the gateway has a token, but is also told to have none")
         if token is not None and "authorization" in headers:
@@ -104,6 +108,8 @@ class Guard:
         if self._digest is None:
             if not self._is_open and not _is_local(scope.get("client")):
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
+            if not self._is_open and any(_PROXY_HEADER.fullmatch(name.lower()) for name in headers):
+                return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway serves no clients of a proxy")
             if not self._is_own_name(host):
                 return HttpError(Status.PERMISSION_DENIED, "the Host header names a host that is not listed")
         for origin in headers.getlist("origin"):

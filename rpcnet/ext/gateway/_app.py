@@ -44,7 +44,7 @@ class Gateway:
     Args:
         expose: what can be called: ``"Service"`` for all of its methods, or ``"Service.method"``.
         token: the bearer token that every request needs, at least 16 characters. Without one, the gateway only serves
-            clients on this machine.
+            clients on this machine, and no requests with the headers of a proxy.
         no_token: serve clients on other machines without a token, for example behind a proxy that authenticates them.
         origins: the web pages that may call it, such as ``"https://app.example.com"``.
         hosts: its host names besides ``localhost``; only checked if there is no token.

@@ -4,7 +4,6 @@ The rules of this file:
 
 * The address is bound before the cluster is contacted, so that a mistake in it is reported at once.
 * Headers of proxies are ignored, so that a client cannot claim another address.
-* A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token.
 * SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds.
 """
 
@@ -19,36 +18,14 @@ from pathlib import Path
 
 import uvicorn
 from starlette.types import Receive, Scope, Send
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet._core.addresses import format_address, parse_address
 
 from ._app import Gateway
+from ._connections import LimitedServer
 from ._errors import ResponseAborted
-
-IDLE_TIMEOUT = 30.0
-
-
-class _Protocol(H11Protocol):
-    """Closes connections that send their headers too slowly or stop reading; uvicorn has no limit for either."""
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self._check_progress(None)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._timer.cancel()
-        super().connection_lost(exc)
-
-    def _check_progress(self, before: object) -> None:
-        cycle = getattr(self, "cycle", None)
-        is_running = cycle is not None and not cycle.response_complete and not self.transport.is_closing()
-        state = None if is_running else (cycle, self.transport.get_write_buffer_size())
-        self._timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
-        if state is not None and state == before:
-            self.transport.abort()
 
 
 class GatewayServer:
@@ -59,19 +36,22 @@ class GatewayServer:
         bind: ``"host:port"``; port 0 picks a free one.
         tls: the files of the certificate and of its key; None for plain HTTP.
         drain_timeout: seconds that running requests get after a signal.
+        max_connections: how many connections may be open.
 
     Raises:
         ConfigError: the files cannot be used.
     """
 
-    def __init__(self, gateway: Gateway, bind: str, tls: tuple[Path, Path] | None, drain_timeout: int) -> None:
+    def __init__(
+        self, gateway: Gateway, bind: str, tls: tuple[Path, Path] | None, *, drain_timeout: int, max_connections: int
+    ) -> None:
         self._gateway = gateway
         self._bind = bind
         self._exit_code = 0
         self._config = uvicorn.Config(
             self._answer,
             interface="asgi3",
-            http=_Protocol,
+            http="h11",
             ws="none",
             lifespan="off",
             log_config=None,
@@ -86,7 +66,7 @@ class GatewayServer:
             self._config.load()
         except OSError as error:
             raise rpcnet.ConfigError(f"the certificate or the key for HTTPS cannot be used: {error}") from None
-        self._server = uvicorn.Server(self._config)
+        self._server = LimitedServer(self._config, max_connections)
 
     def run(self, seeds: Sequence[str], security: rpcnet.Security | None, started: Callable[[str], None]) -> int:
         """Serve until a signal arrives, and return the exit code. ``started`` gets the URL.
@@ -102,11 +82,7 @@ class GatewayServer:
                 with self._signals():
                     address = format_address(listener.getsockname()[:2])
                     started(f"{'https' if self._config.is_ssl else 'http'}://{address}")
-                    await self._server.serve([listener])
-                unfinished = self._server.server_state.tasks  # after a second Ctrl-C, uvicorn leaves them running
-                for task in unfinished:
-                    task.cancel()
-                await asyncio.gather(*unfinished, return_exceptions=True)
+                    await self._server.serve_listener(listener)
 
         with self._listen() as listener:
             asyncio.run(serve())
@@ -115,7 +91,8 @@ class GatewayServer:
     def _listen(self) -> socket.socket:
         host, port = parse_address(self._bind)
         try:
-            listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            listener = socket.create_server((host, port), family=family, backlog=self._config.backlog)
         except OSError as error:
             raise rpcnet.ConfigError(f"--bind {self._bind}: {error.strerror or error}") from error
         # asyncio only turns off Nagle's algorithm for sockets that name their protocol.

@@ -1,0 +1,126 @@
+"""Accepts the connections of ``rpcnet gateway``, and limits their number and their idle time.
+
+The rules of this file:
+
+* A connection counts from the moment it is accepted. uvicorn only sees it after the TLS handshake, and its own limit
+  answers 503 without closing the idle connections that cause it.
+* At the limit, a new connection replaces the oldest idle one, as in nginx. So connections that send nothing, which need
+  no token, cannot lock clients out. If none is idle, the new one is closed.
+* A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+
+import uvicorn
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from ._errors import log
+
+IDLE_TIMEOUT = 30.0
+_ACCEPT_PAUSE = 1.0
+"""Seconds to wait if the system can open no further connection, as in asyncio."""
+
+
+class _Connection(H11Protocol):
+    """Closes itself if the client sends its headers too slowly or stops reading; uvicorn has no limit for either."""
+
+    _is_made = False
+
+    async def run(self, client: socket.socket) -> None:
+        """Serve a socket until it is closed. Cancelling closes it."""
+        self._lost = asyncio.Event()
+        with contextlib.suppress(OSError):  # the TLS handshake has failed
+            transport, _ = await self.loop.connect_accepted_socket(lambda: self, client, ssl=self.config.ssl)
+            try:
+                await self._lost.wait()
+            finally:
+                if not self._lost.is_set():
+                    transport.abort()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has neither a request in progress nor a response to send."""
+        return not self._is_made or not (self._is_running() or self.transport.get_write_buffer_size())
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._is_made = True
+        self._check_progress(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._lost.set()
+        if self._is_made:
+            self._is_made = False
+            self._timer.cancel()
+            super().connection_lost(exc)
+
+    def _is_running(self) -> bool:
+        cycle = getattr(self, "cycle", None)
+        return cycle is not None and not cycle.response_complete and not self.transport.is_closing()
+
+    def _check_progress(self, before: object) -> None:
+        state = None if self._is_running() else (self.cycle, self.transport.get_write_buffer_size())
+        self._timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
+        if state is not None and state == before:
+            self.transport.abort()
+
+
+class LimitedServer(uvicorn.Server):
+    """A uvicorn server with a limit on its connections."""
+
+    def __init__(self, config: uvicorn.Config, max_connections: int) -> None:
+        super().__init__(config)
+        self._max_connections = max_connections
+        self._open: dict[_Connection, asyncio.Task[None]] = {}
+        """The oldest first."""
+
+    async def serve_listener(self, listener: socket.socket) -> None:
+        """Serve a listening socket until ``should_exit`` is set, and then close it and all connections."""
+        listener.setblocking(False)  # noqa: FBT003 - it takes no keywords
+        self._accepting = asyncio.create_task(self._accept(listener))
+        try:
+            await self.serve([])
+        finally:
+            # After a second Ctrl-C, uvicorn leaves requests running.
+            tasks = [self._accepting, *self.server_state.tasks, *self._open.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Refuse new connections, and let the running requests end."""
+        self._accepting.cancel()
+        await asyncio.wait([self._accepting])
+        await super().shutdown(sockets)
+
+    async def _accept(self, listener: socket.socket) -> None:
+        with listener:
+            while True:
+                try:
+                    self._admit((await asyncio.get_running_loop().sock_accept(listener))[0])
+                except ConnectionError:
+                    pass  # the client has given up
+                except OSError as error:  # usually, the process has too many open files
+                    if not self._close_idle():
+                        log.warning("cannot accept a connection: %s", error)
+                        await asyncio.sleep(_ACCEPT_PAUSE)
+                await asyncio.sleep(0)  # sock_accept does not yield while clients wait, and the new task must start
+
+    def _admit(self, client: socket.socket) -> None:
+        if len(self._open) >= self._max_connections and not self._close_idle():
+            client.close()
+            return
+        connection = _Connection(config=self.config, server_state=self.server_state, app_state={})
+        task = self._open[connection] = asyncio.create_task(connection.run(client))
+        task.add_done_callback(lambda _: self._open.pop(connection, None))
+
+    def _close_idle(self) -> bool:
+        """Close the oldest idle connection; return False if there is none."""
+        idle = next((connection for connection in self._open if connection.is_idle), None)
+        if idle is not None:
+            self._open.pop(idle).cancel()
+        return idle is not None
