@@ -177,7 +177,8 @@ class Values:
         match kind.type:
             case "list" | "set":
                 items = _of_type(list, value, kind)
-                return [_at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)]
+                items = [_at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)]
+                return _check_hashes(items) if kind.type == "set" else items
             case "tuple":
                 items = _of_type(list, value, kind)
                 if len(items) != len(kind.items):
@@ -203,8 +204,7 @@ class Values:
         self, found: dict[str, Any], key_type: TypeDescription, value_type: TypeDescription
     ) -> dict[Any, Any]:
         keys = [self._key(text, key_type) for text in found]
-        if len(keys) > MAX_COLLISIONS and max(collections.Counter(map(hash, keys)).values()) > MAX_COLLISIONS:
-            raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys have the same hash")
+        _check_hashes(keys)
         converted: dict[Any, Any] = {}
         for key, (text, item) in zip(keys, found.items(), strict=True):
             if key in converted:
@@ -370,6 +370,15 @@ def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
         return function(*arguments)
     except InvalidInput as invalid:
         raise invalid.inside(step) from None
+
+
+def _check_hashes(keys: list[Any]) -> list[Any]:
+    """Return keys or elements, unless too many large integers collide: each would be compared with all the others."""
+    if len(keys) > MAX_COLLISIONS:
+        counts = collections.Counter(hash(key) for key in keys if type(key) is int and key.bit_length() > 64)
+        if max(counts.values(), default=0) > MAX_COLLISIONS:
+            raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
+    return keys
 
 
 def _key_text(key: Any) -> str:
