@@ -118,6 +118,8 @@ class StatusError(RpcNetError):
     """The name and the packed fields of a declared error, until a contract that declares it unpacks them."""
     is_local: bool = False
     """Whether the caller's side rejected the call, so that the error says nothing about the node."""
+    is_passed_on: bool = False
+    """Whether it is about a call that the handler made, which was rejected and is therefore not in ``hops``."""
 
     def __init__(
         self,

@@ -434,6 +434,8 @@ def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
         answer.wire_fields = handler.codec.encode_error(error)
         if answer.wire_fields is None:
             return None
+    else:
+        answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
     answer.hops = _hops_behind(error)
     return answer
 

@@ -144,6 +144,20 @@ class Store:
     async def fail_further_on(self) -> None:
         await rpcnet.current_call().node.stub(Store).fail("NOT_FOUND")
 
+    @rpcnet.rpc
+    async def call_wrongly(self, mistake: Literal["argument", "constraint", "item"]) -> None:
+        node = rpcnet.current_call().node
+        if mistake == "argument":
+            await node.stub(Store).fail(7)
+        elif mistake == "constraint":
+            await node.stub(Types).greet(Customer.model_construct(name="much too long"))
+        else:
+            await node.stub(Store).upload("a", [7])
+
+    @rpcnet.rpc
+    async def distinct(self, numbers: set[int]) -> int:
+        return len(numbers)
+
     @rpcnet.rpc(allow="role=secret-role")
     async def guarded(self) -> None:
         pass

@@ -156,7 +156,6 @@ def with_keys(keys) -> bytes:
 
 
 INVALID = [
-    ("everything", with_keys(number * sys.hash_info.modulus for number in range(257)), "keys have the same hash"),
     ("everything", with_keys(["1", "1.0"]), "value.counts['1.0']: is the same key"),
     ("order", b"{", "not valid JSON"),
     ("order", b'"\xff"', "not UTF-8"),
@@ -192,6 +191,17 @@ async def test_invalid_arguments_get_an_error_that_names_the_field_or_the_limit(
             status, code, message = error_of(await at.http.post(f"/Types/{method}", content=body, headers=JSON))
             assert (status, code) == (400, "invalid_argument"), message
             assert text in message
+
+
+@in_asyncio
+async def test_numbers_that_were_chosen_to_have_one_hash_are_rejected():
+    numbers = [number * sys.hash_info.modulus for number in range(300)]
+    async with site() as at:
+        assert await at.call("/Store/distinct", numbers=[*numbers[:200], *range(1, 301)]) == 500
+        as_set = await at.http.post("/Store/distinct", json={"numbers": numbers})
+        as_dict = await at.http.post("/Types/everything", content=with_keys(numbers), headers=JSON)
+    assert error_of(as_set)[2] == "numbers: more than 256 of its keys or elements have the same hash"
+    assert error_of(as_dict)[2] == "value.counts: more than 256 of its keys or elements have the same hash"
 
 
 @in_asyncio
@@ -248,6 +258,16 @@ async def test_only_messages_about_the_request_reach_the_client(caplog):
         assert error_of(await at.http.post("/Store/fail_further_on", json={})) == (404, "not_found", "not found")
         assert error_of(await at.http.post("/Store/guarded", json={}))[2] == "permission denied"
     assert "secret-role" in caplog.text
+
+
+@in_asyncio
+async def test_a_rejected_call_of_a_handler_does_not_reveal_its_method(caplog):
+    caplog.set_level(logging.INFO, "rpcnet.gateway")
+    async with site(["Store.call_wrongly"]) as at:
+        for mistake, method in [("argument", "Store.fail"), ("constraint", "Types.greet"), ("item", "Store.upload")]:
+            response = await at.http.post("/Store/call_wrongly", json={"mistake": mistake})
+            assert error_of(response) == (400, "invalid_argument", "invalid argument")
+            assert method in caplog.text
 
 
 @in_asyncio

@@ -83,6 +83,8 @@ def encode_error(error: StatusError, max_bytes: int = 1 << 20) -> bytes:
         more["app"] = list(error.wire_fields)
     if error.hops:
         more["hops"] = [[_text(hop.node), _text(hop.method), _id(hop.call_id)] for hop in error.hops[:_MAX_HOPS]]
+    if error.is_passed_on:
+        more["passed"] = True
     if error.remote_traceback is not None:
         body = cbor2.dumps([*short, {**more, "tb": _text(error.remote_traceback[-_MAX_TRACEBACK_CHARS:])}])
         if len(body) <= max_bytes:
@@ -118,6 +120,9 @@ def decode_error(status: int, body: bytes, *, never_ran: bool) -> StatusError:
     match more:
         case {"tb": str() as text}:
             error.remote_traceback = text[-_MAX_TRACEBACK_CHARS:]
+    match more:
+        case {"passed": True}:
+            error.is_passed_on = True
     return error
 
 

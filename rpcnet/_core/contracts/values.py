@@ -359,7 +359,9 @@ class MethodCodec:
         except TooLarge:
             raise self._too_large("item", None) from None
         except _ERRORS as error:
-            raise self._exhausted("item", error) or self._bad_item(_problem(error, "sent")) from None
+            invalid = self._bad_item(_problem(error, "sent"))
+            invalid.is_local = True
+            raise self._exhausted("item", error) or invalid from None
         if len(body) > self._max_bytes:
             raise self._too_large("item", body)
         return body

@@ -138,7 +138,7 @@ def public_error(error: Exception, path: str) -> HttpError:
             status = Status.UNAVAILABLE
         case StatusError():
             status = error.status
-            if status in _PUBLIC and len(error.hops) <= 1:
+            if status in _PUBLIC and len(error.hops) <= 1 and not error.is_passed_on:
                 return HttpError(status, error.message)
         case _:
             status = Status.INTERNAL

@@ -263,3 +263,10 @@ def test_a_request_above_the_limit_is_refused_before_it_is_sent() -> None:
         check_request(bytes(4001), 4000, "w1")
     assert refused.value.never_ran
     assert refused.value.is_local
+
+
+@pytest.mark.parametrize("is_passed_on", [False, True])
+def test_an_error_says_whether_its_handler_passed_it_on(is_passed_on: bool) -> None:
+    error = NotFound("no such thing")
+    error.is_passed_on = is_passed_on
+    assert decode_error(error.status, encode_error(error), never_ran=False).is_passed_on is is_passed_on
