@@ -194,7 +194,8 @@ def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
         return None
 
     def number(value: Any) -> Any:
-        return value.value if type(value) is annotation and type(value.value) is int else value
+        inner = getattr(value, "value", None)
+        return inner if type(value) is annotation and type(inner) is int else value
 
     return number
 
