@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 
 import trio
 import trio._core._run
+import trio._core._thread_cache
 import trio._threads
 from outcome import Outcome, Value, capture
 from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, wait_task_rescheduled
@@ -110,6 +111,11 @@ def stop_resuming(task: Task) -> None:
 
 
 # --- threads
+
+
+def forget_idle_threads() -> None:
+    """Empty Trio's cache of threads in a forked child, where they do not exist; Trio only notices ``os.fork``."""
+    trio._core._thread_cache.clear_worker_threads()
 
 
 class ThreadWait:

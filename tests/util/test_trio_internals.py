@@ -159,3 +159,9 @@ def test_deadlines_expire_at_the_converted_time():
         assert trio.current_time() == 90
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_a_forgotten_thread_gets_no_work(monkeypatch):
+    monkeypatch.setattr(trio._core._thread_cache.THREAD_CACHE, "_idle_workers", {"a thread of the parent": None})
+    internals.forget_idle_threads()
+    assert not trio._core._thread_cache.THREAD_CACHE._idle_workers

@@ -28,6 +28,7 @@ import trio
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.udp.udp import RealEnvironment, UdpPort
+from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
 from ._jobs import CallTimeout, Loop, closed_error, next_wait
@@ -187,7 +188,10 @@ class Process:
         self.threads: set[ClientThread] = set()
         self.lock = threading.RLock()
         """Held while a client starts or stops its thread."""
-        self.forked = threading.Event()
+        self.forks: dict[int, threading.Event] = {}
+        """The forks that are under way, by thread; each event is set when its fork is over."""
+        self.successors: dict[int, Process] = {}
+        """Only filled in a forked child, so that its threads agree on one successor without a lock."""
 
 
 _process = Process()
@@ -195,23 +199,27 @@ _process = Process()
 
 def process() -> Process:
     """Return the state of this process. In a forked child, the first call abandons the threads of the parent."""
-    global _process  # replaced as a whole, so that no lock is inherited
-    if _process.pid != os.getpid():
-        parent, _process = _process, Process()
-        for thread in parent.threads:
-            thread.abandon()
+    global _process  # noqa: PLW0603 - replaced as a whole, so that no lock is inherited
+    known, pid = _process, os.getpid()
+    if known.pid == pid:
+        return known
+    for thread in known.threads:
+        thread.abandon()
+    forget_idle_threads()
+    _process = known.successors.setdefault(pid, Process())
     return _process
 
 
 def _before_fork() -> None:
     here = process()
-    here.forked.clear()
+    forked = here.forks[threading.get_ident()] = threading.Event()
     for thread in here.threads.copy():
-        thread.pause(here.forked)
+        thread.pause(forked)
 
 
 def _after_fork() -> None:
-    process().forked.set()
+    if (forked := process().forks.pop(threading.get_ident(), None)) is not None:
+        forked.set()
 
 
 @atexit.register

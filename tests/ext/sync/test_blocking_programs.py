@@ -123,6 +123,31 @@ def test_a_forked_child_sends_nothing_on_the_connection_of_its_parent(relay, eng
         assert parents_port in relay.take_ports()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, the locks of Python do not survive such a fork")
+def test_a_child_that_was_forked_without_telling_python_does_not_wait_for_the_threads_of_its_parent(address):
+    program = """
+import ctypes, os, sys, time, rpcnet, trio
+from _shop import PATIENCE, Shop
+async def in_thread(call, proceed):  # as for looking up a host name
+    await trio.to_thread.run_sync(int)
+    return await proceed()
+def sleeps(thread):
+    return open(f"/proc/self/task/{thread}/stat").read().rpartition(") ")[2][0] == "S"
+shop = rpcnet.ext.sync.connect(sys.argv[1], timeout=PATIENCE / 2, middleware=[in_thread]).stub(Shop)
+trio.run(trio.to_thread.run_sync, int)
+others, looks = set(os.listdir("/proc/self/task")) - {str(os.getpid())}, 0
+while looks < 5:  # no thread may wait for the GIL during the fork
+    time.sleep(0.01)
+    looks = looks + 1 if all(map(sleeps, others)) else 0
+if ctypes.PyDLL(None).fork() == 0:  # as uWSGI does
+    print(shop.double(21), flush=True)
+    os._exit(0)
+os.wait()
+"""
+    with python("-c", program, address) as process:
+        assert process.stdout.readline() == "42\n"
+
+
 def test_a_program_closes_its_client_when_it_ends(address, shop):
     program = """
 import sys, threading, rpcnet
