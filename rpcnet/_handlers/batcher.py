@@ -6,7 +6,8 @@ The rules of this file:
   next batch from the queue and runs it in a child task. So there is no task while nobody calls, and a node drains and
   ends batches like any other handler.
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
-  the latest of theirs.
+  the latest of theirs, and the calls that its handler makes inherit that.
+* The next batch may start before the results of the last one are encoded. So rows are copied out of their array.
 * A call that is cancelled or has expired does not enter a batch.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
+import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 
@@ -28,6 +30,7 @@ from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import MethodDefinition
+from rpcnet._util.context import served_call, serving_run
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
@@ -57,8 +60,12 @@ class _Member:
 
 @attrs.define(eq=False)
 class _Batch:
+    """The calls that run together. For the calls that its handler makes, it is the ``ServedCall``."""
+
     members: list[_Member]
+    deadline: float
     scope: trio.CancelScope
+    context: None = None
     left: int = 0
     """How many of its calls no longer wait for it."""
 
@@ -79,12 +86,21 @@ class Batcher:
         self._run = run
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
         self._leader: _Member | None = None
+        self._running: _Batch | None = None
         self._collecting = trio.CancelScope()
         self._meter = BatchMeter()
 
     def statistics(self) -> BatchStatistics:
         """Return the counters."""
         return self._meter.statistics(len(self._waiting))
+
+    @property
+    def host(self) -> IncomingCall | None:
+        """The call that runs a batch for which other calls wait. Even if it is cancelled, it cannot end before them."""
+        batch = self._running
+        if batch is None or not any(member.batch is batch for member in batch.members[1:]):
+            return None
+        return batch.members[0].call
 
     async def invoke(self, call: IncomingCall, arguments: list[object]) -> object:
         """Run a call as part of a batch, and return its result."""
@@ -132,10 +148,13 @@ class Batcher:
         now = trio.current_time()
         if not leader.is_live(now):
             return
-        batch = self._take(now)
+        batch = self._running = self._take(now)
         leader.woken = trio.Event()
+        context = clean_context()
+        context.run(served_call.set, batch)
+        context.run(serving_run.set, serving_run.get())
         async with trio.open_nursery() as nursery:
-            clean_context().run(functools.partial(nursery.start_soon, name=self._method.full_name), self._serve, batch)
+            context.run(functools.partial(nursery.start_soon, name=self._method.full_name), self._serve, batch)
             try:
                 await leader.woken.wait()
             finally:
@@ -151,7 +170,8 @@ class Batcher:
 
     def _take(self, now: float) -> _Batch:
         members = list(itertools.islice((one for one in self._waiting if one.is_live(now)), self._max_size))
-        batch = _Batch(members, trio.CancelScope(deadline=max(one.deadline for one in members), shield=True))
+        deadline = max(one.deadline for one in members)
+        batch = _Batch(members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
             del self._waiting[member]
             member.batch = batch
@@ -171,15 +191,24 @@ class Batcher:
             for member in batch.members:
                 member.result = outcome.Error(error)
         finally:
+            self._running = None
             for member in batch.members:
                 member.woken.set()
 
     def _results(self, returned: object, size: int) -> list[object]:
         try:
-            return split_results(returned, size, self._method.full_name)
+            return _without_views(split_results(returned, size, self._method.full_name))
         except Internal as error:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
             raise
+
+
+def _without_views(results: list[object]) -> list[object]:
+    """Copy the results that are parts of an array, which the handler may fill again for the next batch."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None:
+        return results
+    return [one.copy("K") if isinstance(one, numpy.ndarray) and not one.flags.owndata else one for one in results]
 
 
 def check_limits_for_batches(method: MethodDefinition, batching: Batching, config: RpcConfig) -> None:

@@ -49,7 +49,7 @@ from rpcnet.errors import (
 from .abandoning import end_tasks
 from .asyncio_hints import add_hint
 from .handler_table import HandlerTable
-from .handlers import ArgumentsRefused, Handler, answer_to, decoding_in_thread, undeclared
+from .handlers import FinalAnswer, Handler, answer_to, decoding_in_thread, undeclared
 from .loop_watch import LoopWatch
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
 from .suspended import Suspended, drive, drive_measured
@@ -355,7 +355,7 @@ class Dispatcher:
 
     def fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None:
         """Answer a call whose handler raised an exception; undeclared ones are logged under a call id."""
-        if isinstance(error, ArgumentsRefused):
+        if isinstance(error, FinalAnswer):
             self.refuse(call, error.answer)
             return
         refusal = sole_error(error)

@@ -230,8 +230,8 @@ def encoding_bulky_results(handler: Handler) -> Handler:
     return attrs.evolve(handler, method=None, invoke=invoke, encode=_unchanged)
 
 
-class ArgumentsRefused(Exception):
-    """The arguments of a call could not be decoded in a thread; unlike a handler's error, it says "never ran"."""
+class FinalAnswer(Exception):
+    """Carries an error that is sent unchanged, even with "never ran": from decoding in a thread, or from a worker."""
 
     def __init__(self, answer: StatusError) -> None:
         super().__init__(answer.message)
@@ -246,7 +246,7 @@ def decoding_in_thread(handler: Handler) -> Handler:
             arguments += await decode_in_thread(handler.codec.decode_arguments, call.body)
         except StatusError as error:
             error.never_ran = True
-            raise ArgumentsRefused(error) from None
+            raise FinalAnswer(error) from None
 
     decode_within_limits = limited(attrs.evolve(handler, invoke=decode), handler.limits).invoke
 

@@ -184,6 +184,17 @@ class Work:
         return [len(item)] * len(item)
 
     @rpcnet.rpc
+    @rpcnet.batched(max_size=2, max_wait=60)
+    def endless_batch(self, item: list[int]) -> list[int]:
+        time.sleep(3600)
+        return item
+
+    @rpcnet.rpc
+    async def block_and_wait(self, name: str) -> None:
+        hold_the_gil(name)
+        await self.wait(f"after {name}")
+
+    @rpcnet.rpc
     async def about_node(self, name: str) -> str:
         try:
             return str(getattr(rpcnet.current_call().node, name))

@@ -110,6 +110,56 @@ async def test_a_cancelled_call_that_has_not_started_does_not_cost_the_call_befo
         assert restarts(node) == 0
 
 
+async def test_a_cancelled_call_costs_its_worker_only_when_nobody_waits_for_its_batch():
+    kill_after = 0.1
+    async with serving(pool_of(1, kill_after=kill_after)) as (node, work), trio.open_nursery() as second:
+        async with trio.open_nursery() as first:
+            first.start_soon(work.endless_batch, 1)
+            await until(lambda: node.statistics().waiting_calls["Work"] == 1)
+            second.start_soon(work.endless_batch, 1)
+            await until(lambda: node.statistics().batches["Work.endless_batch"].calls == 2)
+            first.cancel_scope.cancel()
+        await trio.sleep(10 * kill_after)
+        assert states(node) == ["ready"]
+        second.cancel_scope.cancel()
+        with trio.CancelScope(shield=True):
+            await until(lambda: restarts(node) == 1 and states(node) == ["ready"])
+
+
+async def test_a_worker_that_runs_again_is_not_stalled_even_if_it_has_answered_nothing(signs):
+    async with serving(pool_of(1)) as (node, work), trio.open_nursery() as nursery:
+        with gil_held():
+            nursery.start_soon(work.block_and_wait, "held")
+            await sign("held")
+            nursery.start_soon(work.wait, "behind")
+            await until(lambda: states(node) == ["stalled"])
+        await until(lambda: states(node) == ["ready"])
+        (signs / "go").touch()
+
+
+async def test_a_worker_that_starts_while_its_node_drains_is_no_error(signs, caplog):
+    @rpcnet.service
+    class Lingering:
+        @rpcnet.rpc
+        async def stay(self) -> None:
+            has_begun.set()
+            await rpcnet.current_call().draining.wait()
+            (signs / "slow").unlink()
+            await until(lambda: states(node) == ["down"])
+
+    has_begun = trio.Event()
+    async with (
+        trio.open_nursery() as nursery,
+        rpcnet.Node(services=[pool_of(1), Lingering()], config=config()) as node,
+    ):
+        (signs / "slow").touch()
+        os.kill(pids(node)[0], signal.SIGKILL)
+        await until(lambda: states(node) == ["starting"])
+        nursery.start_soon(node.stub(Lingering).stay)
+        await has_begun.wait()
+    assert "has failed" not in caplog.text
+
+
 async def test_the_end_of_a_node_does_not_wait_for_a_blocked_worker():
     async def blocked(work):
         with pytest.raises(rpcnet.Unavailable):

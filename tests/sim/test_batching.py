@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 import rpcnet
 from _trio_asyncio import needs_trio_asyncio
 from rpcnet._simulator.net.memory_threads import run_inline
+from rpcnet._util.context import inherited_deadline
 from rpcnet._util.threads import set_thread_runner
 from rpcnet.testing import run
 
@@ -181,13 +182,17 @@ def test_a_batch_has_the_latest_deadline_of_its_calls_and_the_context_of_none():
     def answer(numbers):
         with pytest.raises(RuntimeError):
             rpcnet.current_call()
+        inherited.append(inherited_deadline() - trio.current_time())
         return numbers
+
+    inherited = []
 
     async def scenario(cluster):
         service = doubler(answer=answer)
         async with serving(cluster, service) as (_, stub):
             assert await outcomes(stub, range(3), timeouts={0: 3, 1: 5, 2: 9}) == [0, 1, 2]
             assert service.deadlines == pytest.approx([3, 9 - COST], abs=0.1)
+            assert inherited == pytest.approx([3 - COST, 9 - 2 * COST], abs=0.1)
 
     run(scenario)
 
@@ -283,9 +288,23 @@ class Embedder:
         return self.output[: len(number)]
 
 
-def test_a_handler_may_reuse_its_array_for_the_next_batch():
+class EmbedderOfRows(Embedder):
+    @rpcnet.batched(max_size=8)
+    async def double(self, number: list[int]) -> list[NDArray[np.float32]]:
+        self.output[: len(number)] = np.array(number)[:, None]
+        await trio.sleep(COST)
+        return list(self.output[: len(number)])
+
+
+@pytest.mark.parametrize("make", [Embedder, EmbedderOfRows])
+def test_a_handler_may_reuse_its_array_while_results_of_the_last_batch_are_not_sent_yet(make):
+    async def audit(_call, proceed):
+        result = await proceed()
+        await trio.sleep(COST / 2)
+        return result
+
     async def scenario(cluster):
-        async with serving(cluster, Embedder()) as (_, stub):
+        async with serving(cluster, make(), [audit]) as (_, stub):
             assert [set(row.tolist()) for row in await outcomes(stub, range(12))] == [{one} for one in range(12)]
 
     run(scenario)

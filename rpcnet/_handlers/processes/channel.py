@@ -53,7 +53,7 @@ class Message(enum.IntEnum):
     LOG = 6
     """To the node: the fields of a log record."""
     COUNTERS = 7
-    """To the node: the waiting calls by service, and the statistics of batches by method."""
+    """To the node: the waiting calls by service, the statistics of batches by method, and the calls that host one."""
     DRAIN = 8
     """To the worker: no further calls follow."""
     STOP = 9

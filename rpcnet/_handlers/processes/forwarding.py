@@ -20,7 +20,7 @@ import trio
 
 from rpcnet._core.addresses import format_address
 from rpcnet._core.contracts.values import MethodCodec
-from rpcnet._handlers.handlers import END_OF_RESULTS, ArgumentsRefused, Handler, Host, guard_of
+from rpcnet._handlers.handlers import END_OF_RESULTS, FinalAnswer, Handler, Host, guard_of
 from rpcnet._handlers.shedding import Overloaded
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -87,7 +87,7 @@ class Forwarder:
                     raise
                 if isinstance(answer, ResourceExhausted) and answer.never_ran:
                     raise Overloaded(answer.message, call) from None
-                raise ArgumentsRefused(answer) from None
+                raise FinalAnswer(answer) from None
             finally:
                 self._errors.pop(call, None)
 

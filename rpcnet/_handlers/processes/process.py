@@ -85,6 +85,8 @@ class WorkerProcess:
         """The calls that it has not answered, by id."""
         self.cancelled: dict[int, float] = {}
         """When some of them were cancelled, the earliest first."""
+        self._hosts: Sequence[int] = ()
+        """The calls that run a batch for others, as last reported."""
         self.has_entered = False
         """Whether it has entered its services."""
         self.ready_since: float | None = None
@@ -232,6 +234,11 @@ class WorkerProcess:
         self.cancelled[stream.call_id] = trio.current_time()
         self._channel.send(FrameKind.CANCEL, stream.call_id)
 
+    def has_overdue_handler(self, cancelled_before: float) -> bool:
+        """Return whether a call that was cancelled before a time goes on, and not for the other calls of its batch."""
+        since = (at for call_id, at in self.cancelled.items() if call_id not in self._hosts)
+        return next(since, math.inf) <= cancelled_before
+
     @property
     def has_backlog(self) -> bool:
         """Whether there are calls that it has not started."""
@@ -290,9 +297,17 @@ class WorkerProcess:
         if message is Message.LOG:
             log_received(argument)
         elif message is Message.COUNTERS:
-            self._waiting_inside, self.batches = argument[0], read_batches(argument[1])
+            self._take_counters(*argument)
         else:
             self._on_message(self, message, argument)
+
+    def _take_counters(self, waiting: Mapping[str, int], batches: Mapping[str, Any], hosts: Sequence[int]) -> None:
+        for call_id in self._hosts:  # the time to stop only begins when nobody waits for its batch
+            if self.cancelled.pop(call_id, None) is not None:
+                self.cancelled[call_id] = trio.current_time()
+        self._waiting_inside, self.batches, self._hosts = waiting, read_batches(batches), hosts
+        if self.stalled_since is not None and not self._tickets.unclaimed:
+            self.stalled_since = None
 
 
 async def spawn(command: Sequence[str], **options: Any) -> trio.Process:

@@ -173,8 +173,11 @@ class WorkerServer:
             self._send_counters()
 
     def _send_counters(self) -> None:
-        batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in self._table.batchers.items()}
-        self._channel.tell(Message.COUNTERS, (self._table.waiting_calls(()), batches))  # the node counts the queue
+        batchers = self._table.batchers
+        batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
+        hosts = [call.call_id for batcher in batchers.values() if (call := batcher.host) is not None]
+        waiting = self._table.waiting_calls(())  # the node counts the queue
+        self._channel.tell(Message.COUNTERS, (waiting, batches, hosts))
 
     def _dispatcher(self, nursery: trio.Nursery, pump: _ChannelPump) -> Dispatcher:
         config = self._config

@@ -258,7 +258,7 @@ class PoolSupervisor:
             slot.previous, slot.current, slot.failed_starts = slot.current, process, 0
             if slot.previous is not None:
                 self._retire(slot.previous)
-        elif not self._is_closing:
+        elif not (self._is_closing or (self._node is not None and self._draining.is_set())):  # it would be refused
             slot.failed_starts += 1
             slot.last_failed = process
             if self._services is not None or not all(each.failed_starts for each in self._slots):
@@ -417,10 +417,10 @@ class PoolSupervisor:
 
     def _check_cancelled(self, process: WorkerProcess, now: float) -> None:
         overdue = now - self.settings.kill_after
-        if next(iter(process.cancelled.values()), math.inf) > overdue:
+        if not process.has_overdue_handler(overdue):
             return
         process.take_back()  # a call that has not started is no reason
-        if next(iter(process.cancelled.values()), math.inf) > overdue:
+        if not process.has_overdue_handler(overdue):
             return
         reason = f"a cancelled handler did not end within {self.settings.kill_after:g} s"
         if process.state is State.READY:

@@ -515,6 +515,18 @@ def test_the_calls_of_a_handler_inherit_its_deadline(cluster, shop, inner_stub):
     assert 400 < cluster.stub(Shop, timeout=1000).relay() <= 501
 
 
+def test_the_calls_of_a_batched_handler_inherit_the_deadline_of_its_batch(cluster):
+    @rpcnet.service
+    class Batched:
+        @rpcnet.rpc
+        @rpcnet.batched()
+        def relay(self, item: list[int]) -> list[float]:
+            return [cluster.stub(Shop).time_left()] * len(item)
+
+    with server(Batched()) as front, sync.connect(front.address) as connection:
+        assert 900 < connection.stub(Batched, timeout=1000).relay(1) <= 1001
+
+
 def test_a_detached_call_has_no_deadline(cluster, shop):
     shop.inner = rpcnet.detached()(cluster.stub(Shop).time_left)
     assert cluster.stub(Shop, timeout=1000).relay() == math.inf
