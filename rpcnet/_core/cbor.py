@@ -8,7 +8,7 @@ The rules of this file:
   arrays; see ``typed_arrays.py``. Items of indefinite length
   and maps with duplicate keys are rejected.
 * Map keys other than text and bytes are accepted only on request, because the hashes of numbers can be chosen to
-  collide.
+  collide. Those of a long map are checked first; see ``collisions.py``.
 * A message with more values than the limit is refused before any is decoded; see ``bulky.py``.
 * Bytes after the item are ignored: the frame around the body defines where it ends.
 """
@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import io
+import re
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, cast
@@ -34,6 +35,7 @@ from .bulky import (
     has_more_values,
     is_bulky,
 )
+from .collisions import MAX_COLLISIONS, check_maps
 from .typed_arrays import (
     ARRAY_DECODERS,
     LONG_MESSAGE,
@@ -60,6 +62,8 @@ _FEW = 16
 """Messages with fewer values are not measured while they are written, which saves a fifth of the time."""
 _WRITES_PER_CHECKPOINT = 256
 _READ_BYTES = 64 << 10
+_LONG_MAP = re.compile(rb"[\xb9-\xbb]")
+"""The first byte of a map with more than 255 keys."""
 
 
 class TooLarge(Exception):
@@ -229,6 +233,7 @@ def reader(
         max_values: how many values a bulky message may have; the function raises ``TooManyValues`` for more.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
+    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES
     load = functools.partial(
         cbor2.loads,
         max_depth=max_depth,
@@ -239,12 +244,20 @@ def reader(
         tag_hook=_refuse_tag,
     )
 
-    def load_long(data: bytes, **options: Any) -> Any:
-        if not is_bulky(data):
-            return load(data, **options)
-        if has_more_values(data, max_values):
-            raise TooManyValues(f"more than {max_values} values")
+    def load_paced(data: bytes, **options: Any) -> Any:
         return cbor2.load(_PacedInput(data), read_size=_READ_BYTES, **{**load.keywords, **options})
+
+    def load_long(data: bytes, *, may_repeat: bool = True, **options: Any) -> Any:
+        is_paced = is_bulky(data)
+        if is_paced and has_more_values(data, max_values):
+            raise TooManyValues(f"more than {max_values} values")
+        decode = functools.partial(load_paced if is_paced else load, data, **options)
+        if other_keys and _LONG_MAP.search(data):
+            if may_repeat:  # most maps only have text keys, which need no check
+                with contextlib.suppress(cbor2.CBORDecodeError):
+                    return decode(strict_hashable_types=True)
+            check_maps(data, max_depth)
+        return decode()
 
     def read(body: bytes | bytearray | ReceivedParts) -> Any:
         if type(body) is ReceivedParts:
@@ -254,8 +267,9 @@ def reader(
             body = body.joined()
         if type(body) is LongBody:
             rest, put_back = body.cut_out(buffers=buffers)
-            return load_long(rest, semantic_decoders={**decoders, **put_back})
-        return load(body) if len(body) <= BULKY_BYTES else load_long(bytes(body))
+            is_whole = len(rest) == len(body)  # a string that was cut out is only put back once
+            return load_long(rest, may_repeat=is_whole, semantic_decoders={**decoders, **put_back})
+        return load(body) if len(body) <= short else load_long(bytes(body))
 
     return read
 

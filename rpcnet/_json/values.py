@@ -35,7 +35,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from rpcnet._core.contracts.conversion import MAX_COLLISIONS
+from rpcnet._core.collisions import MAX_COLLISIONS
 from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import ABSENT, MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side

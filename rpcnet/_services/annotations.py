@@ -35,7 +35,7 @@ from rpcnet.errors import ConfigError
 from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
 from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
-from .custom_types import sent_as
+from .custom_types import CUSTOM_TYPES, sent_as
 from .fields import Field, Unsupported, read_fields, type_hints
 from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from .text_types import text_type
@@ -138,6 +138,8 @@ COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdi
 """The classes that are sent as a list or dict, and created from that."""
 _FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
 """The types of values for which the factory of a ``defaultdict`` is evident."""
+
+_LITERAL_TYPES = (*PLAIN_TYPES, enum.Enum)
 
 _INSTEAD = {
     "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
@@ -258,12 +260,20 @@ def _describe_class(cls: type) -> Description:
     if _is_class(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            return _describe_generic(cls, tuple(map(unspecified, parameters)))
+            is_checked = hasattr(cls, "__pydantic_validator__")
+            return _describe_generic(cls, tuple(map(unspecified if is_checked else _unspecified, parameters)))
         return Description(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
         "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays and those of register_type" + _instead(cls)
     )
+
+
+@functools.cache  # constraints are compared by identity
+def _unspecified(parameter: Any) -> Any:
+    """Return what a type variable stands for if no type is given, with its constraints ready for use."""
+    found = unspecified(parameter)
+    return with_constraints(found, str(parameter), converts=False, default=attrs.NOTHING) or found
 
 
 def _instead(cls: Any) -> str:
@@ -360,8 +370,7 @@ def _with_one_list(members: list[Any]) -> list[Any]:
         return members
 
     def check(values: list[Any]) -> list[Any]:
-        found = set(map(type, values))
-        if not any(all(_may_be(item, kind) for kind in found) for item in items):
+        if not any(_all_fit(item, values) for item in items):
             raise ValueError(f"expected {' | '.join(map(show, lists))}, got a list that mixes them")
         return values
 
@@ -369,13 +378,30 @@ def _with_one_list(members: list[Any]) -> list[Any]:
     return [typing.Annotated[joined, Constraint(tuple(lists), check)], *(one for one in members if one not in lists)]
 
 
-def _may_be(annotation: Any, kind: type) -> bool:
-    """Return whether an annotation has values of a type."""
+def _all_fit(annotation: Any, values: list[Any]) -> bool:
+    """Return whether converted values belong to an annotation, by their types, literal values and inner lists."""
     described = describe(annotation)
-    if described.form is Form.UNION:
-        return any(_may_be(member, kind) for member in described.arguments)
-    is_number = (described.type, kind) == (float, int)
-    return described.form is Form.ANY or is_number or issubclass(kind, runtime_types(annotation))
+    if described.form is Form.ANY:
+        return True
+    inner, literals, classes = [], set[tuple[type, Any]](), list[type]()
+    for member in _flattened(described.type, ()) if described.form is Form.UNION else (annotation,):
+        one = describe(member)
+        if one.form is Form.LITERAL:
+            literals.update((type(value), value) for value in one.arguments)
+        elif one.type is list:
+            inner.append(one.arguments[0])
+        else:
+            classes += (float, int) if one.type is float else runtime_types(member)
+    kinds = set(map(type, values))
+    kinds -= {kind for kind in kinds if (kind in classes if kind is bool else issubclass(kind, tuple(classes)))}
+    rest = [value for value in values if type(value) in kinds] if kinds else []
+    others = (value for value in rest if type(value) is not list)
+    if not all(isinstance(value, _LITERAL_TYPES) and (type(value), value) in literals for value in others):
+        return False
+    lists = [value for value in rest if type(value) is list]
+    if lists and len(inner) == 1:
+        return _all_fit(inner[0], [each for value in lists for each in value])
+    return not lists or bool(inner)  # a union of several lists has a check of its own
 
 
 def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
@@ -442,6 +468,13 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
             return (dict,)
         case _:
             return (list,)
+
+
+def is_secret(described: Description) -> bool:
+    """Return whether the values of a type must not appear in schemas and error messages."""
+    if described.form is Form.CUSTOM:
+        return CUSTOM_TYPES[described.type].is_secret
+    return described.form is Form.LEAF and (text := text_type(described.type)) is not None and text.is_secret
 
 
 def root_of(described: Description) -> Any:

@@ -183,10 +183,16 @@ class _Rewriter:
         by_type: dict[Any, list[Any]] = {}
         for member in _members(_union(map(_or_plain, found, members))):
             by_type.setdefault(_plain(member), []).append(member)
+        for plain, alike in by_type.items():
+            inside = {one.__origin__ if constraints_of(one) else one for one in alike}
+            if len(alike) > 1 and plain not in alike and inside != {plain}:
+                problem = "its union has members that only differ in the constraints inside them"
+                logger.warning("%s: its constraints are not checked: %s", self._where, problem)
         return _union(_either(*pair) for pair in by_type.items())
 
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
         is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
+        is_known = is_known and not getattr(kind, "__parameters__", ())  # pydantic cannot check a bare Secret
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
         own = [one if kind is Any else _for_parsed_values(one) for one in checks if not _is_meta(one)]
         try:

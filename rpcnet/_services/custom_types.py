@@ -8,6 +8,8 @@ from typing import Any
 
 import attrs
 
+from .constraints import with_constraints
+
 
 @attrs.frozen
 class CustomType:
@@ -18,7 +20,7 @@ class CustomType:
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
     is_secret: bool = False
-    """Whether its values must not appear in schemas."""
+    """Whether its values must not appear in schemas and error messages."""
 
 
 CUSTOM_TYPES: dict[Any, CustomType] = {}
@@ -31,12 +33,19 @@ def sent_as(annotation: Any) -> Any | None:
     if not isinstance(cls, type):
         return None
     if any((base.__module__, base.__name__) == ("pydantic.types", "Secret") for base in cls.__mro__):
-        CUSTOM_TYPES.setdefault(cls, CustomType(Any, lambda secret: secret.get_secret_value(), cls, is_secret=True))
-        declared = (annotation, *getattr(cls, "__orig_bases__", ()))  # as in `class Salary(Secret[float])`
-        content = next((one for each in declared for one in typing.get_args(each)), Any)
-        return Any if isinstance(content, typing.TypeVar) else content
+        if cls not in CUSTOM_TYPES:
+            CUSTOM_TYPES.setdefault(cls, _secret(cls))
+        return next(iter(typing.get_args(annotation)), CUSTOM_TYPES[cls].sent_as)
     custom = CUSTOM_TYPES.get(cls)
     return None if custom is None else custom.sent_as or type(None)
+
+
+def _secret(cls: type) -> CustomType:
+    bases = getattr(cls, "__orig_bases__", ())  # as in `class Salary(Secret[PositiveFloat])`
+    content = next((one for base in bases for one in typing.get_args(base)), Any)
+    content = Any if isinstance(content, typing.TypeVar) else content
+    checked = with_constraints(content, cls.__name__, converts=False, default=attrs.NOTHING)
+    return CustomType(checked or content, lambda secret: secret.get_secret_value(), cls, is_secret=True)
 
 
 def custom_type_of(value: object) -> CustomType | None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import importlib
+import importlib.util
 import operator
 from collections.abc import Callable
 from typing import Any
 
 import attrs
 
+from rpcnet._services.fields import Unsupported
 from rpcnet._services.models import is_text_class
 
 
@@ -50,6 +52,8 @@ def text_type(cls: type) -> TextType | None:
     if library == "pydantic" and name in _SECRETS:
         return TextType((cls,), cls, operator.methodcaller("get_secret_value"), _SECRETS[name], is_secret=True)
     if library == "pydantic" and name == "NameEmail":
+        if importlib.util.find_spec("email_validator") is None:
+            raise Unsupported("it needs the package email-validator")
         return TextType((cls,), functools.partial(_read_name_email, cls), _write_name_email)
     return TextType((cls,), cls) if is_text_class(cls) else None
 
@@ -64,6 +68,8 @@ def _read_name_email(cls: Any, text: str) -> Any:
     name, separator, email = text.removesuffix(">").rpartition(" <")
     if not separator or not text.endswith(">") or "\r" in name or "\n" in name:
         raise ValueError("expected a name and an address, on one line")
+    if '"' in name and "@" in name:  # str() puts it in quotes without escaping it, which could give two addresses
+        raise ValueError("the name has both a quotation mark and an @")
     if importlib.import_module("pydantic").validate_email(email)[1] != email:
         raise ValueError("the address is not in its normal form")
     return cls(name, email)

@@ -3,7 +3,8 @@
 mod classes;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PySet, PyString};
+use pyo3::types::frozenset::PyFrozenSetBuilder;
+use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PySet, PyString};
 
 use super::keys::{Collisions, RecentKeys, SentKeys};
 use super::pace::Pace;
@@ -84,7 +85,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
                 ..
             } => self.list(&plan[*element])?.into_any(),
             Node::List { element, .. } => self.list(&plan[*element])?.as_sequence().to_tuple()?.into_any(),
-            Node::Set { element, is_frozen } => self.set(*element, *is_frozen)?,
+            Node::Set { element, is_frozen } => self.set(&plan[*element], *is_frozen)?,
             Node::Tuple(elements) => self.row(elements, elements.len())?.to_tuple().into_any(),
             Node::Arguments { parameters, required } => self.row(parameters, *required)?.into_any(),
             Node::Dict { key, value } => {
@@ -202,23 +203,33 @@ impl<'a, 'py> Decoder<'a, 'py> {
         Ok(list)
     }
 
-    fn set(&mut self, element: NodeId, is_frozen: bool) -> Outcome<Object<'py>> {
-        let (length, set) = (self.array_length()?, PySet::empty(self.py)?);
-        let mut collisions = self.collisions(length, self.plan.is_simple_key(element));
+    fn set(&mut self, element: &'a Node, is_frozen: bool) -> Outcome<Object<'py>> {
+        let (set, length) = if is_frozen {
+            let mut set = PyFrozenSetBuilder::new(self.py)?;
+            let length = self.elements(element, |value| set.add(value))?;
+            (set.finalize().into_any(), length)
+        } else {
+            let set = PySet::empty(self.py)?;
+            let length = self.elements(element, |value| set.add(value))?;
+            (set.into_any(), length)
+        };
+        require(set.len()? == length)?;
+        Ok(set)
+    }
+
+    /// Reads the elements of a set, and returns their number.
+    fn elements(&mut self, element: &'a Node, mut add: impl FnMut(Object<'py>) -> PyResult<()>) -> Outcome<usize> {
+        let length = self.array_length()?;
+        let mut collisions = self.collisions(length, element, true);
         self.nested(|this| {
             for _ in 0..length {
-                let value = this.value(&this.plan[element])?;
+                let value = this.value(element)?;
                 if let Some(collisions) = &mut collisions {
                     collisions.add(value.hash()?)?;
                 }
-                set.add(value)?;
+                add(value)?;
             }
-            require(set.len() == length)
-        })?;
-        Ok(if is_frozen {
-            self.py.get_type::<PyFrozenSet>().call1((set,))?
-        } else {
-            set.into_any()
+            Ok(length)
         })
     }
 
@@ -226,7 +237,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
     fn dict(&mut self, key: &'a Node, is_simple: bool, inner: &'a Node) -> Outcome<Object<'py>> {
         let (length, dict) = (self.map_length()?, PyDict::new(self.py));
         let sent = if is_simple { None } else { Some(SentKeys::new(self.py)?) };
-        let mut collisions = self.collisions(length, is_simple);
+        let mut collisions = self.collisions(length, key, false);
         self.nested(|this| {
             for _ in 0..length {
                 let item = this.input.peek()?;
@@ -259,7 +270,11 @@ impl<'a, 'py> Decoder<'a, 'py> {
         }
     }
 
-    fn collisions(&self, length: usize, is_simple: bool) -> Option<Collisions> {
-        (!is_simple && length > self.limits.max_collisions).then(|| Collisions::new(self.limits.max_collisions))
+    /// Returns None if the keys are few, or are strings, whose hashes a peer cannot choose.
+    fn collisions(&self, length: usize, key: &Node, is_set: bool) -> Option<Collisions> {
+        let limits = self.limits;
+        let is_simple = matches!(key, Node::Plain(Kind::Int) | Node::AnyScalar);
+        (length > limits.max_collisions && !matches!(key, Node::Plain(Kind::Text | Kind::Bytes)))
+            .then(|| Collisions::new(limits.max_collisions, limits.steps_per_key, is_set, is_simple))
     }
 }

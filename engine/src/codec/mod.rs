@@ -71,6 +71,7 @@ struct Limits {
     many_elements: usize,
     max_sorted: usize,
     max_collisions: usize,
+    steps_per_key: usize,
     unset_key: String,
     bulky: Py<PyAny>,
     checkpoint: Py<PyAny>,

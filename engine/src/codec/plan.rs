@@ -156,7 +156,7 @@ impl Plan {
         })
     }
 
-    /// Returns whether equal keys of this type are exactly those with equal items, and cannot be made to collide.
+    /// Returns whether equal keys of this type are exactly those with equal items.
     pub fn is_simple_key(&self, id: NodeId) -> bool {
         matches!(self[id], Node::Plain(Kind::Text | Kind::Bytes | Kind::Int))
     }

@@ -19,6 +19,7 @@ from typing import Any
 
 from rpcnet._core.bulky import Bulky, paced
 from rpcnet._core.cbor import MessageSizer
+from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from rpcnet._services.annotations import (
     COLLECTIONS,
     Description,
@@ -26,6 +27,8 @@ from rpcnet._services.annotations import (
     collection_maker,
     describe,
     fields_of,
+    is_secret,
+    parts,
     runtime_types,
     show,
     strip,
@@ -38,7 +41,7 @@ from rpcnet._services.fields import UNSET_KEY
 from rpcnet._services.models import same_classes
 
 from .classes import class_conversion
-from .custom import custom_conversion
+from .custom import concealed, custom_conversion
 from .scalars import (
     ANY_SCALAR,
     NONE,
@@ -126,7 +129,8 @@ class Conversions:
                 return _tuple([self.of(argument) for argument in described.arguments])
             case Form.DICT:
                 key, value = described.arguments
-                return _dict(described.type, self._hashable(key), self.of(value), self.sizer)
+                made = _dict(described.type, self._hashable(key), self.of(value), self.sizer)
+                return concealed(made, "a dict with secret keys") if any(map(is_secret, parts(key))) else made
             case Form.UNION:  # pragma: no branch: mypy knows that no other form is left
                 return _union(described, {strip(member): self.of(member) for member in union_members(described.type)})
 
@@ -140,8 +144,7 @@ MEASURED = 5000
 """How many values of a container are packed before it is first measured."""
 HUGE = 1_000_000
 """A loop in C over more elements than this would keep other threads waiting."""
-MAX_COLLISIONS = 256
-"""How many keys of a container may have the same hash; each is compared with all the others."""
+_STRINGS = frozenset({str, bytes})
 
 
 def _elements(values: Collection[Any]) -> Iterable[Any]:
@@ -229,13 +232,23 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
     return Conversion(frozenset(), pack, unpack)
 
 
-def _check_hashes(keys: list[Any], key: Conversion) -> list[Any]:
-    """Return keys or elements, unless too many objects among them collide, as those that hash like numbers can."""
-    if len(keys) > MAX_COLLISIONS and not key.exact.issuperset(map(type, _elements(keys))):
-        counts = collections.Counter(map(hash, _elements(keys)))
-        if max(counts.values()) > MAX_COLLISIONS:
-            raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
+def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]], None]) -> list[Any]:
+    """Return keys or elements, unless they collide too often, as numbers and objects that hash like them can."""
+    if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
+        return keys
+    hashes = list(map(hash, _elements(keys)))
+    if not key.exact.issuperset(map(type, _elements(keys))) and _most_alike(hashes) > MAX_COLLISIONS:
+        raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
+    try:
+        check(hashes)
+    except Colliding as error:
+        raise Mismatch(str(error)) from None
     return keys
+
+
+def _most_alike(hashes: list[int]) -> int:
+    """Return how often the most common hash occurs. They are counted as text, whose own hashes cannot be chosen."""
+    return max(collections.Counter(map(hex, _elements(hashes))).values())
 
 
 def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
@@ -255,7 +268,7 @@ def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
         if type(value) is not list:
             raise Mismatch.of(kind.__name__, value)
         try:
-            found = kind(_elements(_check_hashes(_unpack_each(value, element), element)))
+            found = kind(_elements(_check_hashes(_unpack_each(value, element), element, check_elements)))
         except TypeError:
             raise Mismatch(f"expected {kind.__name__}, got an element that is not hashable") from None
         if len(found) != len(value):
@@ -316,7 +329,7 @@ def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) ->
 def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -> dict[Any, Any]:
     if len(mapping) <= MAX_COLLISIONS:
         return {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
-    keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key)
+    keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key, check_keys)
     items = zip(keys, mapping.items(), strict=True)
     return {new: _at(name, value.unpack, inner, None) for new, (name, inner) in items}
 

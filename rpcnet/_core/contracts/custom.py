@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from rpcnet._services.custom_types import CUSTOM_TYPES
@@ -13,6 +14,8 @@ from .scalars import Conversion, Mismatch
 def custom_conversion(cls: type, sent_as: Conversion) -> Conversion:
     """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
     custom, name = CUSTOM_TYPES[cls], cls.__name__
+    if custom.is_secret:
+        sent_as = concealed(sent_as, f"the content of a {name}")
 
     def pack(value: Any) -> Any:
         if not isinstance(value, cls):
@@ -34,3 +37,18 @@ def custom_conversion(cls: type, sent_as: Conversion) -> Conversion:
         return decoded
 
     return Conversion(frozenset(), pack, unpack)
+
+
+def concealed(conversion: Conversion, name: str) -> Conversion:
+    """Return a conversion whose errors do not say what is wrong, because that may quote keys and values."""
+
+    def conceal(convert: Callable[..., Any]) -> Callable[..., Any]:
+        def run(*arguments: Any) -> Any:
+            try:
+                return convert(*arguments)
+            except Mismatch:
+                raise Mismatch(f"{name} does not match its annotation") from None
+
+        return run
+
+    return Conversion(frozenset(), conceal(conversion.pack), conceal(conversion.unpack))

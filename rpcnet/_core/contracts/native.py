@@ -17,11 +17,12 @@ from typing import Any, Protocol
 import attrs
 
 from rpcnet._core.bulky import BULKY_BYTES, BULKY_PART_BYTES, Bulky, checkpoint, has_more_values, is_bulky
+from rpcnet._core.collisions import MAX_COLLISIONS, STEPS_PER_KEY
 from rpcnet._core.typed_arrays import LONG_STRING, LongBody, Parts, ReceivedParts
 from rpcnet._services.fields import UNSET_KEY
 from rpcnet.service import MethodDefinition
 
-from .conversion import HUGE, MAX_COLLISIONS, MEASURED, Conversions
+from .conversion import HUGE, MEASURED, Conversions
 from .planner import Planner
 from .plans import Arguments, Plan, Unsupported
 
@@ -48,6 +49,8 @@ class Limits:
     """Larger sets are not sorted."""
     max_collisions: int = MAX_COLLISIONS
     """How many keys may have the same hash."""
+    steps_per_key: int = STEPS_PER_KEY
+    """How often a key may find its place taken, on average."""
     unset_key: str = UNSET_KEY
     bulky: type[Exception] = Bulky
     checkpoint: Callable[[], None] = checkpoint

@@ -31,6 +31,7 @@ from rpcnet._services.annotations import (
     class_fields,
     describe,
     fields_of,
+    is_secret,
     parts,
     root_of,
     sent_literal,
@@ -38,10 +39,8 @@ from rpcnet._services.annotations import (
     wire_types,
 )
 from rpcnet._services.arrays import ELEMENTS, ArrayType
-from rpcnet._services.custom_types import CUSTOM_TYPES
 from rpcnet._services.fields import Field
 from rpcnet._services.models import is_root_model
-from rpcnet._services.text_types import text_type
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
 from .conversion import Conversions
@@ -393,19 +392,13 @@ def _default(annotation: Any, default: Any) -> Any:
     """Return a default as it would be sent; ``ABSENT`` if there is none, it is secret, or JSON cannot express it."""
     if default is attrs.NOTHING or isinstance(default, attrs.Factory):  # type: ignore[arg-type]
         return ABSENT
-    if default is not None and any(map(_is_secret, parts(annotation))):
+    if default is not None and any(map(is_secret, parts(annotation))):
         return ABSENT
     try:
         packed = Conversions(_MAX_DEPTH).of(annotation).pack(default)
     except (Mismatch, RecursionError):
         return ABSENT
     return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT  # without subclasses of builtins
-
-
-def _is_secret(part: Description) -> bool:
-    if part.form is Form.CUSTOM:
-        return CUSTOM_TYPES[part.type].is_secret
-    return part.form is Form.LEAF and (text := text_type(part.type)) is not None and text.is_secret
 
 
 def _is_json(value: Any) -> bool:

@@ -34,6 +34,7 @@ from rpcnet._core.contracts.fitting import Changes, changes, differences
 from rpcnet._core.contracts.schema import describe_method, describe_service
 from rpcnet._core.contracts.values import compile_service
 from rpcnet._services.annotations import check_annotation
+from rpcnet._services.constraints import with_constraints
 from rpcnet.errors import ConfigError, InvalidArgument
 from rpcnet.service import Kind, definition_of, implementation_of, rpc, service
 from rpcnet.testing import check_service
@@ -114,6 +115,11 @@ def test_a_model_may_have_fields_of_ordinary_types() -> None:
         (list[int] | list[str], [1, "a"]),
         (list[int | None] | list[str], [None, "a"]),
         (list[int] | list[str], [1.5]),
+        (list[int] | list[bool], [2, True]),
+        (list[list[int]] | list[list[str]], [[1], ["a"]]),
+        (list[list[int]] | list[str], [[1], "a"]),
+        (list[Literal["a"]] | list[Literal["b"]], ["a", "b"]),
+        (pydantic.NameEmail, pydantic.NameEmail('" <eve@example.org>, "Ada', "ada@example.org")),
         (pydantic.NameEmail, pydantic.NameEmail("Ada", "nobody")),
         (pydantic.NameEmail, pydantic.NameEmail("Ada", "ada@EXAMPLE.org")),
         (pydantic.NameEmail, pydantic.NameEmail("Ada\r\nBcc: eve", "ada@example.org")),
@@ -131,6 +137,52 @@ def test_what_fastapi_rejects_is_rejected(annotation: Any, value: Any) -> None:
 
 def test_a_list_of_floats_beside_another_list_accepts_integers() -> None:
     assert round_trip(list[int] | list[float], [1, 2.5]) == [1, 2.5]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (list[list[int]] | list[list[str]], [["a"], [], ["b"]]),
+        (list[list[int] | list[str]] | list[str], [[1], ["a"]]),
+        (list[Literal["a", 1] | None] | list[Literal["b"]], ["a", None, 1]),
+        (list[Any] | list[str], [1, "a"]),
+    ],
+    ids=repr,
+)
+def test_a_list_that_fits_one_member_of_a_union_is_accepted(annotation: Any, value: Any) -> None:
+    assert round_trip(annotation, value) == value
+
+
+def checked(annotation: Any) -> Any:
+    return with_constraints(annotation, "here", converts=True, default=None) or annotation
+
+
+def test_constraints_that_a_union_cannot_check_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    checked(pydantic.PositiveInt | pydantic.NegativeInt)
+    checked(list[pydantic.PositiveInt] | list[int])
+    assert not caplog.messages
+    checked(list[pydantic.PositiveInt] | list[pydantic.NegativeInt])
+    assert "here: its constraints are not checked" in caplog.text
+
+
+def test_name_email_needs_its_package_when_the_service_is_declared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "email_validator", None)
+    with pytest.raises(ConfigError, match="needs the package email-validator"):
+        check_annotation(pydantic.NameEmail, "here")
+
+
+Positive = typing.TypeVar("Positive", bound=pydantic.PositiveInt)
+
+
+@dataclasses.dataclass
+class Counted(typing.Generic[Positive]):
+    count: Positive
+
+
+def test_the_constraints_in_the_bound_of_a_type_variable_are_checked() -> None:
+    assert round_trip(Counted, Counted(1)) == Counted(1)
+    with pytest.raises(InvalidArgument, match=r"p0\.count: Input should be greater than 0"):
+        round_trip(Counted, Counted(0))
 
 
 Anything = typing.TypeVar("Anything")
@@ -248,6 +300,53 @@ def test_a_secret_default_is_not_in_the_schema() -> None:
 
 class Word(enum.StrEnum):
     HELLO = "hello"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent"),
+    [
+        (pydantic.Secret[Word], "hunter2"),
+        (pydantic.Secret[dict[str, int]], {"hunter2": "text"}),
+        (pydantic.Secret[Word | str], ["hunter2", "text"]),
+        (dict[SecretStr, int], {"hunter2": "text"}),
+        (dict[pydantic.Secret[str], int], {"hunter2": "text"}),
+    ],
+    ids=repr,
+)
+def test_the_error_of_a_receiver_quotes_no_secret(annotation: Any, sent: Any) -> None:
+    with pytest.raises(InvalidArgument, match=r"p0: .* does not match its annotation") as caught:
+        codec(annotation).decode_arguments(codec(Any).encode_arguments((sent,), {}))
+    assert "hunter2" not in str(caught.value)
+
+
+def test_the_error_of_a_sender_quotes_no_secret() -> None:
+    with pytest.raises(InvalidArgument, match="p0: the content of a Secret does not match its annotation"):
+        codec(pydantic.Secret[dict[str, int]]).encode_arguments((pydantic.Secret({"hunter2": "text"}),), {})
+
+
+class Pin(pydantic.Secret[pydantic.PositiveInt]):
+    pass
+
+
+def positive(secret: Any) -> Any:
+    if secret.get_secret_value() <= 0:
+        raise ValueError("not positive")
+    return secret
+
+
+@pytest.mark.parametrize(
+    ("annotation", "cls"),
+    [
+        (Pin, Pin),
+        (pydantic.Secret[pydantic.PositiveInt], pydantic.Secret),
+        (typing.Annotated[pydantic.Secret[int], pydantic.AfterValidator(positive)], pydantic.Secret),
+    ],
+    ids=["subclass", "inside", "around"],
+)
+def test_the_constraints_of_a_secret_are_checked(annotation: Any, cls: Any) -> None:
+    assert round_trip(checked(annotation), cls(1)) == cls(1)
+    with pytest.raises(InvalidArgument):
+        round_trip(checked(annotation), cls(0))
 
 
 @pytest.mark.parametrize(
