@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import enum
 import importlib
+import typing
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from .constraints import is_field_info
 from .pydantic_classes import schema_parts
 
 
@@ -34,7 +36,7 @@ def validation_of(cls: Any) -> Validation:
     found = list(schema_parts(cls.__pydantic_core_schema__))
     if any(map(_has_callback, found)):
         return Validation.CODE
-    is_plain = hasattr(cls, "model_fields") and all(map(_is_plain_schema, found))
+    is_plain = hasattr(cls, "model_fields") and all(map(_is_plain_schema, found)) and not _has_own_schema(cls, [])
     return Validation.TYPES if is_plain else Validation.CONSTRAINTS
 
 
@@ -91,10 +93,30 @@ def _is_plain_schema(part: Mapping[str, Any]) -> bool:
     keys = _PLAIN_KEYS.get(part["type"])
     if keys is None or any(key not in keys and key not in _COMMON_KEYS for key in part):
         return False
+    if sum(isinstance(one, dict) and one.get("type") == "list" for one in part.get("choices", ())) > 1:
+        return False  # a list may mix their items
     return all(
         name in _PLAIN_SETTINGS or (name == "extra_fields_behavior" and value in ("ignore", "forbid"))
         for name, value in part.get("config", {}).items()
     )
+
+
+def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
+    """Return whether the application has replaced the schema of a part, which may then accept less than its type."""
+    if any(annotation is one for one in seen):
+        return False
+    seen.append(annotation)
+    hook = getattr(annotation, "__get_pydantic_core_schema__", None)
+    is_foreign = hook is not None and not (getattr(hook, "__module__", None) or "").startswith("pydantic.")
+    if is_foreign or type(annotation).__name__ == "GetPydanticSchema":
+        return True
+    inner = [typing.get_origin(annotation), *typing.get_args(annotation)]
+    inner += [getattr(annotation, name, None) for name in ("__supertype__", "__value__", "__bound__")]
+    if is_field_info(annotation):
+        inner += [annotation.annotation, *annotation.metadata]
+    elif isinstance(annotation, type) and hasattr(annotation, "__pydantic_fields__"):
+        inner += annotation.__pydantic_fields__.values()
+    return any(_has_own_schema(one, seen) for one in inner if one is not None)
 
 
 def _has_callback(part: Mapping[str, Any]) -> bool:

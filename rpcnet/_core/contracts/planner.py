@@ -38,8 +38,8 @@ from rpcnet._services.annotations import (
     wire_types,
 )
 from rpcnet._services.constraints import Constraint, constraints_of
-from rpcnet._services.fields import Field, Model, caches_hash, is_default
-from rpcnet._services.models import is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._services.fields import Field, Model, caches_hash, is_default, read_fields
+from rpcnet._services.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
 from rpcnet._services.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of
 
@@ -159,7 +159,7 @@ class Planner:
     def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
         if is_typed_dict(cls):
             return plans.Items()
-        has_code = model.has_code or _has_hooks(cls)
+        has_code = _has_code(cls, model)
         if not model.is_validated:
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
@@ -184,10 +184,15 @@ def _checked(inner: Plan, constraint: Constraint) -> Plan:
     return plans.Checked(inner, constraint.apply if is_pure(constraint.metadata) else None)
 
 
+def _has_own_factory(field: Field) -> bool:
+    default: Any = field.default
+    return isinstance(default, attrs.Factory) and default.factory not in _EMPTY  # type: ignore[arg-type]
+
+
 def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "use default", "leave out"]:
     default: Any = field.default
     if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
-        return "leave out" if default.factory in _EMPTY else "decline"
+        return "decline" if _has_own_factory(field) else "leave out"
     if default is attrs.NOTHING:
         return "leave out" if field.may_be_absent else "decline"
     is_shared = not copies_defaults or type(default) in IMMUTABLE or isinstance(default, enum.Enum)
@@ -205,8 +210,21 @@ def _has_hooks(cls: type) -> bool:
     return has_own_new or _is_python(type(cls), "__call__") or hasattr(cls, "__del__")
 
 
+def _local_fields(cls: type, sent: Mapping[str, Field]) -> list[Field]:
+    """Return the fields of an attrs class or a dataclass that are not sent, but which its constructor may set."""
+    return [] if is_model(cls) else [field for name, field in read_fields(cls).items() if name not in sent]
+
+
+def _has_code(cls: type, model: Model) -> bool:
+    """Return whether creating an object may run code of the application."""
+    has_local_code = any(
+        field.convert or field.validate or _has_own_factory(field) for field in _local_fields(cls, model.fields)
+    )
+    return model.has_code or has_local_code or _has_hooks(cls)
+
+
 def _runs_code(part: Description) -> bool:
-    return part.form is Form.CLASS and (model_of(part.type, fields_of(part)).has_code or _has_hooks(part.type))
+    return part.form is Form.CLASS and _has_code(part.type, model_of(part.type, fields_of(part)))
 
 
 def _has_plain_attributes(cls: type, fields: Mapping[str, Field]) -> bool:
@@ -226,7 +244,7 @@ def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:
 def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
     """Return the class if its generated constructor takes exactly its fields, and stores nothing else."""
     takes_fields = set(signature_of(cls).parameters) == {field.argument for field in fields.values()}
-    return cls if takes_fields and not caches_hash(cls) else None
+    return cls if takes_fields and not caches_hash(cls) and not _local_fields(cls, fields) else None
 
 
 def _direct(cls: type, model: Model) -> plans.Direct:

@@ -289,6 +289,56 @@ def test_a_field_that_the_constructor_does_not_take_is_sent_last() -> None:
     assert list(cbor2.loads(Pair(Total).encode(Total()))) == ["part", "total"]
 
 
+@dataclasses.dataclass
+class WithCache:
+    number: int
+    local: Any = dataclasses.field(init=False, compare=False, default_factory=dict)
+
+
+@attrs.define
+class WithCounter:
+    number: int
+    local: int = attrs.field(init=False, eq=False, default=0)
+
+
+@dataclasses.dataclass(slots=True)
+class WithLocalFactory:
+    number: int
+    local: Any = dataclasses.field(init=False, compare=False, default_factory=lambda: note(1))
+
+
+@attrs.frozen
+class WithLocalConverter:
+    number: int
+    local: Any = attrs.field(init=False, default=1, converter=note)
+
+
+@pytest.mark.parametrize("cls", [WithCache, WithCounter, WithLocalFactory, WithLocalConverter])
+def test_a_field_that_is_not_sent_is_set_once_at_the_receiver(cls: Any) -> None:
+    pair = Pair(tuple[cls, int])
+    for last in (2, 2**70):
+        body = pair.encode((cls(1), last))
+        pair.decode(body)
+        assert pair.native.decode_result(body)[0].local == cls(1).local
+
+
+class OnlyA:
+    def __get_pydantic_core_schema__(self, *_: object) -> Any:
+        return {"type": "literal", "expected": ["a"]}
+
+
+@pytest.mark.parametrize("mark", [OnlyA(), pydantic.GetPydanticSchema(OnlyA().__get_pydantic_core_schema__)])
+def test_a_schema_of_the_application_is_applied(mark: Any) -> None:
+    pair = Pair(pydantic.create_model("Narrow", names=list[Annotated[str, mark]]))
+    assert pair.decode(cbor2.dumps({"names": ["a"]})) is not None
+    assert pair.decode(cbor2.dumps({"names": ["b"]})) is None
+
+
+def test_the_sender_refuses_a_model_whose_list_mixes_the_members_of_a_union() -> None:
+    cls = pydantic.create_model("Either", items=list[int] | list[str])
+    assert Pair(cls).encode(cls.model_construct(items=[1, "a"])) is None
+
+
 def test_a_constructor_with_other_parameters_gets_the_fields_by_name() -> None:
     fields = [("hidden", dataclasses.InitVar[int], 0), ("number", int, 1)]
     assert Pair(dataclasses.make_dataclass("Sized", fields)).decode(cbor2.dumps({"number": 5})).number == 5
