@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -25,6 +26,8 @@ T = TypeVar("T")
 _LONG_BYTES = 8 << 20
 _NEVER = 1 << 30
 _limiters: trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]] = trio.lowlevel.RunVar("rpcnet codec threads")
+_usual_blocks = 0
+"""The blocks of memory in use before the first long message, or after the last collection for one."""
 
 
 async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
@@ -62,12 +65,27 @@ def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
         return decode(body)
     gc.set_threshold(young, middle, _NEVER)
     try:
+        _collect_if_grown()
         return decode(body)
     finally:
         young, middle, current = gc.get_threshold()
         if current == _NEVER:  # unless the application has set its own meanwhile
             _forget_missed_collections()
             gc.set_threshold(young, middle, old)
+
+
+def _collect_if_grown() -> None:
+    """Free the cycles that earlier long messages have left, if the number of objects has doubled.
+
+    Otherwise a process that gets one long message after another would never have a full collection.
+    """
+    global _usual_blocks  # noqa: PLW0603 - the collector belongs to the whole process
+    blocks = sys.getallocatedblocks()
+    if _usual_blocks and blocks > 2 * _usual_blocks and gc.isenabled():
+        gc.collect()
+        _usual_blocks = sys.getallocatedblocks()
+    else:
+        _usual_blocks = _usual_blocks or blocks
 
 
 def _forget_missed_collections() -> None:

@@ -1,11 +1,14 @@
-"""Decoding a long message neither causes full garbage collections nor changes the collector's settings."""
+"""Decoding a long message defers full garbage collections, and does not change the collector's settings."""
 
 from __future__ import annotations
 
 import gc
+import sys
+import weakref
 
 import pytest
 
+from rpcnet._net.rpc import codec_threads
 from rpcnet._net.rpc.codec_threads import decode_in_thread
 
 LONG = bytes(9 << 20)
@@ -32,3 +35,15 @@ async def test_objects_that_the_application_has_frozen_stay_frozen() -> None:
         assert gc.get_freeze_count() > 0
     finally:
         gc.unfreeze()
+
+
+class Cycle:
+    def __init__(self, blocks: int) -> None:
+        self.itself, self.content = self, [object() for _ in range(blocks)]
+
+
+async def test_the_cycles_in_a_series_of_long_messages_are_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codec_threads, "_usual_blocks", 0)
+    blocks = sys.getallocatedblocks()
+    messages = [weakref.ref(await decode_in_thread(lambda _: Cycle(blocks), LONG)) for _ in range(4)]
+    assert messages[0]() is None
