@@ -35,7 +35,7 @@ import uuid
 from collections.abc import Callable
 from typing import Any
 
-from rpcnet._core.collisions import MAX_COLLISIONS
+from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import ABSENT, MethodDescription, TypeDescription, every_type
 from rpcnet._core.contracts.wire_forms import Side
@@ -178,7 +178,7 @@ class Values:
             case "list" | "set":
                 items = _of_type(list, value, kind)
                 items = [_at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)]
-                return _check_hashes(items) if kind.type == "set" else items
+                return _check_hashes(items, check_elements) if kind.type == "set" else items
             case "tuple":
                 items = _of_type(list, value, kind)
                 if len(items) != len(kind.items):
@@ -204,7 +204,7 @@ class Values:
         self, found: dict[str, Any], key_type: TypeDescription, value_type: TypeDescription
     ) -> dict[Any, Any]:
         keys = [self._key(text, key_type) for text in found]
-        _check_hashes(keys)
+        _check_hashes(keys, check_keys)
         converted: dict[Any, Any] = {}
         for key, (text, item) in zip(keys, found.items(), strict=True):
             if key in converted:
@@ -372,12 +372,16 @@ def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
         raise invalid.inside(step) from None
 
 
-def _check_hashes(keys: list[Any]) -> list[Any]:
-    """Return keys or elements, unless too many large integers collide: each would be compared with all the others."""
+def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[Any]:
+    """Return keys or elements, unless the numbers among them collide so often that this takes quadratic time."""
     if len(keys) > MAX_COLLISIONS:
-        counts = collections.Counter(hash(key) for key in keys if type(key) is int and key.bit_length() > 64)
+        counts = collections.Counter(hex(hash(key)) for key in keys if type(key) is int and key.bit_length() > 64)
         if max(counts.values(), default=0) > MAX_COLLISIONS:
             raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
+        try:
+            check([hash(key) for key in keys if type(key) in (int, float)])
+        except Colliding as error:
+            raise InvalidInput(str(error)) from None
     return keys
 
 

@@ -200,6 +200,9 @@ async def test_numbers_that_were_chosen_to_have_one_hash_are_rejected():
         assert await at.call("/Store/distinct", numbers=[*numbers[:200], *range(1, 301)]) == 500
         as_set = await at.http.post("/Store/distinct", json={"numbers": numbers})
         as_dict = await at.http.post("/Types/everything", content=with_keys(numbers), headers=JSON)
+        in_groups = [number + offset for offset in range(8) for number in numbers[:250]]
+        as_groups = await at.http.post("/Types/everything", content=with_keys(in_groups), headers=JSON)
+    assert error_of(as_groups)[2] == "value.counts: the hashes of its keys or elements collide too often"
     assert error_of(as_set)[2] == "numbers: more than 256 of its keys or elements have the same hash"
     assert error_of(as_dict)[2] == "value.counts: more than 256 of its keys or elements have the same hash"
 
