@@ -17,6 +17,7 @@ LOGGERS = (
     "rpcnet.cli",
     "rpcnet.client",
     "rpcnet.dashboard",
+    "rpcnet.gateway",
     "rpcnet.http",
     "rpcnet.membership",
     "rpcnet.node",

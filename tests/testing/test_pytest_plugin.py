@@ -320,7 +320,7 @@ def test_nothing_of_rpcnet_is_imported_for_tests_that_do_not_ask_for_it() -> Non
     code = """if True:
         import sys
         import _pytest.config
-        config = _pytest.config._prepareconfig(["-p", "no:trio", "-p", "no:anyio"])
+        config = _pytest.config._prepareconfig(["-p", "no:trio", "-p", "no:anyio", "-p", "no:schemathesis"])
         assert config.pluginmanager.get_plugin("rpcnet") is not None
         print([name for name in sys.modules if name.partition(".")[0] in ("rpcnet", "trio", "hypothesis")])
     """

@@ -50,7 +50,7 @@ def test_calls_of_other_clients_matter(monkeypatch: pytest.MonkeyPatch, results:
     """The same strategy is slower without the loads from answers and gossip."""
     simulation = MODEL["Simulation"](MODEL["STRATEGIES"]["LeastConnections()"], PLAN)
     for client in simulation._clients:
-        monkeypatch.setattr(client.estimator, "said", lambda *_: None)
+        monkeypatch.setattr(client.estimator, "reported", lambda *_: None)
     simulation._crowded = lambda _now: {}
     assert simulation.run().p50 > 1.5 * results["LeastConnections()"].p50
 

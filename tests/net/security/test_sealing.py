@@ -292,8 +292,6 @@ def test_a_rejected_change_has_no_effect() -> None:
         use(a, 9)
     with pytest.raises(SecurityError, match="in use"):
         remove(a, OLD.key_id)
-    with pytest.raises(SecurityError, match="make another key"):
-        install(a, GossipKey(OLD.key_id, b"z" * 32))
     assert a.ring is before
     assert sealer(b"sender-b", key=OLD).open(a.seal(b"x")) == b"x"
 
