@@ -12,6 +12,7 @@ import json
 import os
 import re
 import secrets
+import signal
 import socket
 import statistics
 import subprocess
@@ -34,19 +35,21 @@ sys.path.insert(0, str(ROOT))
 from examples.embeddings.embedder import Embedder  # noqa: E402
 from examples.embeddings.model import Model  # noqa: E402
 
-ROUNDS, SECONDS, CALLERS = 3, 3.0, (1, 32)
+ROUNDS, SECONDS, CALLERS = 3, 2.0, (1, 32)
 WORDS = re.findall(r"[a-z]+", (ROOT / "LICENSE-MIT").read_text(encoding="utf-8"))
 Embed = Callable[[str], Awaitable[Any]]
 Connect = Callable[[], AbstractAsyncContextManager[Embed]]
 
 
 @contextmanager
-def running(*arguments: str) -> Iterator[None]:
-    with subprocess.Popen([sys.executable, *arguments], cwd=ROOT, stdout=subprocess.DEVNULL) as process:
+def running(*arguments: str) -> Iterator[int]:
+    """Run Python in a process group of its own, and yield its id. LitServe does not end on SIGTERM."""
+    command = [sys.executable, *arguments]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, start_new_session=True) as process:
         try:
-            yield
+            yield process.pid
         finally:
-            process.terminate()
+            os.killpg(process.pid, signal.SIGKILL)
 
 
 def free_port(kind: int = socket.SOCK_STREAM) -> int:
@@ -104,7 +107,11 @@ async def measure(connect: Connect, callers: int, vectors: dict[str, Any]) -> tu
     return len(durations) / (time.perf_counter() - begun), 1000 * statistics.quantiles(durations, n=100)[-1]
 
 
-async def compare(seed: str, ports: dict[str, int]) -> None:
+async def compare(seed: str, ports: dict[str, int], litserve: int) -> None:
+    async def turn(name: str, callers: int) -> tuple[float, float]:
+        os.killpg(litserve, signal.SIGCONT if name == "LitServe" else signal.SIGSTOP)  # it polls while it is idle
+        return await measure(ways[name], callers, vectors)
+
     rng = Random(0)
     texts = [" ".join(rng.choices(WORDS, k=rng.randint(8, 24))) for _ in range(100)]
     vectors = dict(zip(texts, Model()(texts), strict=True))
@@ -115,7 +122,7 @@ async def compare(seed: str, ports: dict[str, int]) -> None:
         ways = {"rpcnet, from asyncio": partial(nullcontext, cluster.stub(Embedder).embed), **ways}
         cells: dict[str, list[str]] = {name: [] for name in ways}
         for callers in CALLERS:
-            rounds = [{name: await measure(way, callers, vectors) for name, way in ways.items()} for _ in range(ROUNDS)]
+            rounds = [{name: await turn(name, callers) for name in ways} for _ in range(ROUNDS)]
             for name, row in cells.items():
                 row += [f"{statistics.median(each[name][index] for each in rounds):,.0f}" for index in (0, 1)]
     print("| server |", *(f"texts/s, {callers} in flight | p99 ms |" for callers in CALLERS))
@@ -139,9 +146,9 @@ def main() -> None:
         ("benchmarks/embedding_peers.py", "litserve", str(litserve)),
     ]
     with ExitStack() as stack:
-        for command in commands:
-            stack.enter_context(running(*command))
-        asyncio.run(compare(seed, {"`rpcnet gateway`": gateway, "FastAPI": fastapi, "LitServe": litserve}))
+        groups = [stack.enter_context(running(*command)) for command in commands]
+        ports = {"`rpcnet gateway`": gateway, "FastAPI": fastapi, "LitServe": litserve}
+        asyncio.run(compare(seed, ports, groups[-1]))
 
 
 if __name__ == "__main__":
