@@ -25,7 +25,7 @@ BACKGROUND = rpcnet.NodeConfig(join="background")
 
 @attrs.define(eq=False)
 class Registry:
-    """A source of the user's: each answer once, the last one for ever."""
+    """A source of the user's: each answer once, the last one forever."""
 
     answers: list[Sequence[str] | Exception]
     asked: list[float] = attrs.field(factory=list)

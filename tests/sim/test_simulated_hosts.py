@@ -215,7 +215,7 @@ class Stubborn:
 
     @rpcnet.rpc
     async def shielded(self) -> None:
-        """Take a while, whoever wants it to end, and write something down then."""
+        """Take a while even if it is cancelled, and then record that."""
         self.begun += 1
         try:
             with trio.CancelScope(shield=True):

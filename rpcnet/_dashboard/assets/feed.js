@@ -16,7 +16,7 @@ export function ask(path, options = {}) {
 }
 
 /**
- * Follow the feed for ever.
+ * Follow the feed forever.
  * @param {object} hears - `begin()` for each new stream, `news(object)`, `lost()` while there is none, and
  *   `refused(again)`, which calls back when there is another token.
  */

@@ -1,4 +1,4 @@
-// The map: all members on one canvas, drawn anew only while something moves.
+// The map: all members on one canvas, redrawn only while something moves.
 
 import { LONGEST, place } from "./layout.js";
 import { VITALS } from "./store.js";

@@ -131,7 +131,7 @@ async def test_clients_and_servers_with_different_engines_can_call_each_other(
 
 @pytest.fixture
 def default_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Let the test determine anew which engine is the default."""
+    """Let the test determine the default engine again."""
     monkeypatch.delenv("RPCNET_ENGINE", raising=False)
     _best_engine.cache_clear()
     yield
