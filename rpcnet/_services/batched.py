@@ -24,7 +24,7 @@ from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal
 
-from .annotations import is_stream, show
+from .annotations import is_stream, show, strip
 from .arrays import read_array_type
 from .constraints import is_field_info
 
@@ -187,7 +187,7 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
     for name, hint in hints.items():
         if typing.get_origin(hint) is typing.Annotated:
             raise ConfigError(f"{method}: {name!r}: put Annotated inside the list, where it describes one item")
-        if name == "self" or (name == "return" and read_array_type(hint) is not None):
+        if name == "self" or (name == "return" and read_array_type(strip(hint)) is not None):
             found[name] = hint  # each call gets a row of the array
             continue
         item = (*typing.get_args(hint), Any)[0]
