@@ -5,12 +5,17 @@ The rules of this file:
 * A guest waits for sockets and timers in a thread. So the loop itself reads the port, flushes and runs the timer of
   QUIC: a call from asyncio to an asyncio handler then needs neither that thread nor a turn of Trio.
 * A loop that cannot watch a socket, like the default one on Windows, leaves all of this to Trio.
+* On Linux, the loop watches an epoll object that contains the socket. A report of a closed port is an error condition
+  of the socket itself, and uvloop stops watching a descriptor for good when it has one.
 * An error in a callback is raised in the task of the pump, as it would be without a host.
 """
 
 from __future__ import annotations
 
+import select
+import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, Protocol, runtime_checkable
 
 import trio
@@ -77,6 +82,7 @@ class HostedPort:
         self._read, self._flush, self._due, self._fire = read, flush, due, fire
         self._now = trio.lowlevel.current_clock().current_time
         self._timer: Handle | None = None
+        self._watching = ExitStack()
         self._is_serving = self._will_flush = False
         self._failed = trio.Event()
         self._error: Exception | None = None
@@ -85,10 +91,18 @@ class HostedPort:
 
     def start(self) -> bool:
         """Start to serve the port; return False if the loop cannot."""
-        try:
-            self._loop.add_reader(self._port.fileno(), self._guarded, self._on_readable)
-        except NotImplementedError:
-            return False
+        with ExitStack() as watching:
+            descriptor = self._port.fileno()
+            if sys.platform == "linux":
+                epoll = watching.enter_context(select.epoll())
+                epoll.register(descriptor, select.EPOLLIN)
+                descriptor = epoll.fileno()
+            try:
+                self._loop.add_reader(descriptor, self._guarded, self._on_readable)
+            except NotImplementedError:
+                return False
+            watching.callback(self._loop.remove_reader, descriptor)
+            self._watching = watching.pop_all()
         self._is_serving, self._port.on_close = True, self.stop
         self.rearm()
         self.flush_soon()
@@ -98,7 +112,7 @@ class HostedPort:
         """Stop serving; does nothing the second time."""
         if self._is_serving:
             self._is_serving = False
-            self._loop.remove_reader(self._port.fileno())
+            self._watching.close()
             if self._timer is not None:
                 self._timer.cancel()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -234,3 +235,15 @@ async def test_a_timeout_rejects_misuse() -> None:
     async with (once := aio.timeout(float("inf"))):
         with pytest.raises(RuntimeError, match="once"):
             await once.__aenter__()
+
+
+@in_loops("asyncio", "uvloop")
+async def test_a_node_still_reads_its_port_after_a_datagram_to_a_closed_port() -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as gone:
+        gone.bind(("127.0.0.1", 0))
+        closed = f"127.0.0.1:{gone.getsockname()[1]}"
+    async with (
+        aio.Node("a", services=[Counter()], security=SECURITY) as a,
+        aio.Node("b", seeds=[closed, a.address], security=SECURITY) as b,
+    ):
+        assert [await b.stub(Counter).add(number, 1) for number in range(3)] == [1, 2, 3]
