@@ -44,6 +44,10 @@ async def test_requests_and_streams_continue_on_other_workers_when_one_is_killed
             await nursery.start(listen, address, {}, seen)
             workers = []
             for number in range(60):
+                if number == 40:  # /health may still count the killed w2, so wait until its successor answers
+                    await example.has_served("w2", 2)
+                    while (await client.get("/factors/12")).raise_for_status().json()["worker"] != "w2":
+                        pass
                 if number in (20, 40):
                     await healthy(client, 2)
                     os.kill(example.pids["w2" if number == 20 else "w1"], signal.SIGKILL)
