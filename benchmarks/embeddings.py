@@ -69,7 +69,7 @@ async def over_http(port: int) -> AsyncIterator[Embed]:
         writer.write(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body))
         answer = await reader.readuntil(b"\r\n\r\n")
         if not answer.startswith(b"HTTP/1.1 200"):
-            raise ConnectionError(answer)
+            raise (ConnectionError if answer.startswith(b"HTTP/1.1 5") else ValueError)(answer)  # 5xx while it starts
         return json.loads(await reader.readexactly(int(re.findall(rb"content-length: (\d+)", answer)[0])))
 
     try:
@@ -146,7 +146,11 @@ def main() -> None:
         ("benchmarks/embedding_peers.py", "litserve", str(litserve)),
     ]
     with ExitStack() as stack:
-        groups = [stack.enter_context(running(*command)) for command in commands]
+        groups = [stack.enter_context(running(*commands[0]))]
+        ready = [sys.executable, "-m", "rpcnet", "ping", "--ready", "--node", seed]
+        if not any(subprocess.run(ready, capture_output=True, check=False).returncode == 0 for _ in range(300)):
+            sys.exit("the node has not become ready")
+        groups += [stack.enter_context(running(*command)) for command in commands[1:]]  # the gateway needs a node
         ports = {"`rpcnet gateway`": gateway, "FastAPI": fastapi, "LitServe": litserve}
         asyncio.run(compare(seed, ports, groups[-1]))
 
