@@ -113,7 +113,7 @@ def check_maps(data: bytes, max_depth: int) -> None:
         if major == _TAG:
             continue
         if keys is not None and not left % 2:
-            keys.append(_key_hash(data[start:end], tag, major, argument))
+            keys.append(_key_hash(data[start:end], start, tag, major, argument))
         left -= 1
         if major in (_ARRAY, _MAP):
             outer.append((left, keys))
@@ -148,7 +148,7 @@ def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
         tag = argument if major == _TAG else None
 
 
-def _key_hash(item: bytes, tag: int | None, major: int, argument: int) -> int:
+def _key_hash(item: bytes, start: int, tag: int | None, major: int, argument: int) -> int:
     if major < _BYTES:
         return hash(~argument if major else argument)
     if major in (_ARRAY, _MAP):
@@ -156,4 +156,6 @@ def _key_hash(item: bytes, tag: int | None, major: int, argument: int) -> int:
     if major == _BYTES and tag in (_POSITIVE, _NEGATIVE):
         number = int.from_bytes(item[len(item) - argument :])
         return hash(number if tag == _POSITIVE else ~number)
-    return hash(item if major in (_BYTES, _TEXT) else cbor2.loads(item))
+    key = item if major in (_BYTES, _TEXT) else cbor2.loads(item)
+    is_nan = isinstance(key, float) and math.isnan(key)
+    return hash(str(start) if is_nan else key)  # the hash of a NaN is its address, so each has another one

@@ -236,13 +236,13 @@ impl<'a, 'py> Decoder<'a, 'py> {
     /// Reads a dict. `is_simple` says that its keys arrive as they are sent.
     fn dict(&mut self, key: &'a Node, is_simple: bool, inner: &'a Node) -> Outcome<Object<'py>> {
         let (length, dict) = (self.map_length()?, PyDict::new(self.py));
-        let sent = if is_simple { None } else { Some(SentKeys::new(self.py)?) };
+        let mut sent = (!is_simple).then(|| SentKeys::new(self.py, self.collisions(length, &Node::AnyScalar, false)));
         let mut collisions = self.collisions(length, key, false);
         self.nested(|this| {
             for _ in 0..length {
                 let item = this.input.peek()?;
                 require(item != Item::Text(this.limits.unset_key.as_bytes()))?;
-                if let Some(sent) = &sent {
+                if let Some(sent) = &mut sent {
                     sent.add(this.scalar(item)?)?;
                 }
                 let name = this.key(key, item)?;

@@ -266,12 +266,12 @@ impl<'a, 'py> Encoder<'a, 'py> {
     fn dict(&mut self, key: &'a Node, is_unique: bool, inner: &'a Node, dict: &Bound<'py, PyDict>) -> Outcome<()> {
         self.count(dict.len())?;
         let dict = dict.copy()?; // the iterator panics if another thread changes the size
-        let sent = if is_unique { None } else { Some(SentKeys::new(self.py)?) };
+        let mut sent = (!is_unique).then(|| SentKeys::new(self.py, None));
         self.nested(Item::Map(dict.len()), |this| {
             for (name, value) in dict {
                 let start = this.output.written().len();
                 this.value(key, &name)?;
-                if let Some(sent) = &sent {
+                if let Some(sent) = &mut sent {
                     sent.add(this.read_back(start)?)?;
                 }
                 this.value(inner, &value)?;

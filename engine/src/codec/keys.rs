@@ -3,21 +3,26 @@
 use std::collections::HashMap;
 
 use pyo3::prelude::*;
-use pyo3::types::{PySet, PyString};
+use pyo3::types::{PyDict, PyString};
 
 use super::{require, Outcome};
 
 /// Notices keys that are equal as they are sent, although they may differ as objects.
-pub struct SentKeys<'py>(Bound<'py, PySet>);
+///
+/// They are kept in a dict, as in the Python codec, so that the same count of collisions applies.
+pub struct SentKeys<'py>(Bound<'py, PyDict>, Option<Collisions>);
 
 impl<'py> SentKeys<'py> {
-    pub fn new(py: Python<'py>) -> Outcome<Self> {
-        Ok(Self(PySet::empty(py)?))
+    pub fn new(py: Python<'py>, collisions: Option<Collisions>) -> Self {
+        Self(PyDict::new(py), collisions)
     }
 
-    pub fn add(&self, key: Bound<'py, PyAny>) -> Outcome<()> {
+    pub fn add(&mut self, key: Bound<'py, PyAny>) -> Outcome<()> {
+        if let Some(collisions) = &mut self.1 {
+            collisions.add(key.hash()?)?;
+        }
         let before = self.0.len();
-        self.0.add(key)?;
+        self.0.set_item(key, true)?;
         require(self.0.len() > before)
     }
 }

@@ -73,6 +73,24 @@ def test_objects_that_hash_like_such_integers_are_refused(engine: Any) -> None:
 @ENGINES
 @pytest.mark.slow
 @pytest.mark.untraced
+def test_integers_that_collide_are_refused_even_if_the_floats_that_they_round_to_do_not(engine: Any) -> None:
+    run, entering = in_one_run(15, 10)[:-2500], in_one_run(15, 10)[-2500:]
+    alike = [number + times * sys.hash_info.modulus for number in entering for times in (1, 2)]
+    numbers = [*run, *{float(number): number for number in alike}.values()]
+    check_keys([hash(float(number)) for number in numbers])
+    assert_refused(dict[float, int], as_map(map(cbor2.dumps, numbers)), engine)
+
+
+@ENGINES
+@pytest.mark.parametrize("annotation", [dict[float, int], Any])
+def test_keys_that_are_not_a_number_do_not_collide(annotation: Any, engine: Any) -> None:
+    one = codec(result=annotation, engine=engine)
+    assert len(one.decode_result(one.encode_result({float("nan"): 0 for _ in range(1000)}))) == 1000
+
+
+@ENGINES
+@pytest.mark.slow
+@pytest.mark.untraced
 @pytest.mark.parametrize("annotation", [set[int], frozenset[int], set[Any]])
 def test_elements_that_collide_are_refused(annotation: Any, engine: Any) -> None:
     for elements in ([number * sys.hash_info.modulus for number in range(3000)], in_one_run(15, 10)):
