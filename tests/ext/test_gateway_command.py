@@ -319,6 +319,23 @@ def test_https_counts_connections_before_their_handshake(node, https):
         assert http.post("/Types/customer", json={"name": "Ann"}).json()["name"] == "Ann"
 
 
+@slow
+@needs_program("openssl")
+def test_https_goes_on_after_a_connection_that_uvicorn_closes_twice(node, https):
+    options, trusted = https
+    with (
+        gateway(node, *options, "--max-connections", "1") as (_, url),
+        client_of(url, verify=trusted) as http,
+        trusted.wrap_socket(connect(url), server_hostname="127.0.0.1") as invalid,
+    ):
+        # The first close is for the invalid body, the second because the answer to the missing token comes too late.
+        invalid.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nnot a chunk\r\n")
+        assert invalid.recv(12) == b"HTTP/1.1 400"
+        while not is_closed(invalid):
+            pass
+        assert http.post("/Types/customer", json={"name": "Ann"}).json()["name"] == "Ann"
+
+
 @pytest.fixture
 def refusal(monkeypatch):
     """Runs the command with a seed and an address that this test holds, and returns its complaint."""

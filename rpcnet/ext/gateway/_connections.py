@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import socket
 
 import uvicorn
@@ -47,6 +48,8 @@ class _Connection(H11Protocol):
         return not self._is_made or not (self._is_running() or self.transport.get_write_buffer_size())
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        # uvicorn sometimes closes twice, after which a TLS transport can neither be aborted nor report its buffer.
+        vars(transport)["close"] = functools.cache(transport.close)
         super().connection_made(transport)
         self._is_made = True
         self._check_progress(None)
@@ -56,6 +59,7 @@ class _Connection(H11Protocol):
         if self._is_made:
             self._is_made = False
             self._timer.cancel()
+            del vars(self.transport)["close"]  # a reference cycle
             super().connection_lost(exc)
 
     def _is_running(self) -> bool:
