@@ -7,6 +7,8 @@ The rules of this file:
   and, if it holds the reading role, reads the port itself.
 * When a handler suspends for the first time, it keeps its worker, and another worker becomes the leader. Trio's traps
   are forwarded, so that scopes, nurseries, context variables and exceptions work in a handler as in a task of its own.
+* If more calls of that method wait, a worker is woken for each. They lead one after another in the same turn of the
+  scheduler, for at most ``SLICE_SECONDS``.
 * While calls have deadlines or handlers are slow, the leader measures each handler. When it falls behind, it pauses
   every few milliseconds, so that answers are sent, probes are answered, and calls that would be late are refused.
 * A worker enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
@@ -23,6 +25,7 @@ import os
 import random
 import traceback
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import attrs
@@ -152,7 +155,10 @@ class Dispatcher:
         self._tasks: dict[trio.lowlevel.Task, _Worker] = {}
         self._ended = trio.Event()
         self._workers = self._running = 0
-        self._has_leader = False
+        self._has_leader = self._offers_lead = False
+        self._woken = 0
+        """The workers that were woken to lead, and have not run yet."""
+        self._slice_ends = _NEVER
         self.reads = False
         """Whether the leader holds the reading role."""
         self.base: contextvars.Context = clean_context()
@@ -193,11 +199,19 @@ class Dispatcher:
         self._has_leader = True
         return True
 
-    def hand_over_lead(self) -> None:
-        """Make another worker the leader, because the current leader's handler has suspended."""
+    def claim_lead(self) -> bool:
+        """Become the leader after being woken, unless another worker has, or should after a turn of the scheduler."""
+        self._woken -= 1
+        if not self._offers_lead or (self._woken and self.watch.clock() > self._slice_ends):
+            return False
+        self._offers_lead = False
+        return True
+
+    def hand_over_lead(self, method: int) -> None:
+        """Make another worker the leader, because the current leader's handler of a method has suspended."""
         self._has_leader = False
         self.pump.busy = False
-        if not self._wake_leader():
+        if not self._wake_leader(method):
             if self.queue.waiting:
                 self.shedder.on_full()
             self.give_up_lead()
@@ -249,7 +263,7 @@ class Dispatcher:
         return self._running >= self._max_running
 
     async def park(self) -> bool:
-        """Wait to become the leader; return False immediately if enough workers are waiting already."""
+        """Wait to be woken for :meth:`claim_lead`; return False immediately if enough workers are waiting already."""
         if len(self._idle) >= _MAX_IDLE:
             return False
         task = current_task()
@@ -262,14 +276,22 @@ class Dispatcher:
         await wait_task_rescheduled(abort)
         return True
 
-    def _wake_leader(self) -> bool:
+    def _wake_leader(self, suspending: int | None = None) -> bool:
+        """Offer the lead to a worker, and wake one more for each waiting call of a method whose handler suspends."""
         if self.is_full:
             return False
-        if self._idle:
-            reschedule(self._idle.pop())
-        else:
-            self._start_worker()
-        self._has_leader = True
+        self._has_leader = self._offers_lead = True
+        if not self._woken:
+            self._woken = 1
+            if suspending is not None and self.queue.waiting:
+                calls = islice(self.queue.waiting, min(_MAX_IDLE, self._max_running - self._running) - 1)
+                self._woken += [call.number for call in calls].count(suspending)
+                self._slice_ends = self.watch.clock() + SLICE_SECONDS
+            for _ in range(self._woken):
+                if self._idle:
+                    reschedule(self._idle.pop())
+                else:
+                    self._start_worker()
         return True
 
     def _start_worker(self, first: IncomingCall | None = None) -> None:
@@ -395,13 +417,13 @@ class _Worker:
 
     Args:
         pool: the pool.
-        first: a call to run before waiting to become the leader; without one, the worker leads immediately.
+        first: a call to run before waiting to become the leader; without one, the worker was started to lead.
     """
 
     def __init__(self, pool: Dispatcher, first: IncomingCall | None = None) -> None:
         self._pool = pool
         self._first = first
-        self._leads = first is None
+        self._leads = first is None and pool.claim_lead()
         self._is_suspended = self._has_run = False
         self._call: IncomingCall | None = None
         self._handler: Handler | None = None
@@ -451,9 +473,11 @@ class _Worker:
 
     async def _rest(self) -> bool:
         pool = self._pool
-        if not pool.take_lead() and not await pool.park():
-            return False
-        self._leads = True
+        self._leads = pool.take_lead()
+        while not self._leads:
+            if not await pool.park():
+                return False
+            self._leads = pool.claim_lead()
         return True
 
     async def _lead(self) -> None:  # noqa: PLR0912 - a function call more would slow down every call
@@ -586,7 +610,7 @@ class _Worker:
         pool.suspend(handler)
         if self._leads:
             self._leads = False
-            pool.hand_over_lead()
+            pool.hand_over_lead(call.number)
         try:
             if pool.shedder.has_seen_deadline and not handler.is_builtin:
                 self.slot = (call.number, pool.now())

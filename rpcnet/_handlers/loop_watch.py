@@ -28,7 +28,7 @@ _ONE_OF_SEVERAL = "one of several handlers, each of which is measured from now o
 _USE_A_THREAD = "%s blocked the event loop for %.2f s%s; a plain def runs in a thread"
 _USE_PROCESSES = (
     "%s ran in a thread while the event loop stood still for %.2f s%s; if it holds the GIL that long, the node may be "
-    "declared failed: move the computation to worker processes, with a ProcessPoolExecutor in the handler"
+    "declared failed: serve it in worker processes, with `rpcnet run --workers N` or rpcnet.ProcessPool"
 )
 _NEVER = -float("inf")
 

@@ -83,13 +83,14 @@ async def drive_measured(suspended: Suspended, watch: LoopWatch, shedder: Shedde
         now = trio.current_time()
         method = suspended.handler.definition
         is_unary = method.shape is Shape.UNARY
-        is_late = now - begun >= _NEARLY_ALL * (call.deadline - begun) and scope.cancel_called
-        if not scope.cancel_called:
+        is_cancelled = scope.cancel_called
+        is_late = is_cancelled and now - begun >= _NEARLY_ALL * (call.deadline - begun)
+        if not is_cancelled:
             shedder.loop.record(call.number, suspended.loop_seconds if is_unary else first_step, now)
             shedder.slots.record(call.number, now - begun, now)
         if limit is not None:
             limit.running -= 1
-            if is_late or not scope.cancel_called:
+            if is_late or not is_cancelled:
                 hides_waits = method.kind is Kind.ASYNCIO and suspended.turns is None  # Trio only waits for its task
                 wait = 0.0 if hides_waits else suspended.longest_wait
                 limit.record(ahead, now - begun, now, work=now - begun - wait, is_late=is_late)

@@ -79,14 +79,18 @@ class Table(HandlerTable):
 
     def __init__(self) -> None:
         super().__init__([], CONFIG, HOST)
+        self._numbers: dict[Work, int] = {}
 
     def add(self, work: Work) -> int:
+        if work in self._numbers:
+            return self._numbers[work]
+
         async def invoke(_: IncomingCall, arguments: list[object]) -> object:
             return await work(*arguments)
 
         definition = attrs.evolve(DEFINITION, name=getattr(work, "__name__", DEFINITION.name))
         self._serve(Handler(definition, CODEC, work, invoke))
-        return len(self) - 1
+        return self._numbers.setdefault(work, len(self) - 1)
 
 
 @attrs.define(eq=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+from collections import Counter
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ import trio.testing
 from _pool import open_pool, quick, slow
 from trio.testing import MockClock
 
+from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import inherited_deadline
 from rpcnet.errors import (
@@ -52,6 +54,47 @@ async def test_a_burst_of_handlers_that_suspend_runs_at_the_same_time(autojump_c
         begun = trio.current_time()
         assert await pool.outcomes(*[slow] * 80) == ["slow"] * 80
         assert trio.current_time() == begun + 1
+
+
+class Turns(trio.abc.Instrument):
+    """Counts the turns of the scheduler."""
+
+    count = 0
+
+    def before_io_wait(self, timeout: float) -> None:
+        self.count += 1
+
+
+async def turns_of_a_burst(step: float) -> list[int]:
+    """Return the turn in which each of 40 handlers starts, if each takes some time before it suspends."""
+    now, turns, started = 0.0, Turns(), []
+    trio.lowlevel.add_instrument(turns)
+
+    async def suspending() -> int:
+        nonlocal now
+        now += step
+        started.append(turns.count)
+        position = len(started)
+        await trio.sleep(1)
+        return position
+
+    async with open_pool(watch=LoopWatch(10.0, lambda: now)) as pool:
+        assert await pool.outcomes(*[suspending] * 40) == list(range(1, 41))
+    return started
+
+
+async def test_handlers_of_a_method_that_suspends_start_in_one_turn(autojump_clock: MockClock) -> None:
+    assert len(set((await turns_of_a_burst(0.0))[1:])) == 1
+
+
+async def test_handlers_that_compute_before_they_suspend_let_other_tasks_run(autojump_clock: MockClock) -> None:
+    assert max(Counter(await turns_of_a_burst(0.05)).values()) <= 2
+
+
+async def test_no_worker_is_woken_for_the_waiting_calls_of_another_method(autojump_clock: MockClock) -> None:
+    async with open_pool() as pool:
+        assert await pool.outcomes(slow, *[quick] * 40) == ["slow", *["quick"] * 40]
+        assert pool.dispatcher.statistics().workers == 2
 
 
 async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_clock: MockClock) -> None:

@@ -508,4 +508,4 @@ def test_the_log_names_a_plain_function_that_stops_the_event_loop(
     run(scenario)
     [warning] = [message for message in caplog.messages if "GIL" in message]
     assert warning.startswith("Solver.solve ran in a thread")
-    assert "ProcessPoolExecutor" in warning
+    assert "rpcnet run --workers" in warning
