@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from pathlib import Path
 from typing import Annotated
@@ -23,7 +24,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
-from ._outcomes import report_error
+from ._outcomes import printable, report_error
 
 __all__ = ["gateway"]
 
@@ -87,12 +88,15 @@ def gateway(
     Each method is POST /Service/method, with its arguments as a JSON object. GET /openapi.json describes them all. The
     gateway needs no code of the services, and only offers what --expose lists.
 
+    It waits for the cluster. Meanwhile GET /livez answers 200, and GET /readyz answers 503.
+
     If RPCNET_GATEWAY_TOKEN is set, every request needs the header 'Authorization: Bearer TOKEN'. An address that other
     machines can reach requires that variable, or --no-token.
 
     The secret is read from RPCNET_SECRET, or from the user's file.
     """
     try:
+        from rpcnet.ext.asyncio import connect_cluster  # noqa: PLC0415
         from rpcnet.ext.gateway import Gateway, GatewayLimits  # noqa: PLC0415 - an extra
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
     except ModuleNotFoundError as error:
@@ -114,13 +118,13 @@ def gateway(
         max_connections=options.max_connections,
     )
     security = security_of(options.ca, options.cert, options.key)
-
-    def started(url: str) -> None:
-        logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-        typer.echo(f"{url} offers {', '.join(expose)}")
-
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
-        code = server.run(split_seeds(options.seeds) or (LOCAL,), security, started)
+        code = server.run(
+            functools.partial(connect_cluster, split_seeds(options.seeds) or (LOCAL,), security=security),
+            started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
+            waiting=lambda line: typer.echo(printable(line), err=True),
+        )
     except rpcnet.RpcNetError as error:
         code = report_error(error, as_json=False)
     raise typer.Exit(code)

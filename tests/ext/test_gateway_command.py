@@ -46,11 +46,11 @@ def needs_module(name):
 
 
 @contextmanager
-def started(*arguments: str, prelude: str = "") -> Iterator[tuple[subprocess.Popen[str], str]]:
+def started(*arguments: str, prelude: str = "", **streams) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run a command, and yield it with its first line."""
     command = [sys.executable, "-c", f"{prelude}\nfrom rpcnet.__main__ import main; main()", *arguments]
     here = Path(__file__).parent
-    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=here, env=ENVIRONMENT, text=True) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=here, env=ENVIRONMENT, text=True, **streams) as process:
         try:
             yield process, process.stdout.readline()
         finally:
@@ -230,6 +230,88 @@ def test_a_signal_ends_it_after_the_drain_timeout_at_the_latest(node, url, numbe
         assert process.wait(PATIENCE) == code
     if is_busy:
         wait_for_history(url, "cancelled")
+
+
+LOADING = """
+import sys, rpcnet, trio
+
+@rpcnet.service
+class Model:
+    async def __aenter__(self):
+        print(node.address, flush=True)
+        await trio.to_thread.run_sync(sys.stdin.readline)
+
+    async def __aexit__(self, *error): ...
+
+    @rpcnet.rpc
+    async def embed(self) -> int:
+        return 7
+
+async def main():
+    async with node:
+        await trio.to_thread.run_sync(sys.stdin.read)
+
+node = rpcnet.Node(bind="127.0.0.1:0", services=[Model()])
+trio.run(main)
+"""
+QUICK_ATTEMPTS = """
+import functools, rpcnet.ext.asyncio as aio, rpcnet
+aio.connect_cluster = functools.partial(aio.connect_cluster, config=rpcnet.RpcConfig(connect_timeout=1))
+"""
+
+
+@contextmanager
+def waiting_gateway(seed: str, *services: str, prelude: str = "") -> Iterator[tuple[subprocess.Popen[str], str, str]]:
+    """Yield the process, its URL and the first thing that it waits for. Its errors are joined with its output."""
+    options = ("--seed", seed, "--bind", "127.0.0.1:0", *(f"--expose={service}" for service in services))
+    with started("gateway", *options, prelude=prelude, stderr=subprocess.STDOUT) as (process, line):
+        yield process, *line.rstrip().split(" waits: ")
+
+
+def probes(url: str) -> list[int]:
+    with httpx.Client(base_url=url, headers={"host": "pod.example"}, timeout=PATIENCE, trust_env=False) as http:
+        return [http.get(path).status_code for path in ("/livez", "/readyz")]
+
+
+@slow
+def test_it_is_live_but_not_ready_while_the_node_loads_its_service():
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", LOADING], env=ENVIRONMENT, text=True, **pipes) as loading:
+        seed = loading.stdout.readline().strip()
+        with waiting_gateway(seed, "Model", prelude=QUICK_ATTEMPTS) as (process, url, reason), client_of(url) as http:
+            assert seed in reason
+            assert probes(url) == [200, 503]
+            assert http.post("/Model/embed", json={}).status_code == 503
+            assert http.post("/livez").status_code == 404
+            print(file=loading.stdin, flush=True)
+            assert f"{url} offers Model\n" in process.stdout
+            assert probes(url) == [200, 200]
+            assert http.post("/Model/embed", json={}).json() == 7
+
+
+@slow
+@pytest.mark.parametrize(("services", "readiness"), [(["Missing"], 503), (["Missing", "Store"], 200)])
+def test_it_names_the_services_without_a_worker_and_is_ready_if_another_has_one(node, services, readiness):
+    with waiting_gateway(node, *services) as (_, url, reason):
+        assert reason == "no worker offers Missing"
+        assert probes(url) == [200, readiness]
+
+
+@slow
+@posix
+def test_a_signal_ends_it_while_it_waits_for_the_cluster():
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        with waiting_gateway(f"127.0.0.1:{silent.getsockname()[1]}", "Store", prelude=QUICK_ATTEMPTS) as (process, *_):
+            process.terminate()
+            assert (process.wait(PATIENCE), process.stdout.read()) == (0, "")
+
+
+@slow
+def test_it_does_not_wait_if_a_seed_is_invalid():
+    done = run(sys.executable, "-m", "rpcnet", "gateway", "--expose=Store", "--bind=127.0.0.1:0", "--seed=127.0.0.1:x")
+    assert done.returncode == 2
+    assert b"127.0.0.1:x" in done.stderr
 
 
 @slow

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
@@ -96,6 +97,12 @@ class Gateway:
             self._catalog = None
             await catalog.aclose()
 
+    def workers(self) -> dict[str, int]:
+        """Return how many nodes offer each exposed service, for a check of readiness; 0 outside of :meth:`serving`."""
+        found = () if self._catalog is None else self._catalog.workers()
+        counts = Counter(worker.service for worker in found)
+        return {service: counts[service] for service in sorted(self._exposure.services)}
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request."""
         if scope["type"] == "http":
@@ -133,7 +140,7 @@ class Gateway:
         if scope["method"] != allowed:
             raise HttpError(Status.UNIMPLEMENTED, f"the HTTP method must be {allowed}", 405, {"allow": allowed})
         if catalog is None:
-            raise rpcnet.Unavailable("the gateway has no cluster: enter gateway.serving(cluster) in the lifespan")
+            raise rpcnet.Unavailable("the gateway has no cluster yet; if it is mounted, enter gateway.serving(cluster)")
         if is_document:
             document = openapi_document(await catalog.newest(), root, self._headers, has_token=self._has_token)
             await response.send_json(to_json_bytes(document))

@@ -155,6 +155,15 @@ class Catalog:
         }
         return [found[name] for name in sorted(found)]
 
+    def workers(self) -> set[_Worker]:
+        """Return each exposed service of each node that can receive calls."""
+        return {
+            _Worker(service, node.id, node.boot_id)
+            for node in self._registry.nodes()
+            for service in node.services
+            if node.is_usable and service in self._exposure.services
+        }
+
     async def aclose(self) -> None:
         """Stop asking workers."""
         self._is_closed = True
@@ -171,12 +180,7 @@ class Catalog:
         if self._is_closed or (nodes is self._nodes and min(self._retry_at.values(), default=now + 1) > now):
             return
         self._nodes = nodes
-        workers = {
-            _Worker(service, node.id, node.boot_id)
-            for node in nodes
-            for service in node.services
-            if node.is_usable and service in self._exposure.services
-        }
+        workers = self.workers()
         self._described = {worker: found for worker, found in self._described.items() if worker in workers}
         self._retry_at = {worker: at for worker, at in self._retry_at.items() if worker in workers and at > now}
         for worker in self._asking.keys() - workers:

@@ -3,6 +3,9 @@
 The rules of this file:
 
 * The address is bound before the cluster is contacted, so that a mistake in it is reported at once.
+* It serves before the cluster answers, and tries the seeds for as long as it runs: nodes may start later, or load a
+  model for minutes.
+* The probes ``/livez`` and ``/readyz`` pass no checks, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
 * SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds.
 """
@@ -11,21 +14,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import signal
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import uvicorn
+from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
 import rpcnet
-import rpcnet.ext.asyncio
 from rpcnet._core.addresses import format_address, parse_address
 
 from ._app import Gateway
 from ._connections import LimitedServer
-from ._errors import ResponseAborted
+from ._errors import ResponseAborted, send_in_time
+
+_RETRY_INTERVAL = 1.0
+
+Connect = Callable[[], AbstractAsyncContextManager[rpcnet.ClusterClient]]
 
 
 class GatewayServer:
@@ -68,21 +77,41 @@ class GatewayServer:
             raise rpcnet.ConfigError(f"the certificate or the key for HTTPS cannot be used: {error}") from None
         self._server = LimitedServer(self._config, max_connections)
 
-    def run(self, seeds: Sequence[str], security: rpcnet.Security | None, started: Callable[[str], None]) -> int:
-        """Serve until a signal arrives, and return the exit code. ``started`` gets the URL.
+    def run(self, connect: Connect, *, started: Callable[[str], None], waiting: Callable[[str], None]) -> int:
+        """Serve until a signal arrives, and return the exit code.
+
+        Args:
+            connect: makes one attempt to open a client of the cluster.
+            started: gets the URL when the cluster has answered.
+            waiting: gets a line about what is still missing.
 
         Raises:
             ConfigError: the address cannot be bound.
-            RpcNetError: the cluster cannot be reached.
+            RpcNetError: the client of the cluster has failed in a way that waiting cannot help.
         """
 
+        async def follow(url: str) -> None:
+            try:
+                async with contextlib.AsyncExitStack() as stack:
+                    cluster = await _wait_for_cluster(stack, connect, lambda reason: waiting(f"{url} waits: {reason}"))
+                    await stack.enter_async_context(self._gateway.serving(cluster))
+                    if missing := [name for name, count in self._gateway.workers().items() if not count]:
+                        waiting(f"{url} waits: no worker offers {', '.join(missing)}")
+                    started(url)
+                    await asyncio.Event().wait()
+            finally:
+                self._server.should_exit = True
+
         async def serve() -> None:
-            opened = rpcnet.ext.asyncio.connect_cluster(seeds, security=security)
-            async with opened as cluster, self._gateway.serving(cluster):
-                with self._signals():
-                    address = format_address(listener.getsockname()[:2])
-                    started(f"{'https' if self._config.is_ssl else 'http'}://{address}")
+            address = format_address(listener.getsockname()[:2])
+            with self._signals():
+                following = asyncio.create_task(follow(f"{'https' if self._config.is_ssl else 'http'}://{address}"))
+                try:
                     await self._server.serve_listener(listener)
+                finally:
+                    following.cancel()
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await following
 
         with self._listen() as listener:
             asyncio.run(serve())
@@ -116,8 +145,32 @@ class GatewayServer:
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            await self._gateway(scope, receive, send)
+            if scope["path"] in ("/livez", "/readyz") and scope["method"] in ("GET", "HEAD"):
+                await self._probe(scope["path"])(scope, receive, functools.partial(send_in_time, send))
+            else:
+                await self._gateway(scope, receive, send)
         except ResponseAborted:
             pass  # uvicorn closes the connection, and needs no traceback for that
         except asyncio.CancelledError:
             self._exit_code = 1  # at the end of the drain timeout; the task ends here
+
+    def _probe(self, path: str) -> PlainTextResponse:
+        if path == "/livez":
+            return PlainTextResponse("live\n")
+        if any(self._gateway.workers().values()):
+            return PlainTextResponse("ready\n")
+        return PlainTextResponse("waiting for a worker\n", 503)
+
+
+async def _wait_for_cluster(
+    stack: contextlib.AsyncExitStack, connect: Connect, report: Callable[[str], None]
+) -> rpcnet.ClusterClient:
+    """Connect until it succeeds, and report the reason for a failure whenever it changes."""
+    reported = ""
+    while True:
+        try:
+            return await stack.enter_async_context(connect())
+        except rpcnet.JoinError as error:
+            if str(error) != reported:
+                report(reported := str(error))
+        await asyncio.sleep(_RETRY_INTERVAL)
