@@ -6,6 +6,8 @@ The rules of this file:
   cannot be built works on aioquic. Installers hide the output of a build that succeeds, so that package contains the
   reason, which ``rpcnet --version`` shows.
 * A wheel contains the engine that this build made, never one that is in the source tree. Without it, the wheel is pure.
+* A wheel with the engine also contains the licence notices of its crates. If they cannot be collected, the build says
+  so and goes on.
 * An editable install and the script put the engine into the source tree. If they cannot build it, they remove the one
   that is there, because it may be outdated. With ``off`` they change nothing.
 * An engine counts as built only if this Python can load it. So there are no cross builds.
@@ -34,11 +36,13 @@ FOLDER = "rpcnet/_net/quic"
 MODULE = "_native.pyd" if sys.platform == "win32" else "_native.abi3.so"
 REASON = "_native_missing.txt"
 """Says why there is no engine; ``rpcnet/_net/quic/engines.py`` reads it."""
+NOTICES = "_native_licenses.txt"
 ABI = "cp311-abi3"
 """The same as the feature of pyo3 in ``engine/Cargo.toml``."""
 
 _LOAD = "import importlib.util as u, sys; u.module_from_spec(u.spec_from_file_location('_native', sys.argv[1]))"
 _MAX_REASON_CHARACTERS = 300
+_NOTICE = re.compile(r"(un)?licen[cs]e|copying|copyright|notice", re.IGNORECASE)
 
 
 class NotBuilt(Exception):
@@ -75,6 +79,36 @@ def build_in_place() -> None:
     """Build the engine into the source tree, unless the build is turned off."""
     if (mode := read_mode()) != "off":
         build_into(ROOT / FOLDER, mode)
+
+
+def write_notices(file: Path) -> bool:
+    """Write the licence notices of the crates that the engine is built from; return whether that worked."""
+    try:
+        command = ["cargo", "metadata", "--format-version=1", "--locked", "--filter-platform", _check_rust("cargo")]
+        found = json.loads(_run("cargo failed", command))
+        crates = [crate for crate in found["packages"] if crate["id"] not in found["workspace_members"]]
+        file.write_text(_notices(crates), encoding="utf-8")
+    except (NotBuilt, OSError, ValueError, KeyError) as error:
+        _say(f"The wheel lacks the licence notices of the engine's crates, so do not publish it: {error}")
+        return False
+    return True
+
+
+def _notices(crates: list[dict[str, Any]]) -> str:
+    """Return a list of the crates, and then each different text once, below the names of the files that have it."""
+    lines = ["The native engine is built from Rust's standard library (MIT OR Apache-2.0) and these crates:", ""]
+    sources: dict[str, list[str]] = {}
+    for crate in crates:
+        name, folder = f"{crate['name']} {crate['version']}", Path(crate["manifest_path"]).parent
+        lines.append(f"{name}: {crate['license'] or 'see below'}")
+        for path in sorted(folder.rglob("*")):
+            is_named = path == folder / (crate["license_file"] or "")
+            if (is_named or _NOTICE.match(path.name)) and path.is_file():
+                text = path.read_text(encoding="utf-8", errors="replace")
+                sources.setdefault(text, []).append(f"{name}, {path.relative_to(folder).as_posix()}")
+    for text, names in sources.items():
+        lines += ["", "=" * 80, *names, "=" * 80, "", text]
+    return "\n".join(lines)
 
 
 def _build(module: Path) -> None:
@@ -161,6 +195,8 @@ def get_build_hook() -> type:
             if file.name == MODULE:
                 system = self.build_config.builder.get_best_matching_tag().rpartition("-")[2]
                 build_data.update(pure_python=False, tag=f"{ABI}-{system}")
+                if write_notices(notices := file.with_name(NOTICES)):
+                    build_data["force_include"][str(notices)] = f"{FOLDER}/{NOTICES}"
 
         def finalize(self, *_: object) -> None:
             self._folder.cleanup()

@@ -19,6 +19,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 ENGINE = "rpcnet/_net/quic/_native.abi3.so"
 REASON = "rpcnet/_net/quic/_native_missing.txt"
+NOTICES = "rpcnet/_net/quic/_native_licenses.txt"
 COPIED = (
     *("pyproject.toml", "hatch_build.py", "README.md", "LICENSE-MIT", "LICENSE-APACHE", "_rpcnet_pytest.py"),
     *("rpcnet/_version.py", "rpcnet/_net/quic/__init__.py", "rpcnet/_dashboard/assets/uplot/LICENSE"),
@@ -75,7 +76,7 @@ def build_wheel(project: Path, **variables: str) -> tuple[str, dict[str, bytes]]
 def reason_in_wheel(project: Path, **variables: str) -> str:
     tag, files = build_wheel(project, **variables)
     assert tag == "py3-none-any"
-    assert ENGINE not in files
+    assert not {ENGINE, NOTICES} & files.keys()
     return files[REASON].decode().rstrip()
 
 
@@ -87,6 +88,38 @@ def test_a_wheel_contains_the_new_engine_and_serves_all_later_pythons(project: P
     assert REASON not in files
     assert any(b"Root-Is-Purelib: false" in content for name, content in files.items() if name.endswith("/WHEEL"))
     assert (project / ENGINE).read_text(encoding="utf-8") == "outdated"
+
+
+@needs_cargo
+@pytest.mark.slow
+def test_a_wheel_contains_the_licence_notices_of_the_crates(project: Path) -> None:
+    files = {
+        "Cargo.toml": MANIFEST + 'dependencies = { part = { path = "part" } }',
+        "Cargo.lock": LOCK + 'dependencies = ["part"]\n[[package]]\nname = "part"\nversion = "1.2.3"\n',
+        "part/Cargo.toml": 'package = { name = "part", version = "1.2.3", license = "ISC", license-file = "terms" }',
+        "part/src/lib.rs": "",
+        "part/terms": "Keep this notice",
+        "part/LICENSE-ISC": "Copyright Zoë",
+        "part/third_party/COPYING": "Copyright Zoë",
+    }
+    for name, text in files.items():
+        (project / "engine" / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / "engine" / name).write_text(text, encoding="utf-8")
+    notices = build_wheel(project)[1][NOTICES].decode()
+    for part in ("part 1.2.3: ISC", "part 1.2.3, third_party/COPYING", "Copyright Zoë", "Keep this notice"):
+        assert notices.count(part) == 1
+    assert "tiny" not in notices
+
+
+@needs_cargo
+@pytest.mark.slow
+def test_a_wheel_is_built_even_if_the_notices_cannot_be_collected(project: Path) -> None:
+    cargo = project / "bin" / "cargo"
+    cargo.parent.mkdir()
+    cargo.write_text(f'#!/bin/sh\n[ "$1" != metadata ] && exec "{shutil.which("cargo")}" "$@"', encoding="utf-8")
+    cargo.chmod(0o755)
+    _, files = build_wheel(project, PATH=f"{cargo.parent}:{os.environ['PATH']}")
+    assert {ENGINE, NOTICES} & files.keys() == {ENGINE}
 
 
 def test_without_cargo_the_wheel_is_pure_and_says_why(project: Path) -> None:
