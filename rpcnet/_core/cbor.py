@@ -10,7 +10,8 @@ The rules of this file:
 * Map keys other than text and bytes are accepted only on request, because the hashes of numbers can be chosen to
   collide. Those of a long map are checked first; see ``collisions.py``.
 * A message with more values than the limit is refused before any is decoded; see ``bulky.py``.
-* Bytes after the item are ignored: the frame around the body defines where it ends.
+* Bytes after the item are ignored, unless the reader asks for a :class:`Trailer`: the frame around the body defines
+  where it ends.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, cast
 
+import attrs
 import cbor2
 
 from .bulky import (
@@ -34,6 +36,7 @@ from .bulky import (
     checkpoint,
     has_more_values,
     is_bulky,
+    is_out_of_memory,
 )
 from .collisions import MAX_COLLISIONS, check_maps
 from .typed_arrays import (
@@ -218,10 +221,41 @@ def _negative(payload: object, immutable: bool) -> int:  # noqa: FBT001 - cbor2'
 
 _DECODERS: Mapping[int, Any] = {**dict.fromkeys(_KNOWN_TAGS, _refuse_tag), 2: _positive, 3: _negative}
 _WITH_ARRAYS: Mapping[int, Any] = {**_DECODERS, **ARRAY_DECODERS}
+_TRAILER_OPTIONS: Mapping[str, Any] = {"max_depth": 4, "strict_hashable_types": True, "semantic_decoders": _DECODERS}
+
+
+@attrs.frozen
+class Trailer:
+    """A second item that a message may have."""
+
+    end: bytes
+    """Its last bytes. The first item may end with them too, so they only say that it is worth looking."""
+    apply: Callable[[Any, Any], Any]
+    """Takes both items, and returns the value of the message."""
+
+
+def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
+    stream = _PacedInput(data) if len(data) > BULKY_BYTES else io.BytesIO(data)
+    value = cbor2.load(stream, read_size=_READ_BYTES, **options)
+    if trailer is None:
+        return value
+    try:
+        second = cbor2.load(stream, read_size=_READ_BYTES, **{**options, **_TRAILER_OPTIONS})
+    except CBOR_ERRORS as error:
+        if is_out_of_memory(error):
+            raise
+        return value
+    return trailer.apply(value, second)
 
 
 def reader(
-    *, max_depth: int, other_keys: bool, arrays: bool = False, buffers: bool = False, max_values: int = MAX_VALUES
+    *,
+    max_depth: int,
+    other_keys: bool,
+    arrays: bool = False,
+    buffers: bool = False,
+    max_values: int = MAX_VALUES,
+    trailer: Trailer | None = None,
 ) -> Callable[[bytes], Any]:
     """Return a function that decodes one item, or raises one of ``CBOR_ERRORS``.
 
@@ -231,6 +265,7 @@ def reader(
         arrays: whether typed arrays are accepted.
         buffers: whether long strings of bytes may be returned as ``memoryview``, which avoids a copy.
         max_values: how many values a bulky message may have; the function raises ``TooManyValues`` for more.
+        trailer: the second item to look for.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
     short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES
@@ -244,14 +279,13 @@ def reader(
         tag_hook=_refuse_tag,
     )
 
-    def load_paced(data: bytes, **options: Any) -> Any:
-        return cbor2.load(_PacedInput(data), read_size=_READ_BYTES, **{**load.keywords, **options})
-
     def load_long(data: bytes, *, may_repeat: bool = True, **options: Any) -> Any:
         is_paced = is_bulky(data)
         if is_paced and has_more_values(data, max_values):
             raise TooManyValues(f"more than {max_values} values")
-        decode = functools.partial(load_paced if is_paced else load, data, **options)
+        found = trailer if trailer is not None and data.endswith(trailer.end) else None
+        function = functools.partial(_load_stream, trailer=found, **load.keywords) if is_paced or found else load
+        decode = functools.partial(function, data, **options)
         if other_keys and _LONG_MAP.search(data):
             if may_repeat:  # most maps only have text keys, which need no check
                 with contextlib.suppress(cbor2.CBORDecodeError):
@@ -269,7 +303,8 @@ def reader(
             rest, put_back = body.cut_out(buffers=buffers)
             is_whole = len(rest) == len(body)  # a string that was cut out is only put back once
             return load_long(rest, may_repeat=is_whole, semantic_decoders={**decoders, **put_back})
-        return load(body) if len(body) <= short else load_long(bytes(body))
+        is_simple = len(body) <= short and (trailer is None or body[-len(trailer.end) :] != trailer.end)
+        return load(body) if is_simple else load_long(bytes(body))
 
     return read
 

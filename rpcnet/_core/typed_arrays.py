@@ -84,6 +84,9 @@ class Parts:
         """Return some of the first bytes; the first part contains at least the head of the message."""
         return self._parts[0][index]
 
+    def __add__(self, after: bytes) -> Parts:
+        return Parts((*self._parts, after), self._owner)
+
     def __radd__(self, before: bytes) -> bytes:
         return b"".join((before, *self._parts))
 

@@ -6,6 +6,7 @@ import functools
 import importlib
 import importlib.util
 import operator
+import zoneinfo
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ import attrs
 
 from rpcnet._services.fields import Unsupported
 from rpcnet._services.models import is_text_class
+from rpcnet._services.time_zones import zone_keys
 
 
 @attrs.frozen
@@ -82,11 +84,6 @@ def _write_name_email(value: Any) -> str:
     return text
 
 
-@functools.cache
-def _zone_keys() -> frozenset[str]:
-    return frozenset(importlib.import_module("zoneinfo").available_timezones())
-
-
 def _zone_key(zone: Any) -> Any:
     if zone.key is None:
         raise ValueError("it was read from a file, and has no key")
@@ -94,6 +91,6 @@ def _zone_key(zone: Any) -> Any:
 
 
 def _read_zone(key: str) -> Any:
-    if key not in _zone_keys():  # ZoneInfo would look for a file or a package with a name that the peer has chosen
+    if key not in zone_keys():  # ZoneInfo would look for a file or a package with a name that the peer has chosen
         raise ValueError("not a time zone")
-    return importlib.import_module("zoneinfo").ZoneInfo(key)
+    return zoneinfo.ZoneInfo(key)

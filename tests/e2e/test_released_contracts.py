@@ -12,7 +12,7 @@ import pytest
 from test_released_api import ROOT, unpack_release
 
 PROGRAM = """
-import dataclasses, datetime, enum, logging, sys
+import dataclasses, datetime, enum, logging, sys, zoneinfo
 from typing import Any, AsyncIterator
 
 import pydantic, rpcnet, trio
@@ -35,13 +35,37 @@ class Mail:
 class Folder(pydantic.BaseModel, extra="forbid"):
     name: str = pydantic.Field(default_factory=lambda: "inbox")
 
+LATE = datetime.datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))
+LATE_TEXT = "2030-10-27T02:30:00+01:00"
+
+def check_offsets(*moments):
+    assert {repr(each) for each in moments} == {repr(datetime.datetime.fromisoformat(LATE_TEXT))}
+
+class Full(rpcnet.ApplicationError):
+    until: datetime.datetime
+
 @rpcnet.service(name="Box")
 class LooseBox:
+    @rpcnet.rpc
+    async def latest(self, moments: list[datetime.datetime], attachment: bytes) -> list[str]: ...
+
     @rpcnet.rpc
     async def rename(self, folder: Folder) -> dict[str, str]: ...
 
 @rpcnet.service
 class Box:
+    @rpcnet.rpc
+    async def latest(self, moments: list[datetime.datetime], attachment: bytes) -> list[datetime.datetime]:
+        check_offsets(*moments)
+        return [LATE] * len(moments)
+
+    @rpcnet.rpc(raises=[Full])
+    async def deliver(self, moments: AsyncIterator[datetime.datetime]) -> AsyncIterator[datetime.datetime]:
+        async for moment in moments:
+            check_offsets(moment)
+            yield LATE
+        raise Full(LATE)
+
     @rpcnet.rpc
     async def rename(self, folder: Folder) -> Folder:
         return Folder()
@@ -66,7 +90,16 @@ async def call(address):
         assert await connection.stub(Box).rename(Folder()) == Folder()
         async with connection.stub(Box).folders() as folders:
             assert [each async for each in folders] == [Folder()]
+        for count, size in ((1, 0), (10_000, 2 << 20)):
+            check_offsets(*await connection.stub(Box).latest([LATE] * count, bytes(size)))
+        try:
+            async with connection.stub(Box).deliver([LATE]) as moments:
+                delivered = await anext(moments)
+                await anext(moments)
+        except Full as error:
+            check_offsets(delivered, error.until)
         logging.disable(logging.WARNING)  # about the other contract
+        assert await connection.stub(LooseBox).latest([LATE], b"") == [LATE_TEXT]
         assert await connection.stub(LooseBox).rename(Folder()) == {"name": "inbox"}
     print(rpcnet.__file__)
 
@@ -77,7 +110,7 @@ trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["client", "server"])
-def test_an_unchanged_contract_with_enums_and_defaults_is_compatible(released: str, tmp_path: Path) -> None:
+def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(released: str, tmp_path: Path) -> None:
     unpack_release(tmp_path)
     client, server = (tmp_path, ROOT) if released == "client" else (ROOT, tmp_path)
     command = [sys.executable, "-c", PROGRAM]

@@ -10,6 +10,7 @@ use super::keys::{Collisions, RecentKeys, SentKeys};
 use super::pace::Pace;
 use super::plan::{Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Reader};
+use super::zones::ReceivedZones;
 use super::{new_bytes, require, Limits, Outcome, Stop};
 
 type Object<'py> = Bound<'py, PyAny>;
@@ -26,6 +27,7 @@ pub struct Decoder<'a, 'py> {
     fields: Vec<Option<Object<'py>>>,
     /// None until a dict is complete: a message with one dict gains nothing from it.
     keys: Option<RecentKeys<'a, 'py>>,
+    zones: ReceivedZones<'py>,
 }
 
 impl<'a, 'py> Decoder<'a, 'py> {
@@ -39,12 +41,17 @@ impl<'a, 'py> Decoder<'a, 'py> {
             depth: 0,
             fields: Vec::new(),
             keys: None,
+            zones: ReceivedZones::default(),
         }
     }
 
     pub fn message(mut self) -> Outcome<Object<'py>> {
+        let may_have_zones = self.input.rest().ends_with(&self.limits.zones_end);
+        if may_have_zones && self.limits.reads_zones {
+            self.zones = ReceivedZones::read(self.py, self.input, &self.limits.zones_end, &mut self.pace)?;
+        }
         let value = self.value(&self.plan[self.plan.root])?;
-        require(self.input.is_at_end())?;
+        require((may_have_zones || self.input.is_at_end()) && self.zones.are_all_taken())?;
         Ok(value)
     }
 
@@ -74,7 +81,11 @@ impl<'a, 'py> Decoder<'a, 'py> {
                 Item::Bytes(bytes) => uuid.create(py, bytes)?,
                 _ => return Err(Stop::Declined),
             },
-            Node::Leaf(leaf) | Node::Datetime { leaf, .. } => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
+            Node::Leaf(leaf) => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
+            Node::Datetime { leaf, read_zoned, .. } => match self.zones.take(self.input) {
+                Some(zone) => read_zoned.bind(py).call1((self.plain(leaf.wire)?, zone))?,
+                None => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
+            },
             Node::Checked {
                 inner,
                 check: Some(check),

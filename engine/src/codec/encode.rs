@@ -2,6 +2,7 @@
 
 mod classes;
 
+use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PySet, PyString, PyTuple};
 
@@ -11,6 +12,7 @@ use super::leaves::{datetime_text, Uuid};
 use super::pace::Pace;
 use super::plan::{Choice, Leaf, Node, NodeId, Plan, Union};
 use super::wire::{Item, Kind, Writer};
+use super::zones::SentZones;
 use super::{require, Limits, Outcome, Stop};
 
 /// Integers up to this size are floats without rounding.
@@ -28,6 +30,8 @@ pub struct Encoder<'a, 'py> {
     elements: usize,
     /// The fields of the open objects that have not been written yet.
     fields: Vec<classes::Found<'a, 'py>>,
+    /// None until a datetime is neither naive nor in UTC.
+    zones: Option<Box<SentZones<'py>>>,
 }
 
 impl<'a, 'py> Encoder<'a, 'py> {
@@ -42,11 +46,15 @@ impl<'a, 'py> Encoder<'a, 'py> {
             depth: 0,
             elements: 0,
             fields: Vec::new(),
+            zones: None,
         }
     }
 
     pub fn message(mut self, value: &Bound<'py, PyAny>) -> Outcome<Vec<u8>> {
         self.value(&self.plan[self.plan.root], value)?;
+        if let Some(zones) = &self.zones {
+            zones.append_to(&mut self.output, &self.limits.zones_end, &mut self.pace)?;
+        }
         Ok(self.output.into_bytes())
     }
 
@@ -68,11 +76,15 @@ impl<'a, 'py> Encoder<'a, 'py> {
             Node::Any => self.any(value),
             Node::Choice(choice) => self.choice(choice, value),
             Node::Leaf(leaf) => self.leaf(leaf, value),
-            Node::Datetime { leaf, utc } => {
+            Node::Datetime { leaf, utc, key_of, .. } => {
                 require(is_one_of(&leaf.classes, value))?;
                 match datetime_text(value, utc)? {
                     Some(text) => self.output.item(Item::Text(&text)),
-                    None => self.leaf(leaf, value),
+                    None => {
+                        let start = self.output.written().len();
+                        self.zones.get_or_insert_with(Box::default).note(start, value, key_of)?;
+                        self.plain(Kind::Text, &value.call_method0(intern!(self.py, "isoformat"))?)
+                    }
                 }
             }
             Node::Uuid(uuid) => {
@@ -251,6 +263,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
         if length < 2 {
             return Ok(());
         }
+        require(!self.zones.as_ref().is_some_and(|zones| zones.has_any_since(start)))?; // sorting would move them
         let sent = self.read_back(start)?;
         let sent = sent.cast_exact::<PyList>()?;
         match sent.sort() {

@@ -16,6 +16,7 @@ mod leaves;
 mod pace;
 mod plan;
 mod wire;
+mod zones;
 
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
@@ -73,6 +74,8 @@ struct Limits {
     max_collisions: usize,
     steps_per_key: usize,
     unset_key: String,
+    zones_end: Vec<u8>,
+    reads_zones: bool,
     bulky: Py<PyAny>,
     checkpoint: Py<PyAny>,
 }

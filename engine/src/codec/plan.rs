@@ -27,6 +27,8 @@ pub enum Node {
     Datetime {
         leaf: Leaf,
         utc: Object,
+        key_of: Object,
+        read_zoned: Object,
     },
     Uuid(Uuid),
     Checked {
@@ -196,6 +198,8 @@ impl PlanReader {
             "Datetime" => Node::Datetime {
                 leaf: leaf(&plan.getattr("leaf")?)?,
                 utc: get(plan, "utc")?,
+                key_of: get(plan, "key_of")?,
+                read_zoned: get(plan, "read_zoned")?,
             },
             "Uuid" => match Blank::of(get(plan, "blank")?) {
                 Some(blank) => Node::Uuid(Uuid {

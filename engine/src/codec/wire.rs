@@ -80,6 +80,11 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
+    /// Returns the bytes that have not been read.
+    pub fn rest(&self) -> &'a [u8] {
+        self.rest
+    }
+
     /// Skips these bytes if they come next.
     #[inline]
     pub fn skip(&mut self, expected: &[u8]) -> bool {

@@ -59,6 +59,7 @@ from .scalars import (
     text_conversion,
     without_state,
 )
+from .zones import ZonedText
 
 
 class Conversions:
@@ -425,6 +426,8 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
         by_wire[int] = float
     if bytes in by_wire:
         by_wire[memoryview] = by_wire[bytes]
+    if str in by_wire:
+        by_wire[ZonedText] = by_wire[str]
     return by_wire
 
 

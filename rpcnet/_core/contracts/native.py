@@ -25,6 +25,7 @@ from rpcnet.service import MethodDefinition
 from .conversion import HUGE, MEASURED, Conversions
 from .planner import Planner
 from .plans import Arguments, Plan, Unsupported
+from .zones import ZONES
 
 _MAX_DEPTH = 64
 """The native codec needs some of the thread's stack for each level."""
@@ -52,6 +53,10 @@ class Limits:
     steps_per_key: int = STEPS_PER_KEY
     """How often a key may find its place taken, on average."""
     unset_key: str = UNSET_KEY
+    zones_end: bytes = ZONES.end
+    """The last bytes of a message with time zones."""
+    reads_zones: bool = False
+    """Whether the method has datetimes. Otherwise the zones of a message are ignored."""
     bulky: type[Exception] = Bulky
     checkpoint: Callable[[], None] = checkpoint
 
@@ -99,11 +104,11 @@ class NativeCodecs:
         depth = min(max_depth, _MAX_DEPTH)
         self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
 
-    def of(self, definition: MethodDefinition) -> tuple[Codec, Codec, Codec]:
+    def of(self, definition: MethodDefinition, *, has_zones: bool) -> tuple[Codec, Codec, Codec]:
         """Return the codecs for the arguments, the items of the request stream, and the results."""
         if self.engine is None:
             return DECLINING, DECLINING, DECLINING
-        plan, limits = self._planner.of, self._limits
+        plan, limits = self._planner.of, attrs.evolve(self._limits, reads_zones=has_zones)
         arguments = Arguments([plan(one.annotation) for one in definition.parameters], definition.least_arguments)
         requests = Unsupported() if definition.requests is None else plan(definition.requests)
         return (

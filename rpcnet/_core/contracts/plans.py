@@ -76,9 +76,12 @@ class Leaf(Plan):
 
 @attrs.frozen
 class Datetime(Plan):
-    """A datetime. The codec writes those that are naive or in UTC itself."""
+    """A datetime. The codec writes it and its zone itself; see ``zones.py``."""
 
     leaf: Leaf
+    key_of: Function
+    """Returns the key of a ``tzinfo``, or None."""
+    read_zoned: Callable[[str, tuple[str, int]], dt.datetime]
     utc: dt.tzinfo = dt.UTC
 
 

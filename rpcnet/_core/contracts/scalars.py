@@ -6,7 +6,7 @@ The rules of this file:
 * Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int, but
   rejected if it has attributes of its own.
 * Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
-  enums as their values.
+  enums as their values. For the zone of a datetime, see ``zones.py``.
 * A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_services/arrays.py``.
 * If a method has buffers, long strings of bytes arrive as a ``memoryview`` of the message, so that only those that must
   be ``bytes`` are copied to become that.
@@ -39,8 +39,10 @@ from rpcnet._services.constraints import Constraint
 from rpcnet._services.fields import UNSET_KEY
 from rpcnet._services.models import explain
 from rpcnet._services.text_types import TextType, text_type
+from rpcnet._services.time_zones import read_zoned
 
 from .durations import duration_text, read_duration
+from .zones import ZonedText, datetime_text
 
 Pack = Callable[[Any], Any]
 Unpack = Callable[[Any, Any], Any]
@@ -61,7 +63,7 @@ class Mismatch(Exception):
         """Describe the expected type and the type of the value, but never the value itself."""
         if value is None:
             return cls(f"expected {expected}, got None")
-        kind = type(value)
+        kind = str if type(value) is ZonedText else type(value)
         got = kind.__name__
         if kind.__module__ != "builtins" and got in _WORD.findall(expected):
             got = _full_name(kind)
@@ -97,7 +99,7 @@ def _advice(expected: str, value: object) -> str:
     if expected in ("bytes", "bytearray", "memoryview"):
         return f"; pass {expected}(value)" if _is_buffer(value) else ""
     kind = type(value)
-    if kind.__module__ != "builtins":
+    if kind.__module__ != "builtins" and kind is not ZonedText:
         for name, method in (("int", "__index__"), ("float", "__float__"), ("bool", "__bool__")):
             if expected == name and hasattr(kind, method):
                 return f"; pass {name}(value)"
@@ -148,6 +150,8 @@ def _plain(kind: type) -> Conversion:
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is kind:
             return value
+        if kind is str and type(value) is ZonedText:
+            return str(value)
         raise Mismatch.of(name, value)
 
     return Conversion(frozenset({kind}), pack, unpack)
@@ -242,19 +246,26 @@ def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], A
         if not isinstance(value, kind) or (kind is dt.date and isinstance(value, dt.datetime)):
             raise Mismatch.of(kind.__name__, value)
         packed = pack(value)
-        if type(value) is not kind and read(packed) != value:
+        if type(value) is not kind and _comparable(read(packed), value) != value:
             raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, which is more precise")
         return packed
 
     def unpack(value: Any, _: Any) -> Any:
-        if type(value) is not wire:
-            raise Mismatch.of(name, value)
         try:
-            return read(value)
+            if type(value) is wire:
+                return read(value)
+            if type(value) is not ZonedText or wire is not str:
+                raise Mismatch.of(name, value)
+            return read_zoned(value, value.zone) if kind is dt.datetime else read(str(value))
         except (ValueError, ArithmeticError):
             raise Mismatch(f"expected {name}, got another {wire.__name__}") from None
 
     return Conversion(frozenset(), checked_pack, unpack)
+
+
+def _comparable(read: Any, value: Any) -> Any:
+    """Give a datetime the zone of the original: in a repeated or skipped hour, it equals none in another zone."""
+    return read.replace(tzinfo=value.tzinfo, fold=value.fold) if isinstance(read, dt.datetime) else read
 
 
 def _time_text(value: dt.time) -> str:
@@ -270,9 +281,7 @@ SCALARS: dict[type, Conversion] = {
     bytes: _bytes(),
     bytearray: _buffer(bytearray, bytearray),
     memoryview: _buffer(memoryview, lambda value: memoryview(bytearray(value) if type(value) is bytes else value)),
-    dt.datetime: _leaf(
-        dt.datetime, "datetime in ISO 8601", str, lambda value: value.isoformat(), dt.datetime.fromisoformat
-    ),
+    dt.datetime: _leaf(dt.datetime, "datetime in ISO 8601", str, datetime_text, dt.datetime.fromisoformat),
     dt.date: _leaf(dt.date, "date in ISO 8601", str, lambda value: value.isoformat(), dt.date.fromisoformat),
     dt.time: _leaf(dt.time, "time in ISO 8601", str, _time_text, dt.time.fromisoformat),
     dt.timedelta: _leaf(dt.timedelta, "timedelta in ISO 8601", str, duration_text, read_duration),

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * Arguments are sent as one CBOR array in the order of the parameters, without names; streams are not part of it. A
-  result, or an item of a stream, is one CBOR item.
+  result, or an item of a stream, is one CBOR item. The zones of datetimes follow as another one; see ``zones.py``.
 * Trailing parameters that the caller omits are not sent, so the server's own defaults apply. A parameter with a default
   can therefore be added at the end: old clients work with new servers, and new clients with old servers unless they use
   it.
@@ -21,6 +21,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NoReturn, cast
@@ -36,6 +37,7 @@ from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
 from .conversion import Conversions
 from .native import DECLINING, Codec, Engine, NativeCodecs, decode_long
 from .scalars import Conversion, Mismatch
+from .zones import ZONES, latest_zoned, with_zones
 
 __all__ = ["MAX_INTEGER_BYTES", "ErrorCodec", "MethodCodec", "compile_method", "compile_service"]
 
@@ -71,9 +73,11 @@ class ErrorCodec:
             return None
         name = declared.__name__
         try:
-            self._sizer.count = 0
+            self._sizer.count, zoned = 0, latest_zoned()
             packed = self._conversions[declared].pack(_as(declared, error))
             fields = self._sizer.encode(packed)
+            if latest_zoned() is not zoned:
+                fields = with_zones(fields, packed)
         except Mismatch as mismatch:
             problem = f"{name}{mismatch.path}: {mismatch.problem}"
         except TooLarge:
@@ -200,7 +204,6 @@ class MethodCodec:
     ) -> None:
         self.definition: MethodDefinition = definition
         self._engine = native.engine
-        self._native_arguments, self._native_request, self._native_result = native.of(definition)
         self._sizer = conversions.sizer
         self._conversions = [conversions.of(parameter.annotation) for parameter in definition.parameters]
         self._signature = [(parameter.name, parameter) for parameter in definition.parameters]
@@ -211,6 +214,8 @@ class MethodCodec:
         self._request_exact = self._request.exact
         annotations = [parameter.annotation for parameter in definition.parameters]
         annotations += [definition.result, definition.requests, *definition.raises]
+        has_zones = any(part.type is dt.datetime for annotation in annotations for part in parts(annotation))
+        self._native_arguments, self._native_request, self._native_result = native.of(definition, has_zones=has_zones)
         self._max_values = max(MAX_VALUES, max_bytes // 4)
         self._has_buffers = _has(annotations, Form.ARRAY, Form.BUFFER)
         self._read = reader(
@@ -219,6 +224,7 @@ class MethodCodec:
             arrays=_has(annotations, Form.ANY, Form.ARRAY),
             buffers=_has(annotations, Form.BUFFER),
             max_values=self._max_values,
+            trailer=ZONES if has_zones else None,
         )
         self._errors = ErrorCodec(definition, conversions, self._read, max_bytes)
         self._max_bytes, self._max_depth = max_bytes, max_depth
@@ -273,7 +279,7 @@ class MethodCodec:
             return body
         packed: Sequence[object] = args
         try:
-            self._sizer.count = 0
+            self._sizer.count, zoned = 0, latest_zoned()
             packed = self._pack(args)
             found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
             if isinstance(found, Parts):
@@ -281,6 +287,8 @@ class MethodCodec:
                 body = cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
             else:
                 body = _ONE + found if len(packed) == 1 else found
+            if latest_zoned() is not zoned:
+                body = with_zones(body, packed)
         except Bulky:
             return self._for_bulky(may_block=may_block).encode_arguments(args, {})
         except TooLarge:
@@ -350,10 +358,12 @@ class MethodCodec:
         body: bytes = self._native_request.encode(item, may_block)
         if body is not NotImplemented:
             return body
-        self._sizer.count = 0
+        self._sizer.count, zoned = 0, latest_zoned()
         try:
             packed = item if type(item) in self._request_exact else self._request.pack(item)
             body = self._sizer.encode(packed)
+            if latest_zoned() is not zoned:
+                body = with_zones(body, packed)
         except Bulky:
             return self._for_bulky(may_block=may_block).encode_request(item)
         except TooLarge:
@@ -431,10 +441,12 @@ class MethodCodec:
         body: bytes = self._native_result.encode(value, may_block)
         if body is not NotImplemented:
             return body
-        self._sizer.count = 0
+        self._sizer.count, zoned = 0, latest_zoned()
         try:
             packed = value if type(value) in self._result_exact else self._result.pack(value)
             body = self._sizer.encode(packed, may_change=may_change)
+            if latest_zoned() is not zoned:
+                body = with_zones(body, packed)
         except Bulky:
             return self._for_bulky(may_block=may_block).encode_result(value, may_change=may_change)
         except TooLarge:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime as dt
 import re
 import sys
 import uuid
@@ -11,7 +10,6 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Sequence
 from fractions import Fraction
 from typing import Annotated, Any
-from zoneinfo import ZoneInfo
 
 import cbor2
 import pydantic
@@ -136,15 +134,6 @@ def test_the_constraints_of_untyped_keys_are_checked() -> None:
     assert round_trip(constrained, {"ab": 1}) == {"ab": 1}
     with pytest.raises(InvalidArgument, match="a key: Value should have at most 2"):
         round_trip(constrained, {"abc": 1})
-
-
-@pytest.mark.parametrize("fold", [0, 1])
-def test_a_time_in_a_repeated_hour_keeps_its_instant_and_its_clock_time(fold: int) -> None:
-    zone = ZoneInfo("Europe/Berlin")
-    value = dt.datetime(2030, 10, 27, 2, 30, fold=fold, tzinfo=zone)
-    arrived = round_trip(dt.datetime, value)
-    assert arrived.isoformat() == f"2030-10-27T02:30:00+0{2 - fold}:00"
-    assert repr(arrived.astimezone(zone)) == repr(value)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,69 @@
+"""The time zones of this machine, by their keys.
+
+The rules of this file:
+
+* A key from a peer is only compared with the list of this machine's zones. ``ZoneInfo`` itself would look for a file or
+  a package of that name.
+* A zone never changes the instant or the clock time of a datetime. If this machine lacks the zone, or its rules give
+  another offset, the datetime keeps its fixed offset, and the log says so.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import functools
+import logging
+import zoneinfo
+
+_log = logging.getLogger("rpcnet.rpc")
+_parse, _combine = dt.datetime.fromisoformat, dt.datetime.combine
+
+Zone = tuple[str, int]
+"""The key of a datetime's zone, and its fold."""
+
+_loaded: dict[str, zoneinfo.ZoneInfo] = {}
+"""Keeps zones alive, so that each file is read once: ``ZoneInfo`` only keeps eight that nothing refers to."""
+_reported: set[str | None] = set()
+"""The zones that the log has named; None stands for all that this machine lacks."""
+
+
+@functools.cache
+def zone_keys() -> frozenset[str]:
+    """Return the keys of this machine's zones, without ``localtime``, which is another zone on each machine."""
+    return frozenset(zoneinfo.available_timezones() - {"localtime"})
+
+
+def key_of(zone: dt.tzinfo | None) -> str | None:
+    """Return the key by which another machine can find a zone; None if there is none."""
+    if isinstance(zone, zoneinfo.ZoneInfo) and type(key := zone.key) is str and key in zone_keys():
+        return key
+    return None
+
+
+def read_zoned(text: str, sent: Zone) -> dt.datetime:
+    """Return the datetime in a text with a zone instead of its fixed offset, unless that would be another instant.
+
+    Raises:
+        ValueError: the text is not a datetime in ISO 8601.
+    """
+    moment, (key, fold) = _parse(text), sent
+    if key not in zone_keys():
+        return _without_zone(moment, key, None, "this machine lacks the zone; install or update the package tzdata")
+    try:
+        zone = _loaded[key] = zoneinfo.ZoneInfo(key)
+    except (OSError, ValueError, zoneinfo.ZoneInfoNotFoundError) as error:
+        return _without_zone(moment, key, key, f"the zone cannot be loaded: {error}")
+    # combine takes a third of the time of replace
+    zoned = moment.replace(tzinfo=zone, fold=1) if fold else _combine(moment, moment.time(), zone)
+    if moment.tzinfo is None or zone.utcoffset(zoned) != moment.tzinfo.utcoffset(None):
+        return _without_zone(
+            moment, key, key, "its sender has other rules for the zone; update tzdata on both machines"
+        )
+    return zoned
+
+
+def _without_zone(moment: dt.datetime, key: str, subject: str | None, reason: str) -> dt.datetime:
+    if subject not in _reported:
+        _reported.add(subject)
+        _log.warning("a datetime in the time zone %.60r arrives with a fixed offset, because %s", key[:60], reason)
+    return moment
