@@ -27,6 +27,8 @@ from rpcnet._util.introspection import signature_of
 
 _OURS = (__file__, str(Path(__file__).parent.parent / "cli"))
 _IMPORTLIB = str(Path(importlib.__file__).parent)
+_RUNNERS = frozenset({"rpcnet", "trio", "trio_asyncio", "outcome", "asyncio", "concurrent", "contextlib", "importlib"})
+"""The packages through which a command reaches the code of an application."""
 _RULE = (
     "it must be a service object, a service class without required arguments, a sequence of these, a Node that has not "
     "been entered, or a function that returns one of these"
@@ -229,11 +231,19 @@ def _users_code() -> Iterator[None]:
 
 
 def users_traceback(error: BaseException) -> str:
-    """Return the traceback of an error, starting at the first frame outside our code and the import system."""
-    trace = error.__traceback__
-    while trace is not None and _is_ours(trace):
+    """Return the traceback of an error from the application's first frame; without one, from below the command."""
+    trace = _skip(error.__traceback__, _is_ours)
+    return "".join(traceback.format_exception(type(error), error, _skip(trace, _is_runner) or trace)).rstrip()
+
+
+def _skip(trace: TracebackType | None, is_skipped: Callable[[TracebackType], bool]) -> TracebackType | None:
+    while trace is not None and is_skipped(trace):
         trace = trace.tb_next
-    return "".join(traceback.format_exception(type(error), error, trace)).rstrip()
+    return trace
+
+
+def _is_runner(trace: TracebackType) -> bool:
+    return _is_ours(trace) or str(trace.tb_frame.f_globals.get("__name__")).partition(".")[0] in _RUNNERS
 
 
 def _is_ours(trace: TracebackType) -> bool:

@@ -175,7 +175,7 @@ class _Serving:
         """Print that the services are still being entered, if that takes long."""
         await trio.sleep(_SLOW_START)
         if isinstance(self.server, (rpcnet.Node, rpcnet.Server)) and self.server.health.is_starting:
-            self._say("starting: live, but not ready until the services' __aenter__ returns", "starting")
+            self._say("starting: live, but not ready until the services have started", "starting")
 
     def _notify_ready(self, metrics: str | None) -> None:
         address, name = self.server.address, getattr(self.server, "name", None)

@@ -15,6 +15,7 @@ from rpcnet._services.application import (
     ApplicationFailure,
     import_application,
     make_application,
+    users_traceback,
 )
 
 pytestmark = pytest.mark.quick
@@ -109,6 +110,43 @@ async def test_a_function_that_fails_shows_its_own_traceback_only() -> None:
     assert lines[0] == "Traceback (most recent call last):"
     assert lines[1].startswith(f'  File "{HERE / "_served.py"}"')
     assert lines[-1] == "LookupError: no services today"
+
+
+@rpcnet.service
+class PlainStart:
+    def __enter__(self):
+        raise LookupError("no model")
+
+    def __exit__(self, *error): ...
+
+    @rpcnet.rpc
+    def work(self) -> None: ...
+
+
+@rpcnet.service
+class AsyncStart:
+    async def __aenter__(self):
+        raise LookupError("no model")
+
+    async def __aexit__(self, *error): ...
+
+    @rpcnet.rpc
+    def work(self) -> None: ...
+
+
+@pytest.mark.parametrize(("service", "method"), [(PlainStart, "__enter__"), (AsyncStart, "__aenter__")])
+async def test_the_traceback_of_a_failed_start_begins_in_the_service(service: type, method: str) -> None:
+    with pytest.raises(LookupError) as caught:
+        await rpcnet.Server([service()]).__aenter__()
+    error = caught.value.with_traceback(caught.tb.tb_next)  # without the frame of this test
+    frames = [line for line in users_traceback(error).splitlines() if line.startswith("  File")]
+    assert [frame.rpartition(" in ")[2] for frame in frames] == [method]
+
+
+def test_an_error_outside_the_application_keeps_its_frames() -> None:
+    with pytest.raises(rpcnet.ConfigError) as caught:
+        rpcnet.ProcessPool("shop:Orders", workers=0)
+    assert "processes.py" in users_traceback(caught.value.with_traceback(caught.tb.tb_next))
 
 
 @pytest.mark.parametrize(
