@@ -68,6 +68,13 @@ def test_every_stop_timeout_is_longer_than_the_drain_timeout() -> None:
     assert int(stop[1]) > int(drain[1])
 
 
+def test_systemd_waits_as_long_for_a_start_as_kubernetes() -> None:
+    unit = (DEPLOY / "systemd" / "rpcnet.service").read_text(encoding="utf-8")
+    for workload in WORKLOADS:
+        probe = workload["spec"]["template"]["spec"]["containers"][0]["startupProbe"]
+        assert f"\nTimeoutStartSec={probe['periodSeconds'] * probe['failureThreshold']}\n" in unit
+
+
 def test_all_manifests_mean_the_same_pods_and_port() -> None:
     for workload in WORKLOADS:
         template: dict[str, Any] = workload["spec"]["template"]
