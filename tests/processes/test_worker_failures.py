@@ -21,7 +21,7 @@ def restarts(node):
 
 
 @pytest.mark.parametrize("method", ["block", "block_in_thread"])
-async def test_a_handler_that_holds_the_gil_delays_only_its_own_call(signs, method):
+async def test_a_handler_that_holds_the_gil_delays_no_later_call(signs, method):
     async with serving(pool_of(2)) as (node, work), trio.open_nursery() as nursery:
         with gil_held():
             nursery.start_soon(getattr(work, method), "held")
@@ -49,6 +49,29 @@ async def test_a_crash_fails_only_the_calls_of_its_worker(signs, caplog):
         (signs / "go").touch()
         await until(lambda: restarts(node) == 2)
     assert "was killed by SIGKILL" in caplog.text
+
+
+async def test_a_crash_fails_the_other_calls_that_its_worker_has_started():
+    async def bystander():
+        with pytest.raises(rpcnet.Unavailable, match="exited with code 3") as failure:
+            await work.wait("bystander")
+        assert not failure.value.never_ran
+
+    async with serving(pool_of(1)) as (_, work), trio.open_nursery() as nursery:
+        nursery.start_soon(bystander)
+        await sign("bystander")
+        with pytest.raises(rpcnet.Unavailable, match="exited with code 3"):
+            await work.crash(3)
+
+
+async def test_a_limit_of_one_handler_per_worker_keeps_other_calls_in_the_node(signs):
+    limited = config(max_running_handlers=3)
+    async with serving(pool_of(3), config=limited) as (node, work), trio.open_nursery() as nursery:
+        for number in range(5):
+            nursery.start_soon(work.wait, f"call {number}")
+        await until(lambda: len(list(signs.glob("call *"))) == 3 and node.statistics().waiting_calls["Work"] == 2)
+        assert [process.calls for process in node.statistics().processes] == [1, 1, 1]
+        (signs / "go").touch()
 
 
 async def test_calls_that_a_dead_worker_has_not_started_wait_for_the_next_one():
@@ -226,7 +249,7 @@ async def test_a_second_reload_gives_up_a_start_that_hangs(signs):
 
 async def test_a_service_that_cannot_start_is_raised_with_its_traceback(signs):
     (signs / "broken").touch()
-    with pytest.raises(rpcnet.NodeCrashed, match=r"(?s)has failed:\nTraceback.*in __enter__.*RuntimeError: no model"):
+    with pytest.raises(rpcnet.NodeCrashed, match=r"has failed:\nTraceback.*\n.*in __enter__\n.*\nRuntimeError: no "):
         await rpcnet.Node(services=[pool_of(1)]).__aenter__()
 
 
