@@ -15,7 +15,6 @@ The rules of this file:
 from __future__ import annotations
 
 import datetime as dt
-import itertools
 from collections.abc import Collection, Iterable, Iterator
 from contextvars import ContextVar
 from typing import Any
@@ -31,7 +30,7 @@ _LONG = 5000
 """Loops over more values than this are paced."""
 _NO_TEXT = frozenset({type(None), bool, int, float, bytes})
 _NO_STEP = (-1, ("", 0))
-_flatten = itertools.chain.from_iterable
+"""A count that has already passed its end."""
 
 
 class ZonedText(str):
@@ -67,28 +66,27 @@ def with_zones(body: bytes, packed: Any) -> bytes:
     """Append the zones in packed data to its encoding."""
     zones: dict[Zone, int] = {}
     steps: list[int] = []
-    _find((packed,), 0, zones, steps)
+
+    def add(text: ZonedText, skipped: int) -> int:
+        steps.extend((skipped, zones.setdefault(text.zone, len(zones))))
+        return 0
+
+    def search(container: Any, skipped: int) -> int:
+        """Return how many text strings follow the last one with a zone."""
+        pairs = container.items() if isinstance(container, dict) else enumerate(container)
+        for key, value in pairs if len(container) <= _LONG else paced(pairs):
+            if isinstance(key, str):
+                skipped = add(key, skipped) if type(key) is ZonedText else skipped + 1
+            if type(value) in _NO_TEXT:
+                continue
+            if isinstance(value, str):
+                skipped = add(value, skipped) if type(value) is ZonedText else skipped + 1
+            elif isinstance(value, (list, dict, tuple)):
+                skipped = search(value, skipped)
+        return skipped
+
+    search([packed], 0)
     return body + cbor2.dumps([list(zones), steps, _NAME]) if steps else body
-
-
-def _find(values: Iterable[Any], skipped: int, zones: dict[Zone, int], steps: list[int]) -> int:
-    """Add the zones in packed values, and return how many other text strings have followed the last one."""
-    for value in values:
-        kind = type(value)
-        if kind is str:
-            skipped += 1
-        elif kind is ZonedText:
-            steps += skipped, zones.setdefault(value.zone, len(zones))
-            skipped = 0
-        elif kind in _NO_TEXT:
-            continue
-        elif isinstance(value, dict):
-            skipped = _find(_flatten(_each(value.items())), skipped, zones, steps)
-        elif isinstance(value, (list, tuple)):
-            skipped = _find(_each(value), skipped, zones, steps)
-        elif isinstance(value, str):
-            skipped += 1
-    return skipped
 
 
 class _Marker:
@@ -98,26 +96,31 @@ class _Marker:
         self._steps = steps
         self._left, self._zone = next(steps, _NO_STEP)
 
-    def mark_list(self, values: list[Any]) -> bool:
-        """Return whether an element was replaced."""
-        has_changed = False
-        for index, value in enumerate(_each(values)):
+    def _zoned(self, value: str) -> ZonedText:
+        text = ZonedText(value)
+        text.zone = self._zone
+        self._left, self._zone = next(self._steps, _NO_STEP)
+        return text
+
+    def mark(self, container: Any) -> None:
+        new_keys = {}
+        pairs = container.items() if type(container) is dict else enumerate(container)
+        for key, value in pairs if len(container) <= _LONG else paced(pairs):
+            if type(key) is str:
+                self._left -= 1
+                if self._left == -1:
+                    new_keys[key] = self._zoned(key)
             kind = type(value)
             if kind is str:
-                if self._left:
-                    self._left -= 1
-                    continue
-                text = values[index] = ZonedText(value)
-                text.zone, has_changed = self._zone, True
-                self._left, self._zone = next(self._steps, _NO_STEP)
-            elif kind is list:
-                self.mark_list(value)
-            elif kind is dict:
-                items = list(_flatten(_each(value.items())))
-                if self.mark_list(items):
-                    value.clear()  # an existing key would not be replaced
-                    value.update(zip(_each(items[::2]), items[1::2], strict=True))
-        return has_changed
+                self._left -= 1
+                if self._left == -1:
+                    container[key] = self._zoned(value)
+            elif kind is list or kind is dict:
+                self.mark(value)
+        if new_keys:
+            items = [(new_keys.get(key, key), value) for key, value in _each(container.items())]
+            container.clear()  # an assignment would keep the old key
+            container.update(_each(items))
 
 
 def _is_zone(zone: Any) -> bool:
@@ -128,11 +131,11 @@ def _marked(value: Any, trailer: Any) -> Any:
     """Return the first item of a message with the zones from the second."""
     match trailer:
         case [list() as listed, list() as steps, name] if name == _NAME and len(steps) % 2 == 0:
-            are_counts = all(type(number) is int and number >= 0 for number in _each(steps))
+            are_counts = {int}.issuperset(map(type, _each(steps))) and min(_each(steps), default=0) >= 0
             if are_counts and all(map(_is_zone, _each(listed))) and max(_each(steps[1::2]), default=0) < len(listed):
                 zones = [(key, fold) for key, fold in _each(listed)]
                 whole = [value]
-                _Marker(zip(steps[::2], map(zones.__getitem__, steps[1::2]), strict=True)).mark_list(whole)
+                _Marker(zip(steps[::2], map(zones.__getitem__, steps[1::2]), strict=True)).mark(whole)
                 return whole[0]
     return value
 

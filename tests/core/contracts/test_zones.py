@@ -112,6 +112,7 @@ NESTED = [
     (list[dt.datetime], ALIKE),
     (tuple[str, dt.datetime, str, dt.datetime], (TEXT, EVE, TEXT, FIXED)),
     (dict[dt.datetime, dt.datetime | None], {EVE: None, REPEATED: EVE}),
+    (dict[dt.datetime, list[dt.datetime]], {FIXED: [EVE], REPEATED: [FIXED, EVE]}),
     (set[dt.datetime], {EVE, REPEATED, FIXED.replace(year=2000)}),
     (frozenset[tuple[int, dt.datetime]], frozenset(zip(range(5, 0, -1), ALIKE, strict=True))),
     (tuple[dt.datetime, set[str], set[dt.datetime]], (EVE, {"b", "a"}, {REPEATED})),
