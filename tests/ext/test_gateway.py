@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import datetime as dt
 import functools
 import gzip
 import hashlib
@@ -23,6 +24,7 @@ from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 import rpcnet
 import rpcnet.ext.asyncio
+from _calendars import BERLIN, Taken
 from _stepping import PATIENCE, run_program
 from rpcnet.ext.gateway import Gateway, GatewayLimits, _catalog, _errors, _responses
 
@@ -137,6 +139,26 @@ async def test_arguments_and_results_are_json():
         assert await at.call("/Types/customer", name="Ann") == {"name": "Ann", "country": "FR"}
         assert await at.call("/Types/unwrap", wrapping=["Box", {"inside": None}]) is None
         assert (await at.http.post("/Store/history", headers=JSON)).json() == []
+
+
+@rpcnet.service
+class Agenda:
+    @rpcnet.rpc
+    async def in_berlin(self, moment: dt.datetime) -> dict[str, dt.datetime]:
+        return {"start": moment.astimezone(BERLIN)}
+
+    @rpcnet.rpc(raises=[Taken])
+    async def book(self, moment: dt.datetime) -> None:
+        raise Taken(moment.astimezone(BERLIN))
+
+
+@in_asyncio
+async def test_a_datetime_with_a_zone_is_a_text_with_its_offset():
+    gateway, moment, expected = Gateway(["Agenda"]), "2030-10-27T01:30:00Z", "2030-10-27T02:30:00+01:00"
+    async with node_of(Agenda()) as node, gateway.serving(node.client), client_of(gateway) as http:
+        assert (await http.post("/Agenda/in_berlin", json={"moment": moment})).json() == {"start": expected}
+        [detail] = (await http.post("/Agenda/book", json={"moment": moment})).json()["details"]
+        assert detail["debug"] == {"until": expected}
 
 
 @in_asyncio
