@@ -65,9 +65,9 @@ def node() -> Iterator[str]:
 
 
 @contextmanager
-def gateway(node: str, *options: str, prelude: str = "") -> Iterator[tuple[subprocess.Popen[str], str]]:
+def gateway(node: str, *options: str, **more) -> Iterator[tuple[subprocess.Popen[str], str]]:
     exposed = ("--expose", "Types", "--expose", "Store")
-    with started("gateway", "--seed", node, "--bind", "127.0.0.1:0", *exposed, *options, prelude=prelude) as found:
+    with started("gateway", "--seed", node, "--bind", "127.0.0.1:0", *exposed, *options, **more) as found:
         yield found[0], found[1].split()[0]
 
 
@@ -373,6 +373,56 @@ def test_a_new_connection_replaces_an_idle_one_but_not_a_running_request(node):
                 assert running.recv(12) == b"HTTP/1.1 200"
 
 
+REPORT_FULL_BUFFER = """
+import socket, rpcnet.ext.gateway._errors as errors
+errors.WRITE_TIMEOUT = 3600
+
+class Reporting(connections._Connection):
+    async def run(self, client):
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        await super().run(client)
+
+    def pause_writing(self):
+        super().pause_writing()
+        print("full", flush=True)
+
+connections._Connection = Reporting
+"""
+
+
+@slow
+@pytest.mark.skipif(sys.platform != "linux", reason="depends on the sizes of socket buffers")
+@pytest.mark.parametrize("path", ["/openapi.json", "/livez"])
+def test_a_new_connection_replaces_one_without_the_token_that_reads_no_answers(node, path):
+    with (
+        gateway(node, "--max-connections", "1", prelude=NO_IDLE_TIMEOUT + REPORT_FULL_BUFFER) as (process, url),
+        client_of(url) as http,
+        socket.socket() as unread,
+    ):
+        unread.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        unread.connect((http.base_url.host, http.base_url.port))
+        unread.sendall(f"GET {path} HTTP/1.1\r\nHost: a\r\n\r\n".encode() * 1500)
+        assert process.stdout.readline() == "full\n"
+        assert http.post("/Types/customer", json={"name": "Ann"}).json()["name"] == "Ann"
+
+
+@slow
+@posix
+def test_an_invalid_body_logs_no_traceback(node):
+    with gateway(node, stderr=subprocess.STDOUT) as (process, url):
+        for start in ("POST /", "HEAD /", "GET /livez"):
+            head = f"{start} HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n".encode()
+            with connect(url) as early, connect(url) as late:
+                early.sendall(head + b"not a chunk\r\n")
+                late.sendall(head)
+                assert late.recv(4) == b"HTTP"
+                late.sendall(b"not a chunk\r\n")
+                while not (is_closed(early) and is_closed(late)):
+                    pass
+        process.terminate()
+        assert "Traceback" not in process.stdout.read()
+
+
 @slow
 @posix
 def test_idle_connections_give_way_when_no_more_files_can_be_opened(node):
@@ -405,12 +455,13 @@ def test_https_counts_connections_before_their_handshake(node, https):
 @needs_program("openssl")
 def test_https_goes_on_after_a_connection_that_uvicorn_closes_twice(node, https):
     options, trusted = https
+    prelude = "from rpcnet.ext.gateway._connections import _Connection; del _Connection.send_400_response"
     with (
-        gateway(node, *options, "--max-connections", "1") as (_, url),
+        gateway(node, *options, "--max-connections", "1", prelude=prelude) as (_, url),
         client_of(url, verify=trusted) as http,
         trusted.wrap_socket(connect(url), server_hostname="127.0.0.1") as invalid,
     ):
-        # The first close is for the invalid body, the second because the answer to the missing token comes too late.
+        # With its own send_400_response, uvicorn closes for the invalid body, and again when the application answers.
         invalid.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nnot a chunk\r\n")
         assert invalid.recv(12) == b"HTTP/1.1 400"
         while not is_closed(invalid):

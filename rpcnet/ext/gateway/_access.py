@@ -29,6 +29,9 @@ from rpcnet.errors import ConfigError, Status
 
 from ._errors import HttpError, send_in_time
 
+PERMITTED = "rpcnet.permitted"
+"""The key of an event that a server may put into the state of a request. It is set if the request passes."""
+
 _TOKEN = re.compile(r"[!-~]{16,}")
 _NAME = r"[a-z0-9_.-]+"
 _HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
@@ -123,13 +126,16 @@ class Guard:
         return name == "localhost" or name in self._hosts or is_literal(name)
 
     async def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> None:
-        app = self._app
         if self._digest is not None:
             scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
             if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
                 challenge = {"www-authenticate": "Bearer"}
-                app = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge).response()
-        await app(scope, receive, send)
+                error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
+                await error.response()(scope, receive, send)
+                return
+        if permitted := scope.get("state", {}).get(PERMITTED):
+            permitted.set()
+        await self._app(scope, receive, send)
 
 
 def _digest(token: str) -> bytes:

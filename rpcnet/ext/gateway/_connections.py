@@ -6,6 +6,7 @@ The rules of this file:
   answers 503 without closing the idle connections that cause it.
 * At the limit, a new connection replaces the oldest idle one, as in nginx. So connections that send nothing, which need
   no token, cannot lock clients out. If none is idle, the new one is closed.
+* A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
 * A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token.
 """
 
@@ -16,9 +17,11 @@ import contextlib
 import functools
 import socket
 
+import h11
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from ._access import PERMITTED
 from ._errors import log
 
 IDLE_TIMEOUT = 30.0
@@ -44,8 +47,9 @@ class _Connection(H11Protocol):
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has neither a request in progress nor a response to send."""
-        return not self._is_made or not (self._is_running() or self.transport.get_write_buffer_size())
+        """Whether it has neither a request in progress nor a response to send, or has never passed the guard."""
+        is_permitted = self._is_made and self.app_state[PERMITTED].is_set()
+        return not is_permitted or not (self._is_running() or self.transport.get_write_buffer_size())
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         # uvicorn sometimes closes twice, after which a TLS transport can neither be aborted nor report its buffer.
@@ -61,6 +65,15 @@ class _Connection(H11Protocol):
             self._timer.cancel()
             del vars(self.transport)["close"]  # a reference cycle
             super().connection_lost(exc)
+
+    def send_400_response(self, msg: str) -> None:
+        """Refuse invalid HTTP. uvicorn would log a traceback if the application answers the same request."""
+        if self._is_running():
+            self.cycle.disconnected = True
+        try:
+            super().send_400_response(msg)
+        except h11.LocalProtocolError:  # the answer has begun, or must have no body
+            self.transport.abort()
 
     def _is_running(self) -> bool:
         cycle = getattr(self, "cycle", None)
@@ -118,7 +131,8 @@ class LimitedServer(uvicorn.Server):
         if len(self._open) >= self._max_connections and not self._close_idle():
             client.close()
             return
-        connection = _Connection(config=self.config, server_state=self.server_state, app_state={})
+        state = {PERMITTED: asyncio.Event()}
+        connection = _Connection(config=self.config, server_state=self.server_state, app_state=state)
         task = self._open[connection] = asyncio.create_task(connection.run(client))
         task.add_done_callback(lambda _: self._open.pop(connection, None))
 
