@@ -106,6 +106,22 @@ def test_correct_handlers_of_every_shape_pass() -> None:
     )
 
 
+@pytest.mark.slow
+def test_an_example_may_have_a_long_string_of_bytes() -> None:
+    @rpcnet.service
+    class Files:
+        @rpcnet.rpc
+        async def echo(self, data: bytes) -> bytes:
+            return data
+
+        @rpcnet.rpc
+        async def count(self, blocks: AsyncIterator[bytes]) -> int:
+            return sum([len(block) async for block in blocks])
+
+    data = bytes(100_000)
+    check_service(Files, generated=0, examples={"echo": [((data,), data)], "count": [(([data],), len(data))]})
+
+
 def test_who_may_not_call_gets_what_the_example_says() -> None:
     refused = {"stop": [((), rpcnet.PermissionDenied())]}
     check_service(Printing, generated=0, compares_direct=False, examples=refused)

@@ -111,7 +111,7 @@ def _check_each(where: str, strategy: Any, annotation: Any, send: _Send, count: 
 
 
 def _check_arguments(codec: MethodCodec, where: str, values: tuple[Any, ...]) -> None:
-    read = _sent(where, values, lambda values: codec.decode_arguments(codec.encode_arguments(values, {})))
+    read = _sent(where, values, lambda values: codec.decode_arguments(bytes(codec.encode_arguments(values, {}))))
     for parameter, one, other in zip(codec.definition.parameters, values, read, strict=False):
         found = difference(parameter.annotation, one, other)
         require(not found, f"{where}: parameter {parameter.name!r}", found, _TRAVELS)
@@ -130,11 +130,11 @@ def _sent(where: str, value: Any, send: _Send) -> Any:
 
 
 def _result_sender(codec: MethodCodec) -> _Send:
-    return lambda value: codec.decode_result(codec.encode_result(value))
+    return lambda value: codec.decode_result(bytes(codec.encode_result(value)))
 
 
 def _request_sender(codec: MethodCodec) -> _Send:
-    return lambda value: codec.decode_request(codec.encode_request(value))
+    return lambda value: codec.decode_request(bytes(codec.encode_request(value)))
 
 
 def _error_sender(codec: MethodCodec) -> _Send:
