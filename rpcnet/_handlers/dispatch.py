@@ -9,6 +9,7 @@ The rules of this file:
   are forwarded, so that scopes, nurseries, context variables and exceptions work in a handler as in a task of its own.
 * If more calls of that method wait, a worker is woken for each. They lead one after another in the same turn of the
   scheduler, for at most ``SLICE_SECONDS``.
+* Short plain handlers do not suspend: the leader waits for several of them together (``thread_batches.py``).
 * While calls have deadlines or handlers are slow, the leader measures each handler. When it falls behind, it pauses
   every few milliseconds, so that answers are sent, probes are answered, and calls that would be late are refused.
 * A worker enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
@@ -52,10 +53,12 @@ from rpcnet.errors import (
 from .abandoning import end_tasks
 from .asyncio_hints import add_hint
 from .handler_table import HandlerTable
+from .handler_threads import Job
 from .handlers import FinalAnswer, Handler, answer_to, decoding_in_thread, undeclared
 from .loop_watch import LoopWatch
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
 from .suspended import Suspended, drive, drive_measured
+from .thread_batches import ThreadBatches
 from .turns import SLICE_SECONDS, pause
 
 if TYPE_CHECKING:
@@ -108,6 +111,9 @@ class Dispatcher:
         watch: detects handlers that block the event loop.
     """
 
+    max_woken = _MAX_IDLE
+    """How many workers may start a handler in one turn of the scheduler."""
+
     def __init__(
         self,
         nursery: trio.Nursery,
@@ -150,6 +156,8 @@ class Dispatcher:
             running=self._suspended_calls,
             refuses_late=refuses_late,
         )
+        self.batches = ThreadBatches(self, table)
+        """Runs the calls of plain handlers together."""
         self._rng = rng
         self._idle: list[trio.lowlevel.Task] = []
         self._tasks: dict[trio.lowlevel.Task, _Worker] = {}
@@ -262,6 +270,16 @@ class Dispatcher:
         """Whether the maximum number of handlers is suspended, so that further calls wait."""
         return self._running >= self._max_running
 
+    @property
+    def room(self) -> int:
+        """How many more handlers may suspend."""
+        return self._max_running - self._running
+
+    def move(self, suspended: Suspended) -> None:
+        """Let a new worker run the rest of a handler that is not bound to a task."""
+        self.suspend(suspended.handler)  # until that worker counts it
+        self._start_worker(suspended)
+
     async def park(self) -> bool:
         """Wait to be woken for :meth:`claim_lead`; return False immediately if enough workers are waiting already."""
         if len(self._idle) >= _MAX_IDLE:
@@ -284,7 +302,7 @@ class Dispatcher:
         if not self._woken:
             self._woken = 1
             if suspending is not None and self.queue.waiting:
-                calls = islice(self.queue.waiting, min(_MAX_IDLE, self._max_running - self._running) - 1)
+                calls = islice(self.queue.waiting, min(self.max_woken, self.room) - 1)
                 self._woken += [call.number for call in calls].count(suspending)
                 self._slice_ends = self.watch.clock() + SLICE_SECONDS
             for _ in range(self._woken):
@@ -294,12 +312,12 @@ class Dispatcher:
                     self._start_worker()
         return True
 
-    def _start_worker(self, first: IncomingCall | None = None) -> None:
+    def _start_worker(self, first: IncomingCall | Suspended | None = None) -> None:
         self._workers += 1
         self.base.run(self._nursery.start_soon, self._work, first)
 
     @enable_ki_protection
-    async def _work(self, first: IncomingCall | None) -> None:
+    async def _work(self, first: IncomingCall | Suspended | None) -> None:
         worker = self._tasks[current_task()] = _Worker(self, first)
         try:
             while await worker.turn():
@@ -308,14 +326,14 @@ class Dispatcher:
             self._workers -= 1
             worker.end()
             del self._tasks[current_task()]
-            if not self._tasks:
+            if not self._workers:
                 self._ended.set()
 
     async def end(self) -> None:
         """Cancel all workers, wait until they have ended, and force those that do not. A checkpoint."""
         self._nursery.cancel_scope.cancel(reason="the node ends its handlers")
         self._ended = trio.Event()
-        if self._tasks:
+        if self._workers:
             await end_tasks(lambda: {task: worker.method for task, worker in self._tasks.items()}, self._ended)
         for worker in tuple(self._tasks.values()):
             worker.end()
@@ -420,7 +438,7 @@ class _Worker:
         first: a call to run before waiting to become the leader; without one, the worker was started to lead.
     """
 
-    def __init__(self, pool: Dispatcher, first: IncomingCall | None = None) -> None:
+    def __init__(self, pool: Dispatcher, first: IncomingCall | Suspended | None = None) -> None:
         self._pool = pool
         self._first = first
         self._leads = first is None and pool.claim_lead()
@@ -468,7 +486,10 @@ class _Worker:
 
     async def _run_first(self) -> None:
         first, self._first = self._first, None
-        if first is not None and (suspended := self._start(first)) is not None:
+        if isinstance(first, Suspended):
+            self._pool.resume(first.handler)
+            await self._drive(first)
+        elif first is not None and (suspended := self._start(first)) is not None:
             await self._finish(suspended)
 
     async def _rest(self) -> bool:
@@ -554,14 +575,29 @@ class _Worker:
             trap = context.run(coroutine.send, None)
         except StopIteration as stop:
             pool.finish(call, handler, stop.value)
-        except BaseException as error:
-            if _ends_the_worker(error):
-                self._call, self._handler = call, handler  # so that it is answered if the handler raises
-                raise
-            pool.fail(call, handler, error)
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+            self._fail(call, handler, error)
         else:
             return Suspended(call, handler, coroutine, context, trap)
         return None
+
+    def _continue(self, started: Suspended, stays: bool) -> Suspended | None:  # noqa: FBT001 - a callback
+        """Run a call of a batch until its handler ends or suspends."""
+        try:
+            started.trap = started.context.run(started.coroutine.send, stays)
+        except StopIteration as stop:
+            self._pool.finish(started.call, started.handler, stop.value)
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+            self._fail(started.call, started.handler, error)
+        else:
+            return started
+        return None
+
+    def _fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None:
+        if _ends_the_worker(error):
+            self._call, self._handler = call, handler  # so that it is answered
+            raise error
+        self._pool.fail(call, handler, error)
 
     def _run_measured(self) -> Suspended | None:
         """Start calls and measure each, until none waits, one suspends, or the leader has to pause."""
@@ -599,11 +635,26 @@ class _Worker:
             pool.shedder.on_empty(pool.now())
 
     async def _finish(self, suspended: Suspended) -> None:
+        """Run a call that :meth:`_start` has begun to its end, in a batch if it is for one."""
+        pool = self._pool
+        if type(suspended.trap) is not Job:
+            await self._drive(suspended)
+        elif (kept := pool.batches.run(suspended, self._start if self._leads else None, self._continue)) is not None:
+            await self._drive(kept)
+        elif self._leads and pool.queue.waiting:
+            pool.release_port()
+            await trio.lowlevel.checkpoint()
+        elif pool.shedder.is_behind and not pool.queue.waiting:
+            pool.shedder.on_empty(pool.now())
+
+    async def _drive(self, suspended: Suspended) -> None:
         """Hand over the lead, if this worker has it, and run a suspended call to its end."""
         pool = self._pool
         call, handler = suspended.call, suspended.handler
         self._call, self._handler = call, handler
         call.scope = self._scope
+        if call.is_cancelled:  # on its way from a batch
+            self._scope.cancel()
         if call.deadline != _NEVER:
             self._scope.deadline = call.deadline
         self._is_suspended = True

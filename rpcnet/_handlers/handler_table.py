@@ -183,6 +183,7 @@ class HandlerTable:
         plain: Callable[..., Any] | None = None
         window = self._config.stream_window_bytes
         invoke: Invoke
+        is_bare = False
         if (batcher := self._batcher(service, method)) is not None:
             method, invoke = attrs.evolve(method, kind=Kind.ASYNC), batcher.invoke  # its calls wait in Trio
         elif method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
@@ -192,12 +193,13 @@ class HandlerTable:
         elif method.shape is not Shape.UNARY:
             invoke = streaming(method, codec, function, window)
         elif method.kind is Kind.THREAD:
-            invoke = threaded(function, self.threads)
+            is_bare = not (self._middleware or middleware)
+            invoke = threaded(function, self.threads, is_bare=is_bare)
         else:
             plain, invoke = function, direct(function)
         if method.kind is Kind.THREAD:
             invoke = waiting_for_thread(invoke, method, self.threads)
-        handler = Handler(method, codec, plain, invoke, guard_of(method, self._host))
+        handler = Handler(method, codec, plain, invoke, guard_of(method, self._host), may_batch=is_bare)
         if method.shape.streams_results:
             handler = attrs.evolve(handler, encode=end_of_results)
         handler = self._with_middleware(handler, middleware)

@@ -7,9 +7,9 @@ handler does. The rules of this file:
   takes a call and leaves others behind therefore wakes the next one. So a handler that blocks never delays another one,
   and short handlers run one after another in the same thread.
 * The event loop is woken once for all results that are ready.
-* If no other call waits or has a thread, the event loop blocks for a short handler, because suspending and resuming its
-  task costs more than the handler does. It blocks for a tenth of the time for which any thread may keep the GIL, and
-  ever more rarely for a function that has taken longer.
+* The event loop may block for short handlers, because suspending and resuming their tasks costs more than they do. It
+  does so for a batch (``thread_batches.py``), or if no other call waits or has a thread. It blocks for less time than
+  any thread may keep the GIL, and ever more rarely for a method that has taken longer.
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
 * The threads come from Trio's cache, which ends idle ones. ``ThreadPool`` limits how many calls get here.
 """
@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import sys
 import threading
+import types
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, cast
@@ -31,26 +32,32 @@ from outcome import Outcome, capture
 from rpcnet._util.trio_internals import ThreadWait
 
 _SHORT_WAIT = 0.0 if sys.platform == "win32" else 0.0005  # the timers of Windows are too coarse
+_WAIT_PER_JOB = 0.0001
 _MAX_SKIPPED = 1024
 
 
 @attrs.define
 class _Backoff:
-    """For how many calls of a function the event loop does not wait."""
+    """For how many calls of a method the event loop does not wait."""
 
     left: int = 0
     last: int = 0
 
 
-class _Job(ThreadWait):
+class Job(ThreadWait):
     """One call of a function."""
 
-    def __init__(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
+    def __init__(self, method: int, function: Callable[..., object], arguments: Sequence[object]) -> None:
         super().__init__()
+        self.method = method
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
         self.outcome: Outcome[Any] | None = None
-        self.done: threading.Lock | None = None
-        """Released at the end, if the event loop is blocked on it."""
+
+
+@types.coroutine
+def _join_batch(job: Job) -> Generator[Job, bool, bool]:
+    """Yield to the dispatcher, not to Trio. Return whether the handler stays in the current task."""
+    return (yield job)
 
 
 class HandlerThreads:
@@ -58,51 +65,68 @@ class HandlerThreads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: deque[_Job] = deque()
+        self._waiting: deque[Job] = deque()
         self._looking = 0
         """The number of threads that are going to look at the waiting calls."""
-        self._ended: deque[_Job] = deque()
+        self._ended: deque[Job] = deque()
         self._is_reported = False
-        self._backoffs = defaultdict[object, _Backoff](_Backoff)
+        self._awaited: set[Job] = set()
+        """The jobs for which the event loop blocks; the last one releases ``_done``."""
+        self._done = threading.Lock()
+        self._backoffs = defaultdict[int, _Backoff](_Backoff)
 
-    async def run(self, function: Callable[..., object], arguments: Sequence[object], *, is_alone: bool = False) -> Any:
+    async def run(
+        self,
+        method: int,
+        function: Callable[..., object],
+        arguments: Sequence[object],
+        *,
+        is_alone: bool = False,
+        may_batch: bool = False,
+    ) -> Any:
         """Call a function in a thread, and return its result. Cancelling waits until it returns.
 
         Args:
-            function: one of a fixed set of functions.
+            method: the number of the method.
+            function: the function.
             arguments: its arguments.
-            is_alone: whether no other call waits or has a thread. Unless it is true, this is a checkpoint.
+            is_alone: whether no other call waits or has a thread.
+            may_batch: whether the dispatcher is starting the handler, which may continue in any task.
 
         Raises:
             RuntimeError: the system refuses to start a thread.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        job, done = _Job(function, arguments), None
-        if is_alone and _SHORT_WAIT and self._expects_short(function):
-            job.done = done = threading.Lock()
-            done.acquire()
+        job = Job(method, function, arguments)
         with self._lock:
             if not self._looking:
                 self._wake_thread()
             self._waiting.append(job)
-        if done is not None and (outcome := self._wait_briefly(job, done, self._backoffs[function])) is not None:
-            return outcome.unwrap()
-        return await job.wait_for_thread()
+        if not self.expects_short(method):
+            self._backoffs[method].left -= 1
+        elif is_alone:
+            self.wait_briefly([job])
+        elif may_batch and not await _join_batch(job):
+            await trio.lowlevel.cancel_shielded_checkpoint()  # any task can take over a handler that waits here
+        return await job.wait_for_thread() if job.outcome is None else job.outcome.unwrap()
 
-    def _expects_short(self, function: object) -> bool:
-        backoff = self._backoffs[function]
-        if backoff.left:
-            backoff.left -= 1
-            return False
-        return True
+    def expects_short(self, method: int) -> bool:
+        """Return whether the event loop may block for the next call of a method."""
+        return _SHORT_WAIT > 0 and self._backoffs[method].left <= 0
 
-    def _wait_briefly(self, job: _Job, done: threading.Lock, backoff: _Backoff) -> Outcome[Any] | None:
-        """Block the event loop until a job has ended; return None if that takes too long."""
-        done.acquire(timeout=_SHORT_WAIT)
+    def wait_briefly(self, jobs: Collection[Job]) -> None:
+        """Block the event loop until some jobs have ended, or for a moment."""
         with self._lock:
-            job.done, outcome = None, job.outcome
-        backoff.left = backoff.last = min(2 * backoff.last + 1, _MAX_SKIPPED) if outcome is None else 0
-        return outcome
+            self._awaited = {job for job in jobs if job.outcome is None}
+            self._done = done = threading.Lock()
+            if self._awaited:
+                done.acquire()
+        done.acquire(timeout=_SHORT_WAIT + _WAIT_PER_JOB * (len(jobs) - 1))
+        with self._lock:
+            late, self._awaited = {job.method for job in self._awaited}, set()
+        for method in {job.method for job in jobs}:
+            backoff = self._backoffs[method]
+            backoff.left = backoff.last = min(2 * backoff.last + 1, _MAX_SKIPPED) if method in late else 0
 
     def _wake_thread(self) -> None:
         trio.lowlevel.start_thread_soon(self._work, lambda outcome: outcome.unwrap())
@@ -118,8 +142,10 @@ class HandlerThreads:
             with self._lock:
                 self._looking += 1
                 job.outcome = outcome
-                if job.done is not None:
-                    job.done.release()
+                if job in self._awaited:
+                    self._awaited.remove(job)
+                    if not self._awaited:
+                        self._done.release()
                     continue
                 self._ended.append(job)
                 is_reported, self._is_reported = self._is_reported, True
@@ -127,7 +153,7 @@ class HandlerThreads:
                 with suppress(trio.RunFinishedError):  # the thread was abandoned
                     job.token.run_sync_soon(self._deliver)
 
-    def _take(self) -> _Job | None:
+    def _take(self) -> Job | None:
         with self._lock:
             self._looking -= 1
             if not self._waiting:

@@ -120,6 +120,8 @@ class Handler:
     """Turns what it returns into bytes."""
     in_asyncio: Callable[..., Awaitable[object]] | None = None
     """The bound method, if an asyncio task can simply call it with the arguments."""
+    may_batch: bool = False
+    """Whether it is a unary plain ``def`` without middleware; see ``thread_batches.py``."""
     without_unset: Handler | None = None
     """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
     is_forwarded: bool = False
@@ -160,12 +162,12 @@ def direct(function: Callable[..., Any]) -> Invoke:
     return invoke
 
 
-def threaded(function: Callable[..., Any], threads: ThreadPool) -> Invoke:
-    """Return a function that runs a plain ``def`` in a worker thread."""
+def threaded(function: Callable[..., Any], threads: ThreadPool, *, is_bare: bool) -> Invoke:
+    """Return a function that runs a plain ``def`` in a worker thread; it is bare without middleware."""
     run = _in_list(function)
 
-    async def invoke(_: IncomingCall, arguments: list[object]) -> object:
-        return (await threads.run(run, arguments)).pop()
+    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+        return (await threads.run(call, run, arguments, is_bare=is_bare)).pop()
 
     return invoke
 

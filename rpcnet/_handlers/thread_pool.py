@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Awaitable, Callable, Sequence, Sized
+from collections.abc import Awaitable, Callable, Collection, Sequence, Sized
 from typing import TypeVar
 
 import attrs
@@ -26,7 +26,7 @@ from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.threads import run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 
-from .handler_threads import HandlerThreads
+from .handler_threads import HandlerThreads, Job
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, too_late, too_slow
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class ThreadPool:
         self.limiter = trio.CapacityLimiter(config.max_threads)
         """Counts the threads of streams, and those of a simulation."""
         self.queued: Sized | None = None
-        """The calls of the server that have not been started; None if they are unknown."""
+        """The calls of the server that have not been started; None if the event loop must never block for a handler."""
         self._threads = HandlerThreads()
         self._config = config
         self._policy = QueuePolicy(config.max_threads)
@@ -101,12 +101,31 @@ class ThreadPool:
             raise Overloaded(use.refusal, call)
         return use
 
-    def run(self, function: Callable[..., T], arguments: Sequence[object]) -> Awaitable[T]:
-        """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``."""
-        if uses_trio_threads():
-            is_alone = len(self._running) == 1 and self.queued is not None and not self.queued
-            return self._threads.run(function, arguments, is_alone=is_alone)
-        return run_in_thread(function, *arguments, limiter=self.limiter)
+    def run(
+        self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object], *, is_bare: bool
+    ) -> Awaitable[T]:
+        """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``.
+
+        Args:
+            call: the call.
+            function: its handler.
+            arguments: the decoded arguments.
+            is_bare: whether no middleware runs around it.
+        """
+        if not uses_trio_threads():
+            return run_in_thread(function, *arguments, limiter=self.limiter)
+        may_block = self.queued is not None
+        is_alone = may_block and len(self._running) == 1 and not self.queued
+        may_batch = may_block and is_bare and call.scope is None  # a call gets its scope when it first suspends
+        return self._threads.run(call.number, function, arguments, is_alone=is_alone, may_batch=may_batch)
+
+    def starts_at_once(self, method: int) -> bool:
+        """Return whether a call of a method would get a thread without waiting, and is expected to be short."""
+        return len(self._running) < self._config.max_threads and self._threads.expects_short(method)
+
+    def wait_briefly(self, jobs: Collection[Job]) -> None:
+        """Block the event loop until the jobs of a batch have ended, or for a moment."""
+        self._threads.wait_briefly(jobs)
 
     def release(self, use: ThreadUse) -> None:
         """Give back a thread, or a place in the queue."""

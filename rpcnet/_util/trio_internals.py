@@ -119,31 +119,48 @@ def forget_idle_threads() -> None:
 
 
 class ThreadWait:
-    """The current task's wait for a thread that rpcnet manages, in which ``trio.from_thread`` works as usual."""
+    """The wait for a thread that rpcnet manages, in which ``trio.from_thread`` works as usual.
+
+    The thread may start before a task waits for it. If it needs that task earlier, it waits too.
+    """
 
     def __init__(self) -> None:
         self.token = trio.lowlevel.current_trio_token()
         self._cancel_register: list[RaiseCancelT | None] = [None]
-        self._task_register: list[Task | None] = [current_task()]
+        self._task_register: list[Task | None] = [None]
+        self._early_request: Callable[[], object] | None = None
 
     def enter_thread(self) -> None:
         """Make the current thread work for the task."""
         data = _threads.PARENT_TASK_DATA
-        data.token, data.abandon_on_cancel = self.token, False
+        data.token, data.abandon_on_cancel = self, False  # Trio only calls `run_sync_soon`
         data.cancel_register, data.task_register = self._cancel_register, self._task_register
 
     def leave_thread(self) -> None:
         """Undo :meth:`enter_thread`."""
         vars(_threads.PARENT_TASK_DATA).clear()
 
+    def run_sync_soon(self, wake_task: Callable[[], object]) -> None:
+        """Pass a request of the thread to the task, as soon as there is one."""
+        self.token.run_sync_soon(self._on_request, wake_task)
+
+    def _on_request(self, wake_task: Callable[[], object]) -> None:
+        if self._task_register[0] is None:
+            self._early_request = wake_task
+        else:
+            wake_task()
+
     def finish(self, outcome: Outcome[Any]) -> None:
-        """End the wait; called in the event loop."""
+        """End the wait, if a task waits; called in the event loop."""
         if (task := self._task_register[0]) is not None:
             reschedule(task, Value(outcome))
 
     async def wait_for_thread(self) -> Any:
         """Run what the thread asks for, and return its result. A cancellation is only passed on to the thread."""
-        cancel_register, task_register = self._cancel_register, self._task_register  # noqa: F841 - for _thread_wait
+        cancel_register, task_register = self._cancel_register, self._task_register  # `_thread_wait` finds them by name
+        task_register[0] = current_task()
+        if self._early_request is not None:
+            self.token.run_sync_soon(self._early_request)
 
         def abort(raise_cancel: RaiseCancelT) -> Abort:
             cancel_register[0] = raise_cancel

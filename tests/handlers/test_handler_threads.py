@@ -8,7 +8,6 @@ import pytest
 import trio
 import trio.testing
 
-import rpcnet
 from rpcnet._handlers import handler_threads
 from rpcnet._handlers.handler_threads import HandlerThreads
 
@@ -26,7 +25,7 @@ async def test_calls_that_all_block_all_get_a_thread():
     for _ in range(3):
         async with trio.open_nursery() as nursery:
             for _ in range(20):
-                nursery.start_soon(threads.run, barrier.wait, ())
+                nursery.start_soon(threads.run, 0, barrier.wait, ())
 
 
 async def test_short_calls_share_one_thread_and_one_report(woken, monkeypatch):
@@ -35,7 +34,7 @@ async def test_short_calls_share_one_thread_and_one_report(woken, monkeypatch):
     monkeypatch.setattr(threads, "_deliver", lambda: reports.append(deliver()))
 
     async def call(number):
-        results.append(await threads.run(pow, (number, 2)))
+        results.append(await threads.run(0, pow, (number, 2)))
 
     async with trio.open_nursery() as nursery:
         for number in range(10):
@@ -55,8 +54,8 @@ async def test_a_call_fails_if_there_is_no_thread_and_later_ones_work(monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(trio.lowlevel, "start_thread_soon", refuse)
         with pytest.raises(RuntimeError, match="new thread"):
-            await threads.run(ran.append, [1])
-    await threads.run(ran.append, [2])
+            await threads.run(0, ran.append, [1])
+    await threads.run(0, ran.append, [2])
     assert ran == [2]
 
 
@@ -71,44 +70,24 @@ async def test_a_function_can_use_trio_and_see_its_cancellation():
 
     task = trio.lowlevel.current_task()
     with trio.CancelScope() as scope:
-        await HandlerThreads().run(function, ())
+        await HandlerThreads().run(0, function, ())
     assert scope.cancelled_caught
 
 
 async def test_the_only_call_does_not_suspend_if_it_is_short(monkeypatch):
     monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 60)
     threads, steps = HandlerThreads(), trio.lowlevel.current_task()._schedule_points
-    assert await threads.run(threading.get_ident, (), is_alone=True) != threading.get_ident()
+    assert await threads.run(0, threading.get_ident, (), is_alone=True) != threading.get_ident()
     with pytest.raises(ZeroDivisionError):
-        await threads.run(divmod, (1, 0), is_alone=True)
+        await threads.run(0, divmod, (1, 0), is_alone=True)
     assert trio.lowlevel.current_task()._schedule_points == steps
 
 
 async def test_the_event_loop_waits_ever_more_rarely_for_a_function_that_blocks(monkeypatch):
     monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 0.0005)
     threads, waited = HandlerThreads(), []
-    wait = threads._wait_briefly
-    monkeypatch.setattr(threads, "_wait_briefly", lambda *arguments: waited.append(number) or wait(*arguments))
+    wait = threads.wait_briefly
+    monkeypatch.setattr(threads, "wait_briefly", lambda *arguments: waited.append(number) or wait(*arguments))
     for number in range(20):
-        assert await threads.run(trio.from_thread.run_sync, (abs, -number), is_alone=True) == number
+        assert await threads.run(0, trio.from_thread.run_sync, (abs, -number), is_alone=True) == number
     assert waited == [0, 2, 6, 14]
-
-
-async def test_the_event_loop_does_not_wait_while_another_call_does(monkeypatch):
-    barrier = threading.Barrier(2, timeout=60)
-
-    @rpcnet.service
-    class Meeting:
-        @rpcnet.rpc
-        def meet(self, number: int) -> int:
-            return barrier.wait() if number else 0
-
-    async with rpcnet.Server([Meeting()]) as server, rpcnet.connect(server.address) as connection:
-        meet, waited = connection.stub(Meeting).meet, []
-        monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 0.0005)
-        monkeypatch.setattr(HandlerThreads, "_expects_short", lambda *_: waited.append(True))
-        await meet(0)
-        assert waited == [True]
-        async with rpcnet.scatter(meet, [0, 1, 1]) as results:  # the first leaves at once, the others in one packet
-            assert sorted([result async for result in results]) == [0, 0, 1]
-        assert len(waited) <= 2

@@ -115,6 +115,7 @@ class _ChannelPump:
 
 class _ClaimingDispatcher(Dispatcher):
     tickets: TicketHolder
+    max_woken = 1  # so that few calls are claimed if one of them takes the GIL or crashes
 
     def admit(self, call: IncomingCall) -> Handler:
         if not self.tickets.claim(header_of(call).ticket):

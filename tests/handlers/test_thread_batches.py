@@ -1,0 +1,214 @@
+"""Short plain handlers run in batches, and behave there as they do alone."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from random import Random
+
+import pytest
+import trio
+import trio.testing
+from _pool import HOST, Pump, Session
+
+import rpcnet
+from rpcnet._handlers import handler_threads, thread_batches
+from rpcnet._handlers.dispatch import Dispatcher
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.loop_watch import LoopWatch
+from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.rpc.server_session import IncomingCall
+
+PLAIN, ASYNC = 0, 1
+
+
+@rpcnet.service
+class Runner:
+    """Runs the function with a number."""
+
+    def __init__(self) -> None:
+        self.functions: list[Callable[[], int]] = []
+
+    @rpcnet.rpc
+    def plain(self, number: int) -> int:
+        return self.functions[number]()
+
+    @rpcnet.rpc
+    async def waiting(self, number: int) -> int:
+        await trio.lowlevel.checkpoint()
+        return self.functions[number]()
+
+
+class Server:
+    """A dispatcher without a port."""
+
+    def __init__(self, nursery, *, max_running=100, max_threads=40, watch=None):
+        self.runner, self.queue, self.session = Runner(), CallQueue(), Session()
+        self.table = HandlerTable([], rpcnet.RpcConfig(max_threads=max_threads), HOST)
+        self.table.add(self.runner)
+        self.table.threads.queued = self.queue.waiting
+        settings = {"max_running": max_running, "rng": Random(1), "watch": watch, "draining": trio.Event()}
+        self.dispatcher = Dispatcher(nursery, pump=Pump(), queue=self.queue, table=self.table, **settings)
+
+    def submit(self, functions, methods=None):
+        """Let calls arrive together."""
+        calls = []
+        for function, method in zip(functions, methods or [PLAIN] * len(functions), strict=True):
+            number = len(self.runner.functions)
+            self.runner.functions.append(function)
+            body = self.table.get(method).codec.encode_arguments((number,), {})
+            calls.append(IncomingCall(self.session, 0, number, method, body))
+        self.queue.accept(calls)
+        self.dispatcher.on_calls()
+        return calls
+
+    async def answers(self, calls):
+        with trio.fail_after(60):
+            await self.queue.wait_idle()
+        return [self.session.answers[call.call_id] for call in calls]
+
+
+@contextlib.asynccontextmanager
+async def serving(**settings):
+    async with trio.open_nursery() as nursery:
+        server = Server(nursery, **settings)
+        yield server
+        assert server.dispatcher.statistics().running == 0
+        await server.dispatcher.end()
+
+
+def returning(value):
+    return lambda: value
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """Makes batches independent of the speed of the machine."""
+    monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 60)
+    monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 60)
+
+
+@pytest.fixture
+def batched(monkeypatch):
+    """Starts whole batches on every system, and waits for them as briefly as usual."""
+    monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 0.0005)
+    monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 60)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("max_threads", [3, 40])
+async def test_short_handlers_run_in_threads_without_a_task_of_their_own(max_threads):
+    async with serving(max_threads=max_threads) as server:
+        idents = await server.answers(server.submit([threading.get_ident] * 100))
+        assert threading.get_ident() not in idents
+        assert await server.answers(server.submit([returning(number) for number in range(100)])) == list(range(100))
+        assert server.dispatcher.statistics().workers == 1
+
+
+@pytest.mark.usefixtures("patient")
+async def test_an_error_only_ends_its_own_call(caplog):
+    def missing():
+        raise rpcnet.NotFound("no such thing")
+
+    async with serving() as server:
+        answers = await server.answers(server.submit([returning(1), missing, lambda: 1 // 0, returning("x"), int]))
+    assert [type(answer) for answer in answers] == [int, rpcnet.NotFound, rpcnet.Internal, rpcnet.Internal, int]
+    assert "ZeroDivisionError" in caplog.text
+
+
+@pytest.mark.usefixtures("batched")
+async def test_handlers_that_block_delay_neither_each_other_nor_later_calls():
+    barrier = threading.Barrier(11, timeout=60)
+    async with serving() as server:
+        calls = server.submit([barrier.wait] * 10 + [returning(-1)] * 5 + [returning(-2)], [PLAIN] * 15 + [ASYNC])
+        with trio.fail_after(60):
+            while len(server.session.answers) < 6:
+                await trio.lowlevel.checkpoint()
+        calls += server.submit([barrier.wait])
+        assert sorted(await server.answers(calls)) == [-2, *[-1] * 5, *range(11)]
+
+
+@pytest.mark.usefixtures("batched")
+async def test_each_handler_can_use_trio_in_a_task_of_its_own_with_its_own_deadline():
+    barrier = threading.Barrier(10, timeout=60)
+
+    def deadline():
+        found = trio.from_thread.run_sync(trio.current_effective_deadline)  # before the call has a task
+        barrier.wait()
+        return int(found - now)
+
+    async with serving() as server:
+        calls, now = server.submit([deadline] * 10), trio.current_time()
+        for number, call in enumerate(calls):
+            call.deadline = now + 100.5 + number
+        assert await server.answers(calls) == list(range(100, 110))
+
+
+@pytest.mark.usefixtures("batched")
+async def test_calls_that_are_cancelled_while_they_move_to_a_task_notice_it(monkeypatch):
+    async with serving() as server:
+        move = server.dispatcher.move
+        monkeypatch.setattr(server.dispatcher, "move", lambda moved: (move(moved), [call.cancel() for call in calls]))
+        calls = server.submit([lambda: trio.from_thread.run(trio.sleep_forever)] * 5)
+        assert [type(answer) for answer in await server.answers(calls)] == [rpcnet.CallCancelled] * 5
+
+
+@pytest.mark.usefixtures("batched")
+async def test_a_batch_keeps_the_limit_of_running_handlers():
+    release = threading.Event()
+    async with serving(max_running=4) as server:
+        calls = server.submit([lambda: int(release.wait(60))] * 10)
+        await trio.testing.wait_all_tasks_blocked()
+        assert (server.dispatcher.statistics().running, len(server.queue.waiting)) == (4, 6)
+        release.set()
+        assert await server.answers(calls) == [1] * 10
+
+
+@pytest.mark.usefixtures("batched")
+async def test_a_server_that_stops_during_a_batch_abandons_its_threads(monkeypatch, caplog):
+    release = threading.Event()
+    async with trio.open_nursery() as nursery:
+        server, has_moved = Server(nursery), trio.Event()
+        move = server.dispatcher.move
+        monkeypatch.setattr(server.dispatcher, "move", lambda moved: (move(moved), has_moved.set()))
+        calls = server.submit([lambda: int(release.wait(60))] * 5)
+        await has_moved.wait()
+        with trio.CancelScope(shield=True):
+            await server.dispatcher.end()
+    release.set()
+    assert [type(answer) for answer in await server.answers(calls)] == [rpcnet.Unavailable] * 5
+    assert caplog.text.count("still runs in a thread") == 5
+
+
+@pytest.mark.usefixtures("patient")
+async def test_calls_that_take_long_to_start_or_answer_go_on_in_other_tasks_and_are_named(monkeypatch, caplog):
+    monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 5)
+    ticks = iter(range(0, 10_000, 2))
+    async with serving(watch=LoopWatch(1.0, lambda: next(ticks))) as server:
+        assert await server.answers(server.submit([returning(number) for number in range(20)])) == list(range(20))
+        assert server.dispatcher.statistics().workers > 1
+    assert "Runner.plain" in caplog.text
+
+
+@pytest.mark.usefixtures("batched")
+async def test_middleware_keeps_the_task_in_which_it_started():
+    async def in_one_task(call, proceed):
+        with trio.fail_after(60):
+            task, result = trio.lowlevel.current_task(), await proceed()
+        assert trio.lowlevel.current_task() is task
+        return result
+
+    @rpcnet.service
+    class Meeting:
+        @rpcnet.rpc
+        def meet(self, _number: int) -> int:
+            return barrier.wait()
+
+    barrier = threading.Barrier(5, timeout=60)
+    async with (
+        rpcnet.Server([Meeting()], middleware=[in_one_task]) as server,
+        rpcnet.connect(server.address) as connection,
+        rpcnet.scatter(connection.stub(Meeting).meet, range(5)) as results,
+    ):
+        assert sorted([result async for result in results]) == list(range(5))
