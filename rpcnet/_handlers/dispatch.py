@@ -319,6 +319,7 @@ class Dispatcher:
     @enable_ki_protection
     async def _work(self, first: IncomingCall | Suspended | None) -> None:
         worker = self._tasks[current_task()] = _Worker(self, first)
+        del first  # otherwise its request and its connection stay in memory as long as the worker
         try:
             while await worker.turn():
                 pass
@@ -639,13 +640,15 @@ class _Worker:
         pool = self._pool
         if type(suspended.trap) is not Job:
             await self._drive(suspended)
-        elif (kept := pool.batches.run(suspended, self._start if self._leads else None, self._continue)) is not None:
+            return
+        kept = pool.batches.run(suspended, self._start if self._leads else None, self._continue)
+        if pool.shedder.is_behind and not pool.queue.waiting:
+            pool.shedder.on_empty(pool.now())
+        if kept is not None:
             await self._drive(kept)
         elif self._leads and pool.queue.waiting:
             pool.release_port()
             await trio.lowlevel.checkpoint()
-        elif pool.shedder.is_behind and not pool.queue.waiting:
-            pool.shedder.on_empty(pool.now())
 
     async def _drive(self, suspended: Suspended) -> None:
         """Hand over the lead, if this worker has it, and run a suspended call to its end."""

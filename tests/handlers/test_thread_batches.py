@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import threading
+import weakref
 from collections.abc import Callable
 from random import Random
 
@@ -152,6 +154,29 @@ async def test_calls_that_are_cancelled_while_they_move_to_a_task_notice_it(monk
         monkeypatch.setattr(server.dispatcher, "move", lambda moved: (move(moved), [call.cancel() for call in calls]))
         calls = server.submit([lambda: trio.from_thread.run(trio.sleep_forever)] * 5)
         assert [type(answer) for answer in await server.answers(calls)] == [rpcnet.CallCancelled] * 5
+
+
+@pytest.mark.usefixtures("batched")
+async def test_idle_workers_do_not_keep_the_calls_that_moved_to_them():
+    release = threading.Event()
+    async with serving() as server:
+        calls = [weakref.ref(call) for call in server.submit([lambda: int(release.wait(60))] * 5)]
+        await trio.testing.wait_all_tasks_blocked()
+        release.set()
+        await server.answers([])
+        gc.collect()
+        assert server.dispatcher.statistics().idle >= 5
+        assert [call() for call in calls] == [None] * 5
+
+
+@pytest.mark.usefixtures("batched")
+async def test_load_shedding_learns_that_a_batch_with_slow_calls_has_emptied_the_queue():
+    async with serving() as server:
+        calls = server.submit([lambda: trio.from_thread.run_sync(int)] * 5)
+        for call in calls:
+            call.deadline = trio.current_time() + 100
+        assert await server.answers(calls) == [0] * 5
+        assert not server.dispatcher.shedder.is_behind
 
 
 @pytest.mark.usefixtures("batched")
