@@ -169,13 +169,16 @@ class Dispatcher:
         self._slice_ends = _NEVER
         self.reads = False
         """Whether the leader holds the reading role."""
-        self.base: contextvars.Context = clean_context()
+        self.base: contextvars.Context = self._base_context()
         """The context that each handler gets a copy of."""
-        self.base.run(call_maker.set, table.call_of)
-        token = trio.lowlevel.current_trio_token()
-        self.base.run(serving_run.set, ServingRun(token, self.now, pump.thread, os.getpid(), has_real_threads()))
         self.asyncio = self._asyncio_dispatcher()
         """Leads instead of a worker while the queue begins with its calls; None without asyncio handlers."""
+
+    def _base_context(self) -> contextvars.Context:
+        context, token = clean_context(), trio.lowlevel.current_trio_token()
+        context.run(call_maker.set, self._table.call_of)
+        context.run(serving_run.set, ServingRun(token, self.now, self.pump.thread, os.getpid(), has_real_threads()))
+        return context
 
     def _asyncio_dispatcher(self) -> AsyncioDispatcher | None:
         if self._table.asyncio is None:
