@@ -30,7 +30,6 @@ class Attempt(PendingCall, Generic[P]):
     """
 
     def __init__(self, target: Target, body: bytes, deadline: float) -> None:
-        super().__init__()
         self.target: Target = target
         self.body: bytes = body
         self.deadline: float = deadline
@@ -41,7 +40,8 @@ class Attempt(PendingCall, Generic[P]):
 
     def succeed(self, result: bytes) -> None:
         self.end(None)
-        super().succeed(result)
+        self.result = result
+        self._deliver()
 
     def fail(self, error: RpcNetError) -> None:
         self.end(status_of(error))

@@ -160,7 +160,7 @@ class Caller(ABC, Generic[P]):
             peer: the peer, if this is a further attempt of a call that has already been counted.
         """
         attempt: Attempt[P] = Attempt(target, body, deadline)
-        timeout = time_left(deadline)
+        timeout = time_left(deadline, self.pump.clock)
         if peer is None and timeout >= 0:
             self._calls += 1
             if not self._budget.is_full:
@@ -252,7 +252,12 @@ class Caller(ABC, Generic[P]):
             body = target.codec.encode_arguments(args, kwargs, may_block=False)
         except Bulky:
             body = await encode_in_thread(target.codec.encode_arguments, args, kwargs)
-        return await self.finish(self.start_attempt(target, body, self.deadline()))
+        attempt = self.start_attempt(target, body, self.deadline())
+        if attempt.is_in_flight:
+            await attempt.wait_end()
+        if attempt.result is not None and not is_bulky(attempt.result):
+            return target.codec.decode_result(attempt.result)
+        return await self.finish(attempt)
 
     async def call_from_asyncio(self, target: Target, bridge: Bridge, /, *args: object, **kwargs: object) -> object:
         """Call a unary method from an asyncio task. Trio only takes part if the first attempt has to wait, or fails."""

@@ -132,11 +132,11 @@ class Request:
     """How they have ended."""
 
 
-def time_left(deadline: float) -> int:
+def time_left(deadline: float, clock: trio.abc.Clock) -> int:
     """Return the time to send with a call, in milliseconds: 0 for no deadline, -1 if it has passed (never sent)."""
     if deadline == _NEVER:
         return 0
-    left = deadline - trio.current_time()
+    left = deadline - clock.current_time()
     return timeout_to_wire(left) if left > 0 else -1
 
 

@@ -123,8 +123,9 @@ class PortPump:
         self._hosted: HostedPort | None = None
         self.thread: int = get_ident()
         """The thread of the Trio run that the port belongs to."""
-        self._clock = trio.lowlevel.current_clock()  # as trio.current_time(), in a third of the time
-        self.now: float = self._clock.current_time()
+        self.clock: trio.abc.Clock = trio.lowlevel.current_clock()
+        """Tells the time as ``trio.current_time`` does, three times as fast."""
+        self.now: float = self.clock.current_time()
         """When the current turn of reading began, or the last one, in Trio time."""
         self.busy: bool = False
         """True while a task processes input and will flush afterwards; writers then need not wake the flusher."""
@@ -192,7 +193,7 @@ class PortPump:
                     self._receive_other(*got)
 
     def _deliver_kept(self) -> None:
-        self.now = now = self._clock.current_time()
+        self.now = now = self.clock.current_time()
         while self._before_start:
             self._quic.receive(*self._before_start.popleft(), now)
         self._quic.settle(now)
@@ -224,7 +225,7 @@ class PortPump:
 
     def read_burst(self) -> None:
         """Read and deliver waiting datagrams, up to a limit that adapts."""
-        self.now = now = self._clock.current_time()
+        self.now = now = self.clock.current_time()
         if self._quic.read_open(now) or self._is_crowded:
             self._read_others(now)
         if self._on_refused is not None:
@@ -331,7 +332,7 @@ class PortPump:
         if (
             self._writers
             or self._quic_dirty
-            or not self._quic.send_at_once(link, stream_id, data, self._clock.current_time())
+            or not self._quic.send_at_once(link, stream_id, data, self.clock.current_time())
         ):
             return False
         self._flushes += 1
@@ -341,7 +342,7 @@ class PortPump:
 
     def flush(self) -> None:
         """Send everything that was written, and set the timer."""
-        writers, quic, now = self._writers, self._quic, self._clock.current_time()
+        writers, quic, now = self._writers, self._quic, self.clock.current_time()
         if writers:
             self._writers = []
             was_busy, self.busy = self.busy, True  # this flush sends what they write; the flusher need not wake

@@ -26,22 +26,21 @@ class PendingCall:
     Only :meth:`wait` needs a Trio task. Everything else works anywhere in the thread of the Trio run.
     """
 
-    def __init__(self) -> None:
-        self.session: CallSender | None = None
-        """The connection, once the call has been sent."""
-        self.call_id: int = 0
-        self.lane: int = -1
-        """The lane that carries the call; negative if it has a stream of its own."""
-        self.stream_id: int | None = None
-        """That stream, once the peer has allowed it."""
-        self.is_in_flight: bool = False
-        """Whether the call was sent, and the session will deliver its outcome."""
-        self.result: bytes | None = None
-        """The encoded result."""
-        self.error: RpcNetError | None = None
-        self.on_end: Callable[[Any], object] | None = None
-        """Called with this object when the result or the error arrives; must not raise."""
-        self._task: Task | None = None
+    session: CallSender | None = None
+    """The connection, once the call has been sent."""
+    call_id: int = 0
+    lane: int = -1
+    """The lane that carries the call; negative if it has a stream of its own."""
+    stream_id: int | None = None
+    """That stream, once the peer has allowed it."""
+    is_in_flight: bool = False
+    """Whether the call was sent, and the session will deliver its outcome."""
+    result: bytes | None = None
+    """The encoded result."""
+    error: RpcNetError | None = None
+    on_end: Callable[[Any], object] | None = None
+    """Called with this object when the result or the error arrives; must not raise."""
+    _task: Task | None = None
 
     def succeed(self, result: bytes) -> None:
         """Deliver the result."""
@@ -61,18 +60,19 @@ class PendingCall:
             on_end, self.on_end = self.on_end, None  # it usually refers to whatever holds this object
             on_end(self)
 
-    async def wait(self) -> bytes:
-        """Return the result or raise the error, instead of calling ``on_end``.
+    async def wait_end(self) -> None:
+        """Wait until a call in flight has ended, instead of calling ``on_end``. Cancelling cancels the call."""
+        self._task = current_task()
+        try:
+            await wait_task_rescheduled(self._abort)
+        except BaseException:
+            self.cancel()
+            raise
 
-        A checkpoint if the call is in flight; cancelling cancels the call.
-        """
+    async def wait(self) -> bytes:
+        """Return the result or raise the error. A checkpoint if the call is in flight; see :meth:`wait_end`."""
         if self.is_in_flight:
-            self._task = current_task()
-            try:
-                await wait_task_rescheduled(self._abort)
-            except BaseException:
-                self.cancel()
-                raise
+            await self.wait_end()
         if self.result is not None:
             return self.result
         try:
