@@ -17,8 +17,10 @@ import attrs
 import trio
 
 from ._core.addresses import format_address
+from ._core.bulky import is_bulky
 from ._core.calls.bodies import decode_metadata
 from ._handlers.handlers import Handler
+from ._net.rpc.codec_threads import decode_in_thread
 from ._net.rpc.server_session import IncomingCall
 from ._util.context import call_maker, current_bridge, served_call
 from ._util.middleware import Call
@@ -75,9 +77,24 @@ class ServerCall(Call):
         """The arguments by name, without a stream and without those that the caller omitted.
 
         They are decoded from the request on each access, so changing them does not affect the handler. Only arrays of
-        more than 64 KiB show what the handler has changed in them.
+        more than 64 KiB show what the handler has changed in them. Decoding many objects blocks the event loop; see
+        :meth:`read_arguments`.
         """
-        values = self._handler.codec.decode_arguments(self._incoming.body)
+        return self._by_name(self._handler.codec.decode_arguments(self._incoming.body))
+
+    async def read_arguments(self) -> Mapping[str, object]:
+        """Return :attr:`arguments` without blocking the event loop, in Trio or asyncio.
+
+        A request with many objects is decoded in a thread. A checkpoint only then.
+        """
+        body, bridge = self._incoming.body, current_bridge.get()
+        if not is_bulky(body):
+            return self.arguments
+        if bridge is not None and in_asyncio_task():
+            return await bridge.call(self.read_arguments)
+        return self._by_name(await decode_in_thread(self._handler.codec.decode_arguments, body))
+
+    def _by_name(self, values: list[object]) -> Mapping[str, object]:
         names = [parameter.name for parameter in self._handler.definition.parameters]
         return dict(zip(names, values, strict=False))
 

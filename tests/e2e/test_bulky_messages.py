@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -15,6 +16,7 @@ import trio
 import rpcnet
 from rpcnet._core.bulky import BULKY_ELEMENTS
 from rpcnet._net.rpc.codec_threads import decode_in_thread
+from rpcnet.ext import asyncio as aio
 
 PATIENCE = 60
 NUMBERS = [1000] * (BULKY_ELEMENTS + 1)
@@ -153,6 +155,36 @@ async def test_the_event_loop_converts_no_bulky_value(call: Any, watch: Watch) -
     async with connected(Tables()) as connection:
         assert await call(connection.stub(Tables)) == TABLE
     assert len(watch.threads) >= 4
+    assert threading.get_ident() not in watch.threads
+
+
+async def reading(call: rpcnet.ServerCall, proceed: Any) -> object:
+    """Middleware that changes its copy of the arguments."""
+    arguments = await call.read_arguments()
+    assert arguments in ({"table": TABLE}, {"number": 3})
+    if "table" in arguments:
+        arguments["table"].numbers.clear()
+    return await proceed()
+
+
+async def test_middleware_reads_a_copy_of_bulky_arguments_in_a_thread(watch: Watch) -> None:
+    with trio.fail_after(PATIENCE):
+        async with rpcnet.Server([Tables()], middleware=[reading]) as server, rpcnet.connect(server.address) as client:
+            assert await client.stub(Tables).swap(TABLE) == TABLE
+            assert threading.get_ident() not in watch.threads
+            assert (await client.stub(Tables).small(3)).numbers == [3]
+
+
+def test_middleware_in_asyncio_reads_bulky_arguments_in_a_thread(watch: Watch) -> None:
+    async def main() -> Table:
+        async with (
+            aio.Server([Tables()], middleware=[aio.middleware(reading)]) as server,
+            aio.connect(server.address) as client,
+        ):
+            return await asyncio.wait_for(client.stub(Tables).swap(TABLE), PATIENCE)
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == TABLE
     assert threading.get_ident() not in watch.threads
 
 

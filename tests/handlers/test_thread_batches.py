@@ -216,6 +216,7 @@ async def test_calls_that_take_long_to_start_or_answer_go_on_in_other_tasks_and_
     assert "Runner.plain" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("batched")
 async def test_middleware_keeps_the_task_in_which_it_started():
     async def in_one_task(call, proceed):
