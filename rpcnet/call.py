@@ -91,7 +91,7 @@ class ServerCall(Call):
         if not is_bulky(body):
             return self.arguments
         if bridge is not None and in_asyncio_task():
-            return await bridge.call(self.read_arguments)
+            return cast("Mapping[str, object]", await bridge.call(self.read_arguments))
         return self._by_name(await decode_in_thread(self._handler.codec.decode_arguments, body))
 
     def _by_name(self, values: list[object]) -> Mapping[str, object]:
