@@ -23,7 +23,7 @@ class CallSender(Protocol):
 class PendingCall:
     """A call from the moment it is sent until it ends: with a result, with an error, or by :meth:`cancel`.
 
-    Only :meth:`wait` needs a Trio task. Everything else works anywhere in the thread of the Trio run.
+    Only waiting needs a Trio task. Everything else works anywhere in the thread of the Trio run.
     """
 
     session: CallSender | None = None
