@@ -16,12 +16,13 @@ import dis
 import enum
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, dataclass_transform
 
 import attrs
 
 from rpcnet._util.introspection import own_annotations, signature_of
+from rpcnet._util.sizes import has_more_parts
 
 __all__ = [
     "Aborted",
@@ -252,6 +253,8 @@ _RESERVED = frozenset({"args", "status", "call_id", "never_ran", "hops", "remote
 """Attributes of every error, which a field must not hide. A field called ``message`` sets the message."""
 _TEXT = "_text"
 """The attribute for the text that a custom ``__init__`` passes on."""
+_MAX_SHOWN_PARTS = 10_000
+"""A repr of so many values takes a few milliseconds, and is longer than the message that a caller gets."""
 _Single = bool | int | float | str | bytes | None
 _Plain = _Single | list[_Single] | dict[str, _Single]
 
@@ -277,7 +280,8 @@ class ApplicationError(StatusError):
     and a retry helps only after that has changed. A caller whose contract does not declare the class gets the class of
     that status instead, with the message. The handler ran in part.
 
-    The message is the repr, ``OutOfPaper(tray=3)``, unless there is a field called ``message``.
+    The message is the repr, ``OutOfPaper(tray=3)``, unless there is a field called ``message``. A field with more
+    than 10,000 values appears as ``<large list>``.
 
     A subclass may also define ``__init__``, like other exceptions: ``super().__init__(text)`` sets the message, and
     parameters that are stored in attributes of the same name are fields. The caller's copy is made without running
@@ -324,7 +328,10 @@ class ApplicationError(StatusError):
         for name, annotation in _kept_parameters(cls).items():
             cls.__annotations__ = {**own_annotations(cls), name: annotation}
             setattr(cls, name, attrs.field(init=False, default=None))
+        has_own_repr = "__repr__" in vars(cls)
         attrs.define(cls, slots=False, init=False, eq=False, auto_exc=False, getstate_setstate=False)
+        if not has_own_repr:
+            cls.__repr__ = _without_large_fields(cls.__repr__)  # type: ignore[method-assign, assignment]
         cls.__attrs_init__.__qualname__ = cls.__qualname__  # type: ignore[attr-defined] # for TypeErrors about calls
         for field in _fields(cls):
             if field.name in _RESERVED:
@@ -348,6 +355,24 @@ class ApplicationError(StatusError):
 def _fields(cls: Any) -> "tuple[attrs.Attribute[Any], ...]":
     fields: tuple[attrs.Attribute[Any], ...] = attrs.fields(cls)
     return fields
+
+
+def _without_large_fields(whole: Callable[[Any], str]) -> Callable[[ApplicationError], str]:
+    """Return a ``__repr__`` that is quick however many objects an error has."""
+
+    def show(error: ApplicationError) -> str:
+        shown = [(field, getattr(error, field.name, None)) for field in _fields(type(error)) if field.repr]
+        if not any(has_more_parts(value, _MAX_SHOWN_PARTS) for _, value in shown):
+            return whole(error)
+        return f"{type(error).__name__}({', '.join(f'{field.name}={_shown(field, value)}' for field, value in shown)})"
+
+    return show
+
+
+def _shown(field: "attrs.Attribute[Any]", value: object) -> str:
+    if callable(field.repr):
+        return field.repr(value)
+    return f"<large {type(value).__name__}>" if has_more_parts(value, _MAX_SHOWN_PARTS) else repr(value)
 
 
 def _kept_parameters(cls: type) -> dict[str, Any]:

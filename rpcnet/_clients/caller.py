@@ -357,7 +357,7 @@ class Caller(ABC, Generic[P]):
             try:
                 result = await call.stream.wait_end()
             except StatusError as error:
-                raise self.explain(error, call.peer, target) from None
+                raise await self.explain(error, call.peer, target) from None
             done = True
         finally:
             self.close(call, done=done)
@@ -451,7 +451,7 @@ class Caller(ABC, Generic[P]):
                 chosen, failed = await self._next_peer(request, error), (error, peer)
                 self._retries += chosen is not None
             if chosen is None:
-                raise request.failed.add_note_to(self.explain(*(failed or (error, peer)), target)) from None
+                raise request.failed.add_note_to(await self.explain(*(failed or (error, peer)), target)) from None
             peer = chosen
             try:
                 return await complete(self.start_attempt(target, request.body, request.deadline, peer=peer), peer)
@@ -498,12 +498,17 @@ class Caller(ABC, Generic[P]):
         """Return whether a method may run twice, according to the contract or, without one, to a server."""
         return self._idempotent.get(target.name, False) if target.idempotent is None else target.idempotent
 
-    def explain(self, error: StatusError, peer: P, target: Target) -> StatusError:
-        """Return the error for the caller: with the called node at the start of the path, and in its declared class."""
+    async def explain(self, error: StatusError, peer: P, target: Target) -> StatusError:
+        """Return the error for the caller: with the called node at the start of the path, and in its declared class.
+
+        A checkpoint only if its fields are bulky.
+        """
         if isinstance(error, Incompatible):
             error = error.answer
-        fields = error.wire_fields
-        known = None if fields is None else target.codec.decode_application_error(*fields, error.message)
+        fields, known = error.wire_fields, None
+        if fields is not None:
+            decode = partial(target.codec.decode_application_error, fields[0], message=error.message)
+            known = await decoded(decode, fields[1])
         answer = known or error
         if fields is not None and not isinstance(error, ApplicationError):
             error.wire_fields = None

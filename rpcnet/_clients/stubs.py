@@ -115,9 +115,9 @@ class StreamCall(AsyncOnlyStream, AbstractAsyncContextManager[AsyncIterator[T]])
             if self._nursery is not None:
                 self._nursery.cancel_scope.cancel()
 
-    def _explain(self, error: Exception) -> Exception:
+    async def _explain(self, error: Exception) -> Exception:
         if isinstance(error, StatusError) and self._call is not None:
-            return self._caller.explain(error, self._call.peer, self._target)
+            return await self._caller.explain(error, self._call.peer, self._target)
         return error
 
 

@@ -33,7 +33,7 @@ import attrs
 import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
-from rpcnet._core.bulky import BULKY_BYTES, is_bulky
+from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
 from rpcnet._net.pump import PortPump
@@ -54,7 +54,7 @@ from .abandoning import end_tasks
 from .asyncio_hints import add_hint
 from .handler_table import HandlerTable
 from .handler_threads import Job
-from .handlers import FinalAnswer, Handler, answer_to, decoding_in_thread, undeclared
+from .handlers import EncodedError, FinalAnswer, Handler, answer_to, decoding_in_thread, encode_bulky_error, undeclared
 from .loop_watch import LoopWatch
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
 from .suspended import Suspended, drive, drive_measured
@@ -402,13 +402,20 @@ class Dispatcher:
         if isinstance(error, FinalAnswer):
             self.refuse(call, error.answer)
             return
+        encoded = None
+        if isinstance(error, EncodedError):
+            error, encoded = error.error, error.fields
         refusal = sole_error(error)
         if isinstance(refusal, Overloaded) and refusal.call is call:
             self.queue.shed += 1
             self.refuse(call, refusal)
             return
         try:
-            answer = answer_to(error, handler)
+            answer = answer_to(error, handler, encoded)
+        except Bulky:
+            coroutine = encode_bulky_error(error, handler)
+            self.move(Suspended(call, handler, coroutine, self.base.copy(), coroutine.send(None)))
+            return
         except TypeError as problem:  # a declared error has a field that cannot be sent
             error, answer = problem, None
         if answer is None:

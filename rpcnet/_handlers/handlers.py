@@ -24,12 +24,13 @@ import enum
 import functools
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import attrs
 import trio
 
 from rpcnet._core.bulky import Bulky
+from rpcnet._core.contracts.copies import OuterCopy
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.codec_threads import decode_in_thread, encode_in_thread
@@ -422,10 +423,16 @@ def streaming_in_thread(
 # --- errors
 
 
-def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
+def answer_to(error: BaseException, handler: Handler, fields: tuple[str, bytes] | None = None) -> StatusError | None:
     """Return the error to send for an exception of a handler; None if the handler did not declare it.
 
+    Args:
+        error: the exception.
+        handler: the handler.
+        fields: the name and the fields of a declared error, if they have been encoded already.
+
     Raises:
+        Bulky: it is declared, and its fields must be encoded by :func:`encode_bulky_error`.
         TypeError: it is declared, but a field does not have the annotated type or cannot be sent.
     """
     error = sole_error(error)
@@ -433,13 +440,33 @@ def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
         return None
     answer = error_for_status(error.status, error.message, call_id=error.call_id)
     if isinstance(error, ApplicationError):
-        answer.wire_fields = handler.codec.encode_error(error)
+        answer.wire_fields = fields or handler.codec.encode_error(error, may_block=False)
         if answer.wire_fields is None:
             return None
     else:
         answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
     answer.hops = _hops_behind(error)
     return answer
+
+
+class EncodedError(Exception):
+    """Carries an exception of a handler, with the encoded fields of the declared error in it."""
+
+    def __init__(self, error: BaseException, fields: tuple[str, bytes] | None) -> None:
+        super().__init__()
+        self.error, self.fields = error, fields
+
+
+async def encode_bulky_error(error: BaseException, handler: Handler) -> NoReturn:
+    """Encode the fields of a declared error in a thread. The first step needs no task.
+
+    Raises:
+        EncodedError: with the outcome.
+        TypeError: a field does not have the annotated type or cannot be sent.
+    """
+    declared = OuterCopy().of(sole_error(error))
+    await trio.lowlevel.cancel_shielded_checkpoint()
+    raise EncodedError(error, await encode_in_thread(handler.codec.encode_error, declared))
 
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from operator import methodcaller
 from typing import Any
 
 import pytest
@@ -64,6 +65,55 @@ class Table:
 
 
 TABLE = Table(NUMBERS, Stamp(1))
+
+
+class Full(rpcnet.ApplicationError):
+    table: Table
+
+
+@rpcnet.service
+class Failing:
+    @rpcnet.rpc(raises=[Full])
+    async def at_once(self) -> int:
+        raise Full(TABLE)
+
+    @rpcnet.rpc(raises=[Full])
+    async def in_a_nursery(self) -> int:
+        async with trio.open_nursery():
+            await trio.lowlevel.checkpoint()
+            raise Full(TABLE)
+
+    @rpcnet.rpc(raises=[Full])
+    def in_a_thread(self) -> int:
+        raise Full(TABLE)
+
+    @rpcnet.rpc(raises=[Full])
+    async def after_requests(self, numbers: AsyncIterator[int]) -> int:
+        raise Full(TABLE)
+
+    @rpcnet.rpc(raises=[Full])
+    async def after_a_value(self) -> AsyncIterator[int]:
+        yield 1
+        raise Full(TABLE)
+
+    @rpcnet.rpc(raises=[Full])
+    async def and_change(self) -> int:
+        table = Table(NUMBERS.copy(), TABLE.stamp, [1])
+        trio.lowlevel.spawn_system_task(empty, table)
+        raise Full(table)
+
+    @rpcnet.rpc(raises=[Full])
+    async def wrongly(self) -> int:
+        raise Full(Table(NUMBERS, TABLE.stamp, ["text"]))  # type: ignore[list-item]
+
+
+@rpcnet.service(asyncio=True)
+class FailingInAsyncio:
+    @rpcnet.rpc(raises=[Full])
+    async def fail(self, waits: bool) -> int:
+        if waits:
+            await asyncio.sleep(0)
+        raise Full(TABLE)
 
 
 async def empty(table: Table) -> None:
@@ -125,7 +175,7 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Iterator[Watch]:
 
 
 @asynccontextmanager
-async def connected(service: Tables, **settings: Any) -> AsyncIterator[Any]:
+async def connected(service: object, **settings: Any) -> AsyncIterator[Any]:
     with trio.fail_after(PATIENCE):
         async with (
             rpcnet.Server([service], bind="127.0.0.1:0", config=rpcnet.RpcConfig(**settings)) as server,
@@ -156,6 +206,50 @@ async def test_the_event_loop_converts_no_bulky_value(call: Any, watch: Watch) -
         assert await call(connection.stub(Tables)) == TABLE
     assert len(watch.threads) >= 4
     assert threading.get_ident() not in watch.threads
+
+
+async def read_values(stub: Failing) -> None:
+    async with stub.after_a_value() as values:
+        assert await anext(values) == 1
+        await anext(values)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [*map(methodcaller, ["at_once", "in_a_nursery", "in_a_thread"]), methodcaller("after_requests", [1]), read_values],
+    ids=["at once", "nursery", "plain handler", "requests", "results"],
+)
+async def test_the_event_loop_converts_no_bulky_error(call: Any, watch: Watch) -> None:
+    async with connected(Failing()) as connection:
+        with pytest.raises(Full) as caught:
+            await call(connection.stub(Failing))
+    assert watch.threads
+    assert threading.get_ident() not in watch.threads
+    assert caught.value.table == TABLE
+    assert caught.value.message == "Full(table=<large Table>)"
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_asyncio_converts_no_bulky_error(waits: bool, watch: Watch) -> None:
+    async def main() -> None:
+        async with aio.Server([FailingInAsyncio()]) as server, aio.connect(server.address) as client:
+            await asyncio.wait_for(client.stub(FailingInAsyncio).fail(waits), PATIENCE)
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner, pytest.raises(Full) as caught:
+        runner.run(main())
+    assert watch.threads
+    assert threading.get_ident() not in watch.threads
+    assert caught.value.table == TABLE
+
+
+async def test_a_bulky_error_is_sent_as_it_was_raised_or_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    async with connected(Failing()) as connection:
+        with pytest.raises(Full) as caught:
+            await connection.stub(Failing).and_change()
+        assert caught.value.table == Table(NUMBERS, TABLE.stamp, [1])
+        with pytest.raises(rpcnet.Internal):
+            await connection.stub(Failing).wrongly()
+    assert "Full.table.marks[0]" in caplog.text
 
 
 async def reading(call: rpcnet.ServerCall, proceed: Any) -> object:

@@ -105,6 +105,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
             }
             Node::Union(union) => self.union(union)?,
             Node::Class(class) => self.object(class)?,
+            Node::Forward(target) => self.value(&plan[*target])?,
         })
     }
 

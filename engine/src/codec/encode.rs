@@ -26,7 +26,7 @@ pub struct Encoder<'a, 'py> {
     output: Writer,
     /// How many containers are open.
     depth: usize,
-    /// The elements of all lists, sets and dicts so far.
+    /// The elements of all lists, sets and dicts so far, and the values of types that contain themselves.
     elements: usize,
     /// The fields of the open objects that have not been written yet.
     fields: Vec<classes::Found<'a, 'py>>,
@@ -110,6 +110,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
             }
             Node::Union(union) => self.union(union, value),
             Node::Class(class) => self.object(class, value),
+            Node::Forward(target) => self.count(1).and_then(|()| self.value(&plan[*target], value)),
         }
     }
 

@@ -55,6 +55,8 @@ pub enum Node {
     },
     Union(Union),
     Class(Class),
+    /// A type inside itself.
+    Forward(NodeId),
 }
 
 pub struct Choice {
@@ -174,9 +176,6 @@ struct PlanReader {
 impl PlanReader {
     fn node(&mut self, plan: &Bound<'_, PyAny>) -> PyResult<NodeId> {
         let name = plan.get_type().name()?;
-        if name == "Forward" {
-            return self.child(plan, "target");
-        }
         if let Some(&id) = self.known.get(&(plan.as_ptr() as usize)) {
             return Ok(id);
         }
@@ -190,6 +189,7 @@ impl PlanReader {
     fn read(&mut self, name: &str, plan: &Bound<'_, PyAny>) -> PyResult<Node> {
         Ok(match name {
             "Unsupported" => Node::Unsupported,
+            "Forward" => Node::Forward(self.child(plan, "target")?),
             "Plain" => Node::Plain(kind(&plan.getattr("wire")?)?),
             "AnyScalar" => Node::AnyScalar,
             "AnyData" => Node::Any,

@@ -17,7 +17,7 @@ import functools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from rpcnet._core.bulky import Bulky, paced
+from rpcnet._core.bulky import Bulky, checkpoint, paced
 from rpcnet._core.cbor import MessageSizer
 from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from rpcnet._services.annotations import (
@@ -95,7 +95,14 @@ class Conversions:
         return functools.reduce(constrained, constraints_of(annotation), ANY_SCALAR)
 
     def _forward(self, key: Any) -> Conversion:
+        sizer = self.sizer
+
         def pack(value: Any) -> Any:
+            sizer.count += 1  # a tree can have any number of objects without a container
+            if sizer.count > sizer.max_count:
+                raise Bulky
+            if sizer.is_for_bulky and sizer.count % MEASURED == 0:
+                checkpoint()
             return self._made[key].pack(value)
 
         def unpack(value: Any, kind: Any) -> Any:

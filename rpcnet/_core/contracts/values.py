@@ -158,6 +158,12 @@ def _has(annotations: Iterable[Any], *forms: Form) -> bool:
     return any(part.form in forms for annotation in annotations for part in parts(annotation))
 
 
+def _may_be_bulky(annotation: Any) -> bool:
+    """Return whether an annotation has a container, or a class or tuple more than once, so perhaps inside itself."""
+    nested = [part for part in parts(annotation) if part.form in (Form.CLASS, Form.TUPLE)]
+    return len(set(nested)) < len(nested) or _has([annotation], Form.ANY, Form.LIST, Form.SET, Form.RUN, Form.DICT)
+
+
 class MethodCodec:
     """Converts the arguments, stream items, results and errors of one method to bytes and back.
 
@@ -230,7 +236,7 @@ class MethodCodec:
         self._max_bytes, self._max_depth = max_bytes, max_depth
         self._lists_unset = conversions.lists_unset
         self._bulky: MethodCodec | None = None
-        self.returns_containers: bool = _has([definition.result], Form.ANY, Form.LIST, Form.SET, Form.RUN, Form.DICT)
+        self.returns_containers: bool = _may_be_bulky(definition.result)
         """Whether results may be bulky."""
         self.returns_buffers: bool = _has([definition.result], Form.ANY, Form.ARRAY, Form.BUFFER)
         """Whether results may contain memory that can change after they were returned."""
@@ -397,16 +403,17 @@ class MethodCodec:
             failure = self._exhausted("item", error) or self._bad_item(_problem(error, "read"))
         raise failure
 
-    def encode_error(self, error: ApplicationError) -> tuple[str, bytes] | None:
+    def encode_error(self, error: ApplicationError, *, may_block: bool = True) -> tuple[str, bytes] | None:
         """Return the name and the encoded fields of a declared error; None if the method does not declare it.
 
         Raises:
+            Bulky: its fields are bulky, and ``may_block`` is False.
             TypeError: a field does not match its annotation, cannot be sent, or is too large.
         """
         try:
             return self._errors.encode(error)
         except Bulky:
-            return self._for_bulky().encode_error(error)
+            return self._for_bulky(may_block=may_block).encode_error(error)
 
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
         """Return the declared error with this name, fields and message; None if the fields do not match."""

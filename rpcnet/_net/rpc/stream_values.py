@@ -18,6 +18,7 @@ from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
+    Awaitable,
     Callable,
     Iterable,
     Iterator,
@@ -71,7 +72,7 @@ class ReceivedValues(Generic[T]):
         self,
         stream: CallStream,
         decode: Callable[[bytes], T],
-        explain: Callable[[Exception], Exception] | None = None,
+        explain: Callable[[Exception], Awaitable[Exception]] | None = None,
     ) -> None:
         self._stream = stream
         self._decode = decode
@@ -148,7 +149,7 @@ class ReceivedValues(Generic[T]):
         except Exception as error:
             if self._explain is None:
                 raise
-            raise self._explain(error) from None
+            raise await self._explain(error) from None
         if body is None:
             self.was_cut_short = self._stream.is_over
             raise StopAsyncIteration

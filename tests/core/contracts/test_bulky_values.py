@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import rpcnet
-from rpcnet._core.bulky import Bulky
+from rpcnet._core.bulky import Abandoned, Bulky, is_abandoned
 from rpcnet._core.cbor import MessageSizer, TooLarge
 from rpcnet._core.contracts import conversion, values
 from rpcnet._core.contracts.copies import OuterCopy
@@ -27,6 +27,16 @@ MOST = 150
 @dataclass(frozen=True)
 class Row:
     number: int
+
+
+@dataclass(frozen=True)
+class Tree:
+    left: Tree | None = None
+    right: Tree | None = None
+
+
+def tree_of(size: int) -> Tree | None:
+    return Tree(tree_of((size - 1) // 2), tree_of(size // 2)) if size else None
 
 
 class Rejected(rpcnet.ApplicationError):
@@ -79,6 +89,7 @@ def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         (frozenset[int], lambda size: frozenset(range(size))),
         (dict[str, int], lambda size: {str(number): number for number in range(size)}),
         (dict[str, Row], lambda size: {str(number): Row(number) for number in range(size)}),
+        (Tree, tree_of),
         (Any, lambda size: [{"a": [1, 2, 3]}] * (size // 5)),
     ],
     ids=lambda value: "" if callable(value) and getattr(value, "__name__", "") == "<lambda>" else str(value),
@@ -89,6 +100,18 @@ def test_a_bulky_value_is_encoded_only_where_that_may_block(annotation: Any, mak
         with pytest.raises(Bulky):
             encode(make(2 * MOST), may_block=False)
         assert decode(encode(make(2 * MOST))) == make(2 * MOST)
+
+
+def test_a_tree_may_be_bulky_without_a_container() -> None:
+    codec = codec_of(Tree)
+    assert codec.returns_containers
+    assert not codec_of(Row).returns_containers
+    token = is_abandoned.set(lambda: True)
+    try:
+        with pytest.raises(Abandoned):
+            codec._for_bulky().encode_result(tree_of(2 * conversion.MEASURED))
+    finally:
+        is_abandoned.reset(token)
 
 
 def test_fewer_elements_are_bulky_if_they_are_large() -> None:
@@ -102,6 +125,8 @@ def test_fewer_elements_are_bulky_if_they_are_large() -> None:
 @pytest.mark.usefixtures("low_limits")
 def test_a_declared_error_may_be_bulky() -> None:
     codec, numbers = codec_of(int), list(range(2 * MOST))
+    with pytest.raises(Bulky):
+        codec.encode_error(Rejected(numbers=numbers), may_block=False)
     encoded = codec.encode_error(Rejected(numbers=numbers))
     assert encoded is not None
     assert vars(codec.decode_application_error(*encoded))["numbers"] == numbers

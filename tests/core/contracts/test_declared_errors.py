@@ -351,3 +351,37 @@ def test_the_init_of_an_error_may_name_classes_that_only_type_checkers_know() ->
     cls = defined(DEFERRED, "Failed")
     read: Any = arrived(cls(7), codec_that_raises(cls))
     assert read.code == 7
+
+
+class Overflow(ApplicationError):
+    tray: int
+    content: Any
+    secret: str = attrs.field(default="", repr=False)
+    note: str = attrs.field(default="a", repr=str.upper)
+
+
+@pytest.mark.parametrize(
+    ("content", "shown"),
+    [
+        ([0] * 10_001, "<large list>"),
+        ({"rows": [(1, 2)] * 4000}, "<large dict>"),
+        ("x" * 1_000_000, "<large str>"),
+        (OutOfPaper(1, pages=[Page(1, "x")] * 4000), "<large OutOfPaper>"),
+        ([1.5, None, dt.date(2020, 1, 2)], "[1.5, None, datetime.date(2020, 1, 2)]"),
+    ],
+    ids=["list", "nested", "text", "object", "small"],
+)
+def test_the_message_leaves_out_large_fields(content: Any, shown: str) -> None:
+    error = Overflow(3, content, "hidden")
+    assert error.message == repr(error) == f"Overflow(tray=3, content={shown}, note=A)"
+    assert error.content is content
+
+
+def test_a_custom_repr_is_the_message_of_a_large_error_too() -> None:
+    class Counted(ApplicationError):
+        numbers: list[int]
+
+        def __repr__(self) -> str:
+            return f"{len(self.numbers)} numbers"
+
+    assert Counted([0] * 20_000).message == "20000 numbers"

@@ -133,8 +133,11 @@ async def test_waiting_for_a_value_costs_one_scheduler_turn() -> None:
 
 
 async def test_the_final_error_is_raised_after_the_values_and_on_every_further_read() -> None:
+    async def explain(error):
+        return LookupError(str(error))
+
     stream, _ = open_stream()
-    values = ReceivedValues(stream, int, lambda error: LookupError(str(error)))
+    values = ReceivedValues(stream, int, explain)
     put(stream, range(2))
     stream.end(NotFound("no more"))
     assert [await anext(values), await anext(values)] == [0, 1]
