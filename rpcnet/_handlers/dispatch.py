@@ -10,6 +10,7 @@ The rules of this file:
 * If more calls of that method wait, a worker is woken for each. They lead one after another in the same turn of the
   scheduler, for at most ``SLICE_SECONDS``.
 * Short plain handlers do not suspend: the leader waits for several of them together (``thread_batches.py``).
+* Neither do calls that wait for a worker process (``forwarded_calls.py``).
 * While calls have deadlines or handlers are slow, the leader measures each handler. When it falls behind, it pauses
   every few milliseconds, so that answers are sent, probes are answered, and calls that would be late are refused.
 * A worker enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
@@ -52,6 +53,7 @@ from rpcnet.errors import (
 
 from .abandoning import end_tasks
 from .asyncio_hints import add_hint
+from .forwarded_calls import ForwardedCalls
 from .handler_table import HandlerTable
 from .handler_threads import Job
 from .handlers import EncodedError, FinalAnswer, Handler, answer_to, decoding_in_thread, encode_bulky_error, undeclared
@@ -158,6 +160,8 @@ class Dispatcher:
         )
         self.batches = ThreadBatches(self, table)
         """Runs the calls of plain handlers together."""
+        self.forwarded = ForwardedCalls(nursery, self)
+        """The calls that wait for worker processes."""
         self._rng = rng
         self._idle: list[trio.lowlevel.Task] = []
         self._tasks: dict[trio.lowlevel.Task, _Worker] = {}
@@ -249,6 +253,7 @@ class Dispatcher:
 
     def _suspended_calls(self) -> Iterator[tuple[int, float]]:
         yield from (worker.slot for worker in self._tasks.values() if worker.slot is not None)
+        yield from self.forwarded.slots()
         if self.asyncio is not None:
             yield from self.asyncio.slots()
 
@@ -336,6 +341,7 @@ class Dispatcher:
     async def end(self) -> None:
         """Cancel all workers, wait until they have ended, and force those that do not. A checkpoint."""
         self._nursery.cancel_scope.cancel(reason="the node ends its handlers")
+        self.forwarded.end()
         self._ended = trio.Event()
         if self._workers:
             await end_tasks(lambda: {task: worker.method for task, worker in self._tasks.items()}, self._ended)
@@ -569,6 +575,9 @@ class _Worker:
         try:
             handler = pool.admit(call)
             if handler.is_forwarded:
+                if pool.room > 1 and pool.forwarded.start(call, handler):  # the last one must hand over the lead
+                    self._has_run = False  # it is measured when it ends
+                    return None
                 arguments: list[object] = []
             elif len(call.body) > BULKY_BYTES and is_bulky(call.body):
                 handler, arguments = decoding_in_thread(handler), []
@@ -686,13 +695,7 @@ class _Worker:
                 raise
             pool.fail(self._clear(call), handler, error)
         else:
-            # No other answer can share the flush of the only call, which has already taken turns in two processes.
-            is_only = handler.is_forwarded and pool.queue.in_progress == 1
-            if is_only:
-                pool.pump.busy = True
             pool.finish(self._clear(call), handler, result)
-            if is_only:
-                pool.pump.finish()
 
     def _clear(self, call: IncomingCall) -> IncomingCall:
         self._call = self.slot = None

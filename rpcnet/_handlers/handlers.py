@@ -90,6 +90,14 @@ class RunLimit:
         return f"{self.what} is full: {self.running} calls run, and RpcConfig.{self.setting} allows {self.most}"
 
 
+class SentCall(Protocol):
+    """A call that was sent to a worker process."""
+
+    @property
+    def stream(self) -> CallStream:
+        """Receives its outcome."""
+
+
 def _is_builtin(handler: Handler) -> bool:
     return handler.definition.service_name.startswith(BUILTIN_PREFIX)
 
@@ -127,6 +135,8 @@ class Handler:
     """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
     is_forwarded: bool = False
     """Whether it passes the call on to a worker process, so that the arguments are not decoded."""
+    send: Callable[[IncomingCall], SentCall | None] | None = None
+    """Passes it on without waiting, or returns None. :attr:`invoke` takes what it returns as the only argument."""
     is_builtin: bool = attrs.field(init=False, default=attrs.Factory(_is_builtin, takes_self=True))
     """Whether every node has it, even while draining."""
     has_concurrency_limit: bool = attrs.field(init=False, default=attrs.Factory(_is_async_unary, takes_self=True))
@@ -306,7 +316,7 @@ def limited(handler: Handler, limits: tuple[RunLimit, ...]) -> Handler:
             for limit in limits:
                 limit.running -= 1
 
-    return attrs.evolve(handler, method=None, invoke=invoke, limits=limits)
+    return attrs.evolve(handler, method=None, send=None, invoke=invoke, limits=limits)
 
 
 def with_middleware(
@@ -339,7 +349,7 @@ def with_middleware(
             raise RuntimeError(f"{seen.method}: a middleware returned a result, but the results are a stream")
         return END_OF_RESULTS
 
-    return attrs.evolve(handler, method=None, invoke=invoke)
+    return attrs.evolve(handler, method=None, send=None, invoke=invoke)
 
 
 def streaming(

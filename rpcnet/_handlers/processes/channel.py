@@ -12,6 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 import enum
+import marshal
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -74,6 +75,16 @@ class CallHeader(NamedTuple):
     peer_address: str
     knows_unset: bool
     wants_tracebacks: bool
+
+    def encode(self) -> bytes:
+        """Return its bytes, after their number. ``marshal`` is several times as fast as cbor2."""
+        encoded = marshal.dumps(tuple(self))
+        return len(encoded).to_bytes(4) + encoded
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> CallHeader:
+        """Read what the node has encoded."""
+        return cls._make(marshal.loads(encoded))  # noqa: S302 - from the node, which has started this process
 
 
 def message_of(frame: Frame) -> tuple[Message, Any]:

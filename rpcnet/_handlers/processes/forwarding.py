@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple, cast
 
 import attrs
 import trio
@@ -30,7 +31,7 @@ from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape
 
 from .channel import CallHeader
-from .process import NotStarted
+from .process import NotStarted, WorkerProcess
 from .supervisor import PoolSupervisor
 
 
@@ -39,6 +40,13 @@ class EncodedResult:
     """What the node's middleware gets from ``proceed()``, and returns."""
 
     body: bytes = attrs.field(repr=False)
+
+
+class _Attempt(NamedTuple):
+    """A call in one worker; see ``SentCall``."""
+
+    worker: WorkerProcess
+    stream: CallStream
 
 
 class Forwarder:
@@ -73,8 +81,9 @@ class Forwarder:
             return b"" if result is END_OF_RESULTS else codec.encode_result(result)
 
         guard = guard_of(self._method, self._host)
+        send = self._send_now if self._method.shape is Shape.UNARY else None
         handler = add_middleware(
-            Handler(self._method, codec, None, self._invoke, guard, encode=encode, is_forwarded=True)
+            Handler(self._method, codec, None, self._invoke, guard, encode=encode, is_forwarded=True, send=send)
         )
         run = handler.invoke
 
@@ -93,10 +102,10 @@ class Forwarder:
 
         return attrs.evolve(handler, invoke=invoke)
 
-    async def _invoke(self, call: IncomingCall, _: list[object]) -> object:
+    async def _invoke(self, call: IncomingCall, sent: list[object]) -> object:
         while True:
             try:
-                body = await self._attempt(call)
+                body = await self._finish(call, cast("_Attempt", sent.pop()) if sent else await self._send(call))
             except NotStarted:
                 await trio.lowlevel.checkpoint_if_cancelled()
             except StatusError as error:
@@ -105,12 +114,24 @@ class Forwarder:
             else:
                 return END_OF_RESULTS if self._method.shape.streams_results else EncodedResult(body)
 
-    async def _attempt(self, call: IncomingCall) -> bytes:
-        service, room = self._method.service_name, self._config.max_request_bytes
-        worker = await self._pool.choose(service)
-        stream = worker.start_call(service, self._number, partial(self._header, call), call.body, room)
-        if stream is None:
+    def _send_now(self, call: IncomingCall) -> _Attempt | None:
+        worker = self._pool.choose_now(self._method.service_name)
+        return None if worker is None else self._send_to(worker, call)
+
+    async def _send(self, call: IncomingCall) -> _Attempt:
+        worker = await self._pool.choose(self._method.service_name)
+        attempt = self._send_to(worker, call)
+        if attempt is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {worker}", never_ran=True)
+        return attempt
+
+    def _send_to(self, worker: WorkerProcess, call: IncomingCall) -> _Attempt | None:
+        service, room = self._method.service_name, self._config.max_request_bytes
+        stream = worker.start_call(service, self._number, partial(self._header, call), call.body, room)
+        return None if stream is None else _Attempt(worker, stream)
+
+    async def _finish(self, call: IncomingCall, attempt: _Attempt) -> bytes:
+        worker, stream = attempt
         try:
             if self._method.shape is not Shape.UNARY:
                 await stream.wait_accepted()

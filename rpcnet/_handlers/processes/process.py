@@ -26,7 +26,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import cbor2
 import trio
 
 from rpcnet._core.calls.calls import status_error_of
@@ -223,8 +222,8 @@ class WorkerProcess:
         ticket = None if self._channel.unsent_bytes > room else self._tickets.issue()
         if ticket is None:
             return None
-        call_id, encoded = ticket % _CALL_IDS, cbor2.dumps(header(ticket))
-        self._channel.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=len(encoded).to_bytes(4) + encoded)
+        call_id = ticket % _CALL_IDS
+        self._channel.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=header(ticket).encode())
         stream = self.calls[call_id] = self._channel.open_stream(call_id, credit=0, window=self._window)
         self._service_of[call_id] = service
         return stream

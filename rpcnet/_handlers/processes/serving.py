@@ -17,7 +17,6 @@ from threading import get_ident
 from typing import Any, cast
 
 import attrs
-import cbor2
 import trio
 
 from rpcnet._core.calls.bodies import encode_error, split_metadata
@@ -218,7 +217,7 @@ class WorkerServer:
 
     def _accept(self, frame: Frame) -> None:
         encoded, body = split_metadata(frame.body)
-        header = CallHeader(*cbor2.loads(encoded))
+        header = CallHeader.decode(encoded)
         session = cast("ServerSession", ForwardedSession(self, header))
         call = self._calls[frame.call_id] = IncomingCall(session, 0, frame.call_id, frame.a, body)
         call.own_stream, call.metadata = True, header.metadata

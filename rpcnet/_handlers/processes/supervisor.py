@@ -356,7 +356,14 @@ class PoolSupervisor:
         Raises:
             Unavailable: none became ready in time.
         """
-        process = self._least_busy(service) or await self._wait_for_worker(service)
+        return self.choose_now(service) or self._count_call(await self._wait_for_worker(service))
+
+    def choose_now(self, service: str) -> WorkerProcess | None:
+        """Return the worker for a call; None if none is ready."""
+        process = self._least_busy(service)
+        return None if process is None else self._count_call(process)
+
+    def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         self._calls += 1
         process.last_call = self._calls
         if self._idle:
