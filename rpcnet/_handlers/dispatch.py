@@ -410,7 +410,7 @@ class Dispatcher:
             return
         encoded = None
         if isinstance(error, EncodedError):
-            error, encoded = error.error, error.fields
+            encoded, error = error.fields, error.error
         refusal = sole_error(error)
         if isinstance(refusal, Overloaded) and refusal.call is call:
             self.queue.shed += 1

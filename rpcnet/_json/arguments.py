@@ -73,7 +73,7 @@ def convert_argument(
     """
     parameter = next((parameter for parameter in method.parameters if parameter.name == name), None)
     if parameter is None:
-        raise InvalidInput(f"has no parameter {name!r}; it is {signature(method)}")
+        raise InvalidInput(f"the method has no parameter {name!r}; it is {signature(method)}")
     try:
         return convert(value, parameter.type)
     except InvalidInput as invalid:

@@ -452,6 +452,18 @@ def test_https_counts_connections_before_their_handshake(node, https):
 
 
 @slow
+def test_invalid_requests_do_not_fill_the_log(node):
+    upgrade = b"GET /livez HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
+    with gateway(node, stderr=subprocess.PIPE) as (process, url):
+        for request, status in ((b"nonsense\r\n\r\n", b"400"), (upgrade, b"200")):
+            with connect(url) as client:
+                client.sendall(request)
+                assert client.recv(12) == b"HTTP/1.1 " + status
+        process.terminate()
+        assert "uvicorn" not in process.stderr.read()
+
+
+@slow
 @needs_program("openssl")
 def test_https_goes_on_after_a_connection_that_uvicorn_closes_twice(node, https):
     options, trusted = https

@@ -26,7 +26,10 @@ async def each(values):
 async def test_calls_of_all_shapes_and_sizes_run_in_the_workers(signs):
     async with serving(pool_of(2)) as (node, work):
         workers = pids(node)
-        assert {await work.who() for _ in range(4)} == set(enumerate(workers))
+        [idle] = {await work.who() for _ in range(4)}  # the same one, as long as it is free
+        async with work.until_draining() as values:
+            assert await anext(values) == idle[1]
+            assert {idle, await work.who()} == set(enumerate(workers))
         assert os.getpid() not in workers
         assert node.membership.local.services == ("Work",)
         for size in (0, 5000, 100_000, 6 << 20):
@@ -123,6 +126,23 @@ async def test_cancellations_and_limits_reach_across_the_workers(signs):
             await anext(values)
         await until(lambda: [process.calls for process in node.statistics().processes] == [0, 0])
         assert not (signs / "second").exists()
+
+
+async def test_calls_wait_in_the_node_without_tasks_and_can_be_cancelled(signs):
+    def tasks_of_calls(task):
+        children = [child for nursery in task.child_nurseries for child in nursery.child_tasks]
+        return task.name.endswith("Dispatcher._work") + sum(map(tasks_of_calls, children))
+
+    async with serving(pool_of(1)) as (node, work):
+        usual = node.statistics().active_calls  # the worker follows the cluster
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(work.wait, f"call {number}")
+            await until(lambda: len(list(signs.glob("call *"))) == 20)
+            assert 1 <= tasks_of_calls(trio.lowlevel.current_root_task()) < 10
+            assert node.statistics().active_calls >= 20
+            nursery.cancel_scope.cancel()
+        await until(lambda: len(list(signs.glob("call * ended"))) == 20 and node.statistics().active_calls <= usual)
 
 
 async def test_a_worker_that_is_full_refuses_calls_as_its_node_would(signs):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 
@@ -11,7 +12,9 @@ from _pools import PATIENCE, config, gil_held, is_running, needs_workers, pids, 
 from _worker_apps import Work
 
 import rpcnet
+from rpcnet._clients.stubs import MADE_OF
 from rpcnet._handlers.processes import supervisor
+from rpcnet._handlers.processes.process import WorkerProcess
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -119,6 +122,28 @@ async def test_a_worker_whose_cancelled_handler_goes_on_is_replaced_after_its_ot
     assert "was killed, because a cancelled handler did not end within 0.1 s" in caplog.text
 
 
+async def test_the_node_keeps_a_deadline_and_warns_while_its_worker_is_blocked(caplog, monkeypatch):
+    def cancel(process, stream, original=WorkerProcess.cancel):
+        cancelled.append(stream)
+        original(process, stream)
+
+    cancelled = []
+    monkeypatch.setattr(WorkerProcess, "cancel", cancel)
+    async with serving(pool_of(1)) as (node, work), trio.open_nursery() as nursery:
+        usual = node.statistics().active_calls  # the worker follows the cluster
+        with gil_held():
+            nursery.start_soon(work.block, "held")
+            await sign("held")
+            caller, target, _ = getattr(work.who, MADE_OF)
+            body = target.codec.encode_arguments((), {})
+            caller.start_attempt(target, body, math.inf)  # waits for as long as the worker is blocked
+            for seconds in (3, 2):  # this caller does not cancel, like one that was cut off
+                caller.start_attempt(target, body, trio.current_time() + seconds)
+            await until(lambda: len(cancelled) == 2 and "starts no calls" in caplog.text)
+        await until(lambda: node.statistics().active_calls <= usual)
+    assert caplog.text.count("starts no calls: a handler holds the GIL") == 1
+
+
 async def test_a_cancelled_call_that_has_not_started_does_not_cost_the_call_before_it():
     async with serving(pool_of(1, kill_after=0.1)) as (node, work), trio.open_nursery() as nursery:
         with gil_held():
@@ -217,7 +242,10 @@ async def test_a_reload_replaces_every_worker_without_a_failed_call(signs):
             await until(lambda: sorted(states(node)) == ["ready", "ready", "stopping"])
             await trio.sleep(0.6)  # longer than drain_timeout
             (signs / "go").touch()
-        await until(lambda: states(node) == ["ready", "ready"] and len(seen - old) == 2)
+        await until(lambda: states(node) == ["ready", "ready"] and seen - old)
+        async with once.until_draining() as values:
+            seen.add(await anext(values))  # the traffic goes to the other worker now
+            await until(lambda: len(seen - old) == 2)
         assert restarts(node) == 0
         nursery.cancel_scope.cancel()
 
@@ -270,7 +298,8 @@ async def test_a_node_runs_with_the_workers_that_can_start(signs, caplog):
     (signs / "broken 1").touch()
     async with rpcnet.Node(services=[pool_of(2)], config=config()) as node:
         assert (await node.stub(Work).who())[0] == 0
-        await until(lambda: "no model" in caplog.text)
+        await until(lambda: "has failed with the same traceback" in caplog.text)
+        assert caplog.text.count("RuntimeError: no model") == 1
         (signs / "broken 1").unlink()
         await until(lambda: states(node) == ["ready", "ready"])
 

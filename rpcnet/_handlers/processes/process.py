@@ -93,6 +93,8 @@ class WorkerProcess:
         """The services that its application has marked as not ready."""
         self.stalled_since: float | None = None
         """Since when it is known not to start the calls that wait for it."""
+        self.warned_at = -math.inf
+        """When the log last reported a stall."""
         self.last_call = 0
         """The pool's count of calls when it got its last one."""
         self.batches: Batches = {}

@@ -9,8 +9,9 @@ The rules of this file:
 * On a reload, a worker is only stopped when its successor is ready. It then finishes its calls, however long they take,
   unless its successor is replaced too.
 * A worker whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
-* A call goes to the worker with the fewest calls. A worker that starts none of its waiting calls is stalled: it gets no
-  more, and those that wait go to others.
+* A call goes to the worker with the fewest calls. Of several idle ones, it goes to the one that had the last call,
+  whose code and data are still in the processor's caches.
+* A worker that starts none of its waiting calls is stalled: it gets no more, and those that wait go to others.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
 _LONG_STALL = 1.0
 """Seconds after which calls leave a stalled worker even for one that has a backlog of its own."""
+_WARNING_INTERVAL = 60.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
 _STABLE_AFTER = 10.0
 _MAX_FAILED_STARTS = 5
@@ -106,6 +108,7 @@ class PoolSupervisor:
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
         self._wants_reload = self._is_closing = False
+        self._logged_failure = ""
 
     def statistics(self) -> list[ProcessStatistics]:
         """Return the state of each process, and of each worker that has none."""
@@ -262,9 +265,14 @@ class PoolSupervisor:
             slot.failed_starts += 1
             slot.last_failed = process
             if self._services is not None or not all(each.failed_starts for each in self._slots):
-                log.error("%s %s", process, process.failure)
+                self._log_failed_start(process)
             if all(each.failed_starts >= _MAX_FAILED_STARTS and not each.is_serving for each in self._slots):
                 raise self._error_of_start()
+
+    def _log_failed_start(self, process: WorkerProcess) -> None:
+        is_repeated = process.failure == self._logged_failure and "\n" in process.failure
+        self._logged_failure = process.failure
+        log.error("%s %s", process, "has failed with the same traceback" if is_repeated else process.failure)
 
     @enable_ki_protection
     async def _run(self, process: WorkerProcess, reap: Callable[[int], None]) -> None:
@@ -284,6 +292,7 @@ class PoolSupervisor:
             self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
             self._note_change()
         if process.ready_since is not None and not (process.was_told_to_stop and process.has_exited_normally):
+            self._logged_failure = ""
             log.error("%s %s", process, process.failure)
 
     def _take(self, process: WorkerProcess, message: Message, argument: Any) -> None:
@@ -316,7 +325,7 @@ class PoolSupervisor:
 
     def reload(self) -> None:
         """Replace the workers one by one, in the background."""
-        self._wants_reload = True
+        self._wants_reload, self._logged_failure = True, ""
         for process in self._processes:  # a successor has older code, and its start may hang
             if not process.has_entered and self._slots[process.index].is_serving:
                 process.kill("was given up for a newer reload")
@@ -390,7 +399,7 @@ class PoolSupervisor:
                 each.stalled_since is not None,
                 service in each.not_ready,
                 len(each.calls),
-                each.last_call,
+                each.last_call if each.calls else -each.last_call,
             ),
             default=None,
         )
@@ -418,6 +427,9 @@ class PoolSupervisor:
         if process.stalled_since is None:
             return
         is_long = now - process.stalled_since >= _LONG_STALL
+        if is_long and now >= process.warned_at + _WARNING_INTERVAL:
+            process.warned_at = now
+            log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", process)
         others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
         if any(is_long or not other.has_backlog for other in others):
             process.take_back()

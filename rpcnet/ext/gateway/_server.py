@@ -7,6 +7,7 @@ The rules of this file:
   model for minutes.
 * The probes ``/livez`` and ``/readyz`` pass no checks, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
+* Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
 * SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import logging
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -35,6 +37,11 @@ from ._errors import ResponseAborted, send_in_time
 _RETRY_INTERVAL = 1.0
 
 Connect = Callable[[], AbstractAsyncContextManager[rpcnet.ClusterClient]]
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return False for uvicorn's warnings about a request that is invalid or asks for another protocol."""
+    return record.levelno != logging.WARNING or record.module != "h11_impl"
 
 
 class GatewayServer:
@@ -113,6 +120,7 @@ class GatewayServer:
                     with contextlib.suppress(asyncio.CancelledError):
                         await following
 
+        logging.getLogger("uvicorn.error").addFilter(_is_worth_logging)
         with self._listen() as listener:
             asyncio.run(serve())
         return self._exit_code
