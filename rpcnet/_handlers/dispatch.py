@@ -134,8 +134,7 @@ class Dispatcher:
     ) -> None:
         self.watch = watch or LoopWatch(limit=1.0)
         """Detects handlers that block the event loop."""
-        self._sends_tracebacks = sends_tracebacks
-        self._nursery = nursery
+        self._nursery, self._rng, self._sends_tracebacks = nursery, rng, sends_tracebacks
         self.pump = pump
         """Reads and flushes the port."""
         self.queue = queue
@@ -162,7 +161,6 @@ class Dispatcher:
         """Runs the calls of plain handlers together."""
         self.forwarded = ForwardedCalls(nursery, self)
         """The calls that wait for worker processes."""
-        self._rng = rng
         self._idle: list[trio.lowlevel.Task] = []
         self._tasks: dict[trio.lowlevel.Task, _Worker] = {}
         self._ended = trio.Event()

@@ -477,6 +477,22 @@ def test_a_bulky_value_is_encoded_only_where_that_may_block(annotation: Any, val
     assert one.encode(value[: len(value) // 2], False) == cbor2.dumps(value[: len(value) // 2])
 
 
+@dataclasses.dataclass
+class Fork:
+    left: Fork | None
+    right: Fork | None
+
+
+def test_a_tree_without_containers_may_be_bulky() -> None:
+    one, tree = native_codec(Fork)._native_result, Fork(None, None)
+    for _ in range(BULKY_ELEMENTS.bit_length() - 1):
+        tree = Fork(tree, tree)
+    with pytest.raises(Bulky):
+        one.encode(tree, False)
+    assert one.decode(one.encode(tree, True)) == tree
+    assert one.decode(one.encode(tree.left, False)) == tree.left
+
+
 def test_a_long_string_is_not_copied() -> None:
     one, data = native_codec(bytes), bytes(1 << 20)
     assert isinstance(one.encode_result(data), Parts)
