@@ -43,6 +43,7 @@ class Pool(Protocol):
     def suspend(self, handler: Handler) -> None: ...
     def resume(self, handler: Handler) -> None: ...
     def move(self, suspended: Suspended) -> None: ...
+    def fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None: ...
 
 
 class ForwardedCalls:
@@ -68,7 +69,14 @@ class ForwardedCalls:
         """Send a call to a worker process; return False if it needs a task for that."""
         pool = self._pool
         begun = pool.now()
-        if handler.send is None or self._has_ended or (sent := handler.send(call)) is None:
+        if handler.send is None or self._has_ended:
+            return False
+        try:
+            sent = handler.send(call)
+        except Exception as error:  # noqa: BLE001 - as in any handler, it only ends this call
+            pool.fail(call, handler, error)
+            return True
+        if sent is None:
             return False
         waiting = call.scope = _Waiting(self, call, handler, sent, begun)
         sent.stream.on_end = waiting.on_end

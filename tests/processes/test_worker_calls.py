@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import enum
 import logging
 import os
 import tracemalloc
 
+import numpy as np
 import pytest
 import trio
 from _pools import PATIENCE, config, needs_workers, pids, pool_of, serving, sign, states, until
@@ -13,6 +15,7 @@ from _worker_apps import Looping, OutOfPaper, Witness, Work
 from prometheus_client import CollectorRegistry
 
 import rpcnet
+from rpcnet._handlers.processes.channel import CallHeader
 from rpcnet.ext.prometheus import Exporter
 
 pytestmark = [needs_workers, pytest.mark.slow]
@@ -109,6 +112,27 @@ async def test_a_handler_knows_its_caller_and_calls_others_as_its_node():
             await work.guarded()
         assert "'role': 'front'" in await work.about_node("tags")
         assert "in a worker process, the node has no 'keys', only health, name" in await work.about_node("keys")
+
+
+async def test_tags_may_be_subclasses_of_str():
+    role = enum.StrEnum("Role", ["admin"]).admin
+    async with serving(pool_of(1), tags={"role": role, role: np.str_("yes")}) as (_, work):
+        assert (await work.seen()).tags == {"role": "admin", "admin": "yes"}
+
+
+async def test_a_call_that_cannot_be_passed_on_fails_alone(monkeypatch, caplog):
+    def without_memory(_):
+        raise MemoryError
+
+    async with serving(pool_of(1)) as (_, work), trio.open_nursery() as nursery:
+        nursery.start_soon(work.wait, "first")
+        await sign("first")
+        with monkeypatch.context() as patch:
+            patch.setattr(CallHeader, "encode", without_memory)
+            with pytest.raises(rpcnet.Internal, match="MemoryError"):
+                await work.who()
+        assert await work.wait("go")
+    assert "restarted" not in caplog.text
 
 
 async def test_cancellations_and_limits_reach_across_the_workers(signs):

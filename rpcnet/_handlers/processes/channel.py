@@ -77,7 +77,10 @@ class CallHeader(NamedTuple):
     wants_tracebacks: bool
 
     def encode(self) -> bytes:
-        """Return its bytes, after their number. ``marshal`` is several times as fast as cbor2."""
+        """Return its bytes, after their number.
+
+        ``marshal`` is several times as fast as cbor2, but refuses or garbles subclasses of the fields' types.
+        """
         encoded = marshal.dumps(tuple(self))
         return len(encoded).to_bytes(4) + encoded
 

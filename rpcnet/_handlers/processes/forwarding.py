@@ -34,6 +34,9 @@ from .channel import CallHeader
 from .process import NotStarted, WorkerProcess
 from .supervisor import PoolSupervisor
 
+_plain = str.__str__
+"""Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``."""
+
 
 @attrs.frozen
 class EncodedResult:
@@ -152,9 +155,9 @@ class Forwarder:
             ticket,
             call.deadline - trio.current_time() + time.monotonic(),
             call.metadata,
-            session.peer_name or "",
+            _plain(session.peer_name or ""),
             "" if member is None else member.id,
-            {} if member is None else dict(member.tags),
+            {} if member is None else {_plain(key): _plain(value) for key, value in member.tags.items()},
             format_address(session.link.address),
             session.knows_unset,
             session.wants_tracebacks,
