@@ -29,7 +29,7 @@ from typing import Any, NoReturn, cast
 from rpcnet._core.bulky import BULKY_BYTES, BULKY_ELEMENTS, MAX_VALUES, Bulky, TooManyValues, is_out_of_memory
 from rpcnet._core.cbor import CBOR_ERRORS, MAX_INTEGER_BYTES, TooLarge, reader, reason
 from rpcnet._core.typed_arrays import Parts
-from rpcnet._services.annotations import Form, class_fields, describe, parts
+from rpcnet._services.annotations import Description, Form, class_fields, describe, fields_of, parts
 from rpcnet._services.models import read_model
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
@@ -159,9 +159,17 @@ def _has(annotations: Iterable[Any], *forms: Form) -> bool:
 
 
 def _may_be_bulky(annotation: Any) -> bool:
-    """Return whether an annotation has a container, or a class or tuple more than once, so perhaps inside itself."""
-    nested = [part for part in parts(annotation) if part.form in (Form.CLASS, Form.TUPLE)]
-    return len(set(nested)) < len(nested) or _has([annotation], Form.ANY, Form.LIST, Form.SET, Form.RUN, Form.DICT)
+    """Return whether the values of an annotation can have any number of parts."""
+    has_container = _has([annotation], Form.ANY, Form.LIST, Form.SET, Form.RUN, Form.DICT)
+    return has_container or any(map(_contains_itself, set(parts(annotation))))
+
+
+def _contains_itself(part: Description) -> bool:
+    """Return whether a part of an annotation is a class or a tuple that can be the node of a tree."""
+    if part.form not in (Form.CLASS, Form.TUPLE):
+        return False
+    inner = part.arguments if part.form is Form.TUPLE else [field.annotation for field in fields_of(part).values()]
+    return any(part in parts(annotation) for annotation in inner)
 
 
 class MethodCodec:
