@@ -20,7 +20,7 @@ import trio
 
 from rpcnet._core.bulky import Bulky
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.codec_threads import encode_in_thread
+from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import BATCH, SMALL_BYTES, Encode, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.middleware import sole_error
@@ -42,7 +42,7 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
             try:
                 body = encode(value, may_block=False)
             except Bulky:
-                body = await bridge.call(encode_in_thread, encode, value)
+                body = await bridge.call(prepare_encoding(encode, value))
             if not stream.send_nowait(body) and not await bridge.call(stream.send, body):
                 return
             left -= 1 + len(body) // SMALL_BYTES

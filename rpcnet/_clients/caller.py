@@ -32,7 +32,7 @@ from rpcnet._core.calls.framing import FrameKind, timeout_to_wire
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession
-from rpcnet._net.rpc.codec_threads import decode_in_thread, decoded, encode_in_thread, encoded
+from rpcnet._net.rpc.codec_threads import decode_in_thread, decoded, encode_in_thread, encoded, prepare_encoding
 from rpcnet._net.rpc.early import EarlyDataLost
 from rpcnet._net.rpc.stream_values import send_values
 from rpcnet._util.context import current_bridge, served_call
@@ -266,7 +266,8 @@ class Caller(ABC, Generic[P]):
         try:
             body = target.codec.encode_arguments(args, kwargs, may_block=False)
         except Bulky:
-            return await bridge.call(self.call, target, *args, **kwargs)
+            encode = prepare_encoding(target.codec.encode_arguments, args, kwargs)
+            return await bridge.call(self._encode_and_call, target, encode)
         deadline = own_deadline if served is None else min(own_deadline, served.deadline)
         ended = bridge.loop.create_future()
         attempt = self.start_attempt(target, body, deadline, lambda _: None if ended.done() else ended.set_result(None))
@@ -279,6 +280,9 @@ class Caller(ABC, Generic[P]):
         except BaseException:
             attempt.cancel()
             raise
+
+    async def _encode_and_call(self, target: Target, encode: Callable[[], Awaitable[bytes]]) -> object:
+        return await self.call_encoded(target, await encode())
 
     async def call_encoded(self, target: Target, body: bytes) -> object:
         """Call a unary method whose arguments are already encoded. A checkpoint."""

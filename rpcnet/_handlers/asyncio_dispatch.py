@@ -26,7 +26,7 @@ from rpcnet._asyncio.bridge import Bridge
 from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.pump import PortPump
-from rpcnet._net.rpc.codec_threads import encode_in_thread
+from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import served_call
 from rpcnet._util.trio_internals import keep_forever
@@ -206,7 +206,7 @@ class AsyncioDispatcher:
             try:
                 body: bytes = handler.codec.encode_result(result, may_block=False)
             except Bulky:
-                body = await self._bridge.call(encode_in_thread, handler.codec.encode_result, result)
+                body = await self._bridge.call(prepare_encoding(handler.codec.encode_result, result))
             return body
         finally:
             for limit in handler.limits:

@@ -252,6 +252,39 @@ async def test_a_bulky_error_is_sent_as_it_was_raised_or_is_reported(caplog: pyt
     assert "Full.table.marks[0]" in caplog.text
 
 
+def emptied_soon() -> list[int]:
+    numbers = NUMBERS.copy()
+    asyncio.get_running_loop().call_soon(numbers.clear)
+    return numbers
+
+
+@rpcnet.service(asyncio=True)
+class Changing:
+    @rpcnet.rpc
+    async def count(self, numbers: list[int]) -> int:
+        return len(numbers)
+
+    @rpcnet.rpc
+    async def result(self) -> list[int]:
+        return emptied_soon()
+
+    @rpcnet.rpc
+    async def values(self) -> AsyncIterator[list[int]]:
+        yield emptied_soon()
+
+
+def test_asyncio_sends_a_bulky_value_as_it_was_before_other_tasks_ran() -> None:
+    async def main() -> list[int]:
+        async with asyncio.timeout(PATIENCE), aio.Server([Changing()]) as server, aio.connect(server.address) as client:
+            stub = client.stub(Changing)
+            sizes = [await stub.count(emptied_soon()), len(await stub.result())]
+            async with stub.values() as values:
+                return sizes + [len(value) async for value in values]
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(main()) == [len(NUMBERS)] * 3
+
+
 async def reading(call: rpcnet.ServerCall, proceed: Any) -> object:
     """Middleware that changes its copy of the arguments."""
     arguments = await call.read_arguments()

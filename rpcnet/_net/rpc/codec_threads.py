@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import gc
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import trio
@@ -40,7 +40,12 @@ async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
 
 async def encode_in_thread(encode: Callable[..., T], *values: Any) -> T:
     """Encode bulky values. A checkpoint."""
-    return await _run("encode", functools.partial(encode, *OuterCopy().of(values)))
+    return await prepare_encoding(encode, *values)()
+
+
+def prepare_encoding(encode: Callable[..., T], *values: Any) -> Callable[[], Awaitable[T]]:
+    """Copy the outer parts of bulky values now, and return a function with which a Trio task encodes them later."""
+    return functools.partial(_run, "encode", functools.partial(encode, *OuterCopy().of(values)))
 
 
 async def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
