@@ -93,7 +93,7 @@ def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         (frozenset[int], lambda size: frozenset(range(size))),
         (dict[str, int], lambda size: {str(number): number for number in range(size)}),
         (dict[str, Row], lambda size: {str(number): Row(number) for number in range(size)}),
-        (Tree, tree_of),
+        pytest.param(Tree, tree_of, id="Tree"),
         (Any, lambda size: [{"a": [1, 2, 3]}] * (size // 5)),
     ],
     ids=lambda value: "" if callable(value) and getattr(value, "__name__", "") == "<lambda>" else str(value),
