@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 _CHARS_PER_PART = 64
-_FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__struct_fields__")
 
 
 def has_more_parts(value: object, limit: int) -> bool:
-    """Return whether a value has more elements and fields than a limit, at any depth; 64 characters count as one."""
+    """Return whether a repr would show more elements and fields than a limit; 64 characters count as one."""
     waiting = deque([value])
     while waiting and limit >= 0:
         part = waiting.popleft()
@@ -21,13 +22,25 @@ def has_more_parts(value: object, limit: int) -> bool:
             if limit >= 0:
                 waiting += [*part, *part.values()] if isinstance(part, Mapping) else part
         elif part is not None and not isinstance(part, (int, float)):
-            fields = [getattr(part, name, None) for name in _field_names(type(part))]
+            fields = [_field(part, name) for name in _shown_fields(type(part))]
             limit -= len(fields)
             waiting += fields
     return limit < 0
 
 
-def _field_names(cls: type) -> Iterable[str]:
+def _field(value: object, name: str) -> object:
+    try:
+        return getattr(value, name)
+    except Exception:  # noqa: BLE001 - an ORM may fail to load a field that a custom repr leaves out
+        return None
+
+
+def _shown_fields(cls: Any) -> Iterable[str]:
+    """Return the names of the fields in the repr of an attrs class, a dataclass or a model."""
     if hasattr(cls, "__attrs_attrs__"):
-        return [field.name for field in cls.__attrs_attrs__]
-    return next((getattr(cls, name) for name in _FIELD_LISTS if hasattr(cls, name)), ())
+        return [field.name for field in cls.__attrs_attrs__ if field.repr]
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls) if field.repr]
+    if hasattr(cls, "__pydantic_validator__"):
+        return [name for name, field in cls.model_fields.items() if field.repr]
+    return getattr(cls, "__struct_fields__", ())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import datetime as dt
 import pickle
 import sys
@@ -10,6 +11,8 @@ from typing import Any, ClassVar
 
 import attrs
 import cbor2
+import msgspec
+import pydantic
 import pytest
 from _contracts import LIMIT, Page
 
@@ -375,6 +378,46 @@ def test_the_message_leaves_out_large_fields(content: Any, shown: str) -> None:
     error = Overflow(3, content, "hidden")
     assert error.message == repr(error) == f"Overflow(tray=3, content={shown}, note=A)"
     assert error.content is content
+
+
+@attrs.define
+class AttrsScan:
+    shown: Any
+    pixels: Any = attrs.field(repr=False)
+
+
+@dataclasses.dataclass
+class DataclassScan:
+    shown: Any
+    pixels: Any = dataclasses.field(repr=False)
+
+
+class PydanticScan(pydantic.BaseModel):
+    shown: Any
+    pixels: Any = pydantic.Field(repr=False)
+
+
+class StructScan(msgspec.Struct):
+    shown: Any
+    pixels: Any
+
+
+@pytest.mark.parametrize("cls", [AttrsScan, DataclassScan, PydanticScan, StructScan])
+def test_only_the_fields_in_the_repr_of_an_object_make_it_large(cls: Any) -> None:
+    many = [0] * 20_000
+    assert f"<large {cls.__name__}>" in Overflow(3, cls(shown=many, pixels=0)).message
+    assert ("shown=1" in Overflow(3, cls(shown=1, pixels=many)).message) == (cls is not StructScan)
+
+
+def test_an_error_may_have_an_object_whose_field_cannot_be_read() -> None:
+    @dataclasses.dataclass(repr=False, init=False)
+    class Detached:
+        orders: list[int]
+
+        def __getattr__(self, name: str) -> Any:
+            raise RuntimeError("the session is closed")
+
+    assert "Detached object at" in Overflow(3, Detached()).message
 
 
 def test_a_custom_repr_is_the_message_of_a_large_error_too() -> None:
