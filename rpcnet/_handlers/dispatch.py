@@ -402,26 +402,39 @@ class Dispatcher:
         self.queue.end(call)
 
     def fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None:
-        """Answer a call whose handler raised an exception; undeclared ones are logged under a call id."""
+        """Answer a call whose handler raised an exception; a new worker does that for a bulky error."""
+        if (encoding := self.fail_or_suspend(call, handler, error)) is not None:
+            self.move(encoding)
+
+    def fail_or_suspend(self, call: IncomingCall, handler: Handler, error: BaseException) -> Suspended | None:
+        """Answer a call whose handler raised an exception, unless that is a declared error with bulky fields.
+
+        The call is returned then. It encodes them in a thread, and fails again with ``EncodedError``.
+        """
+        refusal = sole_error(error)
         if isinstance(error, FinalAnswer):
             self.refuse(call, error.answer)
-            return
-        encoded = None
-        if isinstance(error, EncodedError):
-            encoded, error = error.fields, error.error
-        refusal = sole_error(error)
-        if isinstance(refusal, Overloaded) and refusal.call is call:
+        elif isinstance(refusal, Overloaded) and refusal.call is call:
             self.queue.shed += 1
             self.refuse(call, refusal)
-            return
-        try:
-            answer = answer_to(error, handler, encoded)
-        except Bulky:
-            coroutine = encode_bulky_error(error, handler)
-            self.move(Suspended(call, handler, coroutine, self.base.copy(), coroutine.send(None)))
-            return
-        except TypeError as problem:  # a declared error has a field that cannot be sent
-            error, answer = problem, None
+        elif isinstance(error, EncodedError):
+            self._send_error(call, handler, error.error, error.answer)
+        else:
+            try:
+                try:
+                    answer = answer_to(error, handler)
+                except Bulky:
+                    coroutine = encode_bulky_error(error, handler)
+                    return Suspended(call, handler, coroutine, self.base.copy(), coroutine.send(None))
+            except Exception as problem:  # noqa: BLE001 - a field cannot be sent, or the error's own code has failed
+                error, answer = problem, None
+            self._send_error(call, handler, error, answer)
+        return None
+
+    def _send_error(
+        self, call: IncomingCall, handler: Handler, error: BaseException, answer: StatusError | None
+    ) -> None:
+        """Send the answer to an exception; an undeclared one has none, and is logged under a call id."""
         if answer is None:
             call_id = f"{self._rng.getrandbits(48):012x}"
             name = handler.definition.full_name
@@ -594,7 +607,7 @@ class _Worker:
         except StopIteration as stop:
             pool.finish(call, handler, stop.value)
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything
-            self._fail(call, handler, error)
+            return self._fail(call, handler, error)
         else:
             return Suspended(call, handler, coroutine, context, trap)
         return None
@@ -606,16 +619,17 @@ class _Worker:
         except StopIteration as stop:
             self._pool.finish(started.call, started.handler, stop.value)
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything
-            self._fail(started.call, started.handler, error)
+            return self._fail(started.call, started.handler, error)
         else:
             return started
         return None
 
-    def _fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> None:
+    def _fail(self, call: IncomingCall, handler: Handler, error: BaseException) -> Suspended | None:
+        """Answer a call that has failed without suspending. A bulky error suspends it, and counts as a handler."""
         if _ends_the_worker(error):
             self._call, self._handler = call, handler  # so that it is answered
             raise error
-        self._pool.fail(call, handler, error)
+        return self._pool.fail_or_suspend(call, handler, error)
 
     def _run_measured(self) -> Suspended | None:
         """Start calls and measure each, until none waits, one suspends, or the leader has to pause."""

@@ -24,16 +24,15 @@ import enum
 import functools
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 import attrs
 import trio
 
 from rpcnet._core.bulky import Bulky
-from rpcnet._core.contracts.copies import OuterCopy
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.codec_threads import decode_in_thread, encode_in_thread
+from rpcnet._net.rpc.codec_threads import decode_in_thread, encode_in_thread, prepare_encoding
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_from_thread, send_values
 from rpcnet._services.thread_streams import ValuesForThread
@@ -433,13 +432,8 @@ def streaming_in_thread(
 # --- errors
 
 
-def answer_to(error: BaseException, handler: Handler, fields: tuple[str, bytes] | None = None) -> StatusError | None:
+def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
     """Return the error to send for an exception of a handler; None if the handler did not declare it.
-
-    Args:
-        error: the exception.
-        handler: the handler.
-        fields: the name and the fields of a declared error, if they have been encoded already.
 
     Raises:
         Bulky: it is declared, and its fields must be encoded by :func:`encode_bulky_error`.
@@ -448,23 +442,26 @@ def answer_to(error: BaseException, handler: Handler, fields: tuple[str, bytes] 
     error = sole_error(error)
     if not isinstance(error, StatusError):
         return None
-    answer = error_for_status(error.status, error.message, call_id=error.call_id)
+    answer = _status_of(error)
     if isinstance(error, ApplicationError):
-        answer.wire_fields = fields or handler.codec.encode_error(error, may_block=False)
+        answer.wire_fields = handler.codec.encode_error(error, may_block=False)
         if answer.wire_fields is None:
             return None
     else:
         answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
-    answer.hops = _hops_behind(error)
     return answer
 
 
-class EncodedError(Exception):
-    """Carries an exception of a handler, with the encoded fields of the declared error in it."""
+def _status_of(error: StatusError) -> StatusError:
+    return error_for_status(error.status, error.message, call_id=error.call_id, hops=_hops_behind(error))
 
-    def __init__(self, error: BaseException, fields: tuple[str, bytes] | None) -> None:
+
+class EncodedError(Exception):
+    """Carries an exception of a handler, and the answer to it."""
+
+    def __init__(self, error: BaseException, answer: StatusError) -> None:
         super().__init__()
-        self.error, self.fields = error, fields
+        self.error, self.answer = error, answer
 
 
 async def encode_bulky_error(error: BaseException, handler: Handler) -> NoReturn:
@@ -474,9 +471,11 @@ async def encode_bulky_error(error: BaseException, handler: Handler) -> NoReturn
         EncodedError: with the outcome.
         TypeError: a field does not have the annotated type or cannot be sent.
     """
-    declared = OuterCopy().of(sole_error(error))
+    declared = cast("ApplicationError", sole_error(error))
+    answer, encode = _status_of(declared), prepare_encoding(handler.codec.encode_error, declared)
     await trio.lowlevel.cancel_shielded_checkpoint()
-    raise EncodedError(error, await encode_in_thread(handler.codec.encode_error, declared))
+    answer.wire_fields = await encode()
+    raise EncodedError(error, answer)
 
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:

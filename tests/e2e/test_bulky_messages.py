@@ -252,6 +252,29 @@ async def test_a_bulky_error_is_sent_as_it_was_raised_or_is_reported(caplog: pyt
     assert "Full.table.marks[0]" in caplog.text
 
 
+async def test_a_bulky_error_counts_as_a_running_handler() -> None:
+    @rpcnet.service
+    class Counting:
+        @rpcnet.rpc(raises=[Full])
+        async def fail(self) -> None:
+            answered.append(sum(sum(calls.statuses.values()) for calls in server.statistics().served.values()))
+            raise Full(TABLE)
+
+    async def call() -> None:
+        with pytest.raises(Full):
+            await client.stub(Counting).fail()
+
+    answered: list[int] = []
+    config = rpcnet.RpcConfig(max_running_handlers=1, queue_timeout=PATIENCE)
+    with trio.fail_after(PATIENCE):
+        async with rpcnet.Server([Counting()], config=config) as server, rpcnet.connect(server.address) as client:
+            server.measure_calls()
+            async with trio.open_nursery() as nursery:
+                for _ in range(3):
+                    nursery.start_soon(call)
+    assert answered == [0, 1, 2]
+
+
 def emptied_soon() -> list[int]:
     numbers = NUMBERS.copy()
     asyncio.get_running_loop().call_soon(numbers.clear)

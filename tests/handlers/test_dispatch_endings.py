@@ -15,6 +15,7 @@ from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.errors import (
+    ApplicationError,
     CallCancelled,
     DeadlineExceeded,
     Internal,
@@ -130,6 +131,26 @@ async def test_errors_in_the_cleanup_of_cancelled_handlers_stay_in_their_calls(a
         (late, mixed_late) = await pool.outcomes(bad, mixed, timeout_ms=100)
         assert isinstance(late, Internal)
         assert isinstance(mixed_late, Internal)
+
+
+async def test_an_error_whose_message_fails_stays_in_its_call(caplog: pytest.LogCaptureFixture) -> None:
+    class Speechless(ApplicationError):
+        def __init__(self) -> None:
+            pass
+
+        def __repr__(self) -> str:
+            raise LookupError("no words")
+
+    async def at_once() -> None:
+        raise Speechless
+
+    async def later() -> None:
+        await trio.lowlevel.checkpoint()
+        raise Speechless
+
+    async with open_pool() as pool:
+        assert [type(outcome) for outcome in await pool.outcomes(at_once, later, quick)] == [Internal, Internal, str]
+    assert "no words" in caplog.text
 
 
 async def test_running_handlers_are_cancelled_and_answered_when_the_pool_ends() -> None:
