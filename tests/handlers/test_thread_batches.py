@@ -207,6 +207,23 @@ async def test_a_server_that_stops_during_a_batch_abandons_its_threads(monkeypat
 
 
 @pytest.mark.usefixtures("patient")
+async def test_a_server_that_is_cancelled_while_it_gathers_a_batch_answers_every_call(monkeypatch):
+    def admit_and_cancel(call):  # as a validator of an argument could
+        if call is calls[2]:
+            nursery.cancel_scope.cancel()
+        return admit(call)
+
+    async with trio.open_nursery() as nursery:
+        server = Server(nursery)
+        admit = server.dispatcher.admit
+        monkeypatch.setattr(server.dispatcher, "admit", admit_and_cancel)
+        calls = server.submit([returning(number) for number in range(3)])
+    *started, last = await server.answers(calls)
+    assert (started, type(last)) == ([0, 1], rpcnet.Unavailable)
+    assert server.dispatcher.statistics().running == 0
+
+
+@pytest.mark.usefixtures("patient")
 async def test_calls_that_take_long_to_start_or_answer_go_on_in_other_tasks_and_are_named(monkeypatch, caplog):
     monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 5)
     ticks = iter(range(0, 10_000, 2))
