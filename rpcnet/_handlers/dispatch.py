@@ -339,6 +339,7 @@ class Dispatcher:
     async def end(self) -> None:
         """Cancel all workers, wait until they have ended, and force those that do not. A checkpoint."""
         self._nursery.cancel_scope.cancel(reason="the node ends its handlers")
+        self._max_running = 0  # or new workers would start and cancel calls, for as long as they keep coming
         self.forwarded.end()
         self._ended = trio.Event()
         if self._workers:

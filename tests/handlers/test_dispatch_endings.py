@@ -186,6 +186,14 @@ async def test_running_handlers_are_cancelled_and_answered_when_the_pool_ends() 
 # --- refusals
 
 
+async def test_a_pool_that_ends_leaves_the_waiting_calls_to_its_successor(autojump_clock: MockClock) -> None:
+    async with open_pool() as pool:
+        pool.submit(*[slow] * 20)
+        with trio.CancelScope(shield=True):
+            await pool.dispatcher.end()
+        assert (len(pool.session.answers), len(pool.queue.waiting)) == (1, 19)  # one worker had the lead already
+
+
 async def test_invalid_calls_are_rejected_before_anything_runs(autojump_clock: MockClock) -> None:
     async with open_pool() as pool:
         call = IncomingCall(pool.session, 0, 900, 60_000, b"\x80")  # type: ignore[arg-type]
