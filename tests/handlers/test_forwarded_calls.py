@@ -1,0 +1,55 @@
+"""Calls that wait for a worker process without a task still end at their deadlines, and with their dispatcher."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import attrs
+import pytest
+import trio
+import trio.testing
+from _pool import open_pool, slow
+
+import rpcnet
+
+
+def forward_to_nobody(pool):
+    """Make ``slow`` a method of a worker that never answers, and return when the calls got their tasks."""
+    got_task = []
+
+    async def invoke(_call, _sent):
+        got_task.append(trio.current_time())
+        await trio.sleep_forever()
+
+    def send(_call):
+        return SimpleNamespace(stream=SimpleNamespace(on_end=None))
+
+    number = pool.table.add(slow)
+    handler = attrs.evolve(pool.table.get(number), method=None, invoke=invoke, is_forwarded=True, send=send)
+    pool.table._handlers[number] = handler
+    return got_task
+
+
+async def test_each_call_ends_at_its_own_deadline(autojump_clock):
+    async with open_pool() as pool:
+        got_task, begun = forward_to_nobody(pool), trio.current_time()
+        for timeout_ms in (3000, 1000, 1010):
+            pool.submit(slow, timeout_ms=timeout_ms)
+        await trio.sleep(1.005)
+        assert list(pool.session.answers) == [2]
+        await pool.queue.wait_idle()
+        assert list(pool.session.answers) == [2, 3, 1]
+        assert {type(answer) for answer in pool.session.answers.values()} == {rpcnet.DeadlineExceeded}
+        assert [at - begun for at in got_task] == pytest.approx([1, 1, 3])
+
+
+async def test_the_end_of_the_dispatcher_answers_them(autojump_clock):
+    async with open_pool() as pool:
+        got_task = forward_to_nobody(pool)
+        pool.submit(slow, slow)
+        await trio.testing.wait_all_tasks_blocked()
+        assert (pool.dispatcher.statistics().running, got_task) == (2, [])
+        with trio.CancelScope(shield=True):
+            await pool.dispatcher.end()
+    assert [type(answer) for answer in pool.session.answers.values()] == [rpcnet.Unavailable] * 2
+    assert (pool.dispatcher.statistics().running, pool.queue.active) == (0, 0)
