@@ -29,10 +29,7 @@ async def each(values):
 async def test_calls_of_all_shapes_and_sizes_run_in_the_workers(signs):
     async with serving(pool_of(2)) as (node, work):
         workers = pids(node)
-        [idle] = {await work.who() for _ in range(4)}  # the same one, as long as it is free
-        async with work.until_draining() as values:
-            assert await anext(values) == idle[1]
-            assert {idle, await work.who()} == set(enumerate(workers))
+        assert {await work.who() for _ in range(4)} == set(enumerate(workers))
         assert os.getpid() not in workers
         assert node.membership.local.services == ("Work",)
         for size in (0, 5000, 100_000, 6 << 20):

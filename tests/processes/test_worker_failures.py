@@ -242,10 +242,7 @@ async def test_a_reload_replaces_every_worker_without_a_failed_call(signs):
             await until(lambda: sorted(states(node)) == ["ready", "ready", "stopping"])
             await trio.sleep(0.6)  # longer than drain_timeout
             (signs / "go").touch()
-        await until(lambda: states(node) == ["ready", "ready"] and seen - old)
-        async with once.until_draining() as values:
-            seen.add(await anext(values))  # the traffic goes to the other worker now
-            await until(lambda: len(seen - old) == 2)
+        await until(lambda: states(node) == ["ready", "ready"] and len(seen - old) == 2)
         assert restarts(node) == 0
         nursery.cancel_scope.cancel()
 

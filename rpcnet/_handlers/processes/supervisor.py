@@ -9,9 +9,8 @@ The rules of this file:
 * On a reload, a worker is only stopped when its successor is ready. It then finishes its calls, however long they take,
   unless its successor is replaced too.
 * A worker whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
-* A call goes to the worker with the fewest calls. Of several idle ones, it goes to the one that had the last call,
-  whose code and data are still in the processor's caches.
-* A worker that starts none of its waiting calls is stalled: it gets no more, and those that wait go to others.
+* A call goes to the worker with the fewest calls. A worker that starts none of its waiting calls is stalled: it gets no
+  more, and those that wait go to others.
 """
 
 from __future__ import annotations
@@ -399,7 +398,7 @@ class PoolSupervisor:
                 each.stalled_since is not None,
                 service in each.not_ready,
                 len(each.calls),
-                each.last_call if each.calls else -each.last_call,
+                each.last_call,
             ),
             default=None,
         )
