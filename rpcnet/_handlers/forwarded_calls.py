@@ -59,7 +59,6 @@ class ForwardedCalls:
         self._calls: dict[_Waiting, None] = {}
         self._timer: DeadlineTimer | None = None
         self._due = math.inf
-        self._has_ended = False
 
     def slots(self) -> Iterator[tuple[int, float]]:
         """Return the method number and the start of each call."""
@@ -69,7 +68,7 @@ class ForwardedCalls:
         """Send a call to a worker process; return False if it needs a task for that."""
         pool = self._pool
         begun = pool.now()
-        if handler.send is None or self._has_ended:
+        if handler.send is None:
             return False
         try:
             sent = handler.send(call)
@@ -113,8 +112,7 @@ class ForwardedCalls:
         )
 
     def end(self) -> None:
-        """Give every call a task, now and from now on, so that the dispatcher can cancel it."""
-        self._has_ended = True
+        """Give every call a task, so that the dispatcher can cancel it."""
         for waiting in tuple(self._calls):
             self.give_task(waiting)
 
