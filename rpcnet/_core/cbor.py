@@ -44,9 +44,10 @@ from .typed_arrays import (
     LONG_MESSAGE,
     LONG_STRING,
     LongBody,
+    Parts,
     ReceivedParts,
     long_bytes,
-    write_with_arrays,
+    write_head,
 )
 
 MAX_INTEGER_BYTES = 1024
@@ -95,6 +96,36 @@ _encoders: list[tuple[cbor2.CBOREncoder, _Measured]] = []
 """Idle encoders, at most one for each thread that has encoded at the same time. A new one takes 2 microseconds."""
 
 
+class _SameFile:
+    """Another object for a file. Getting a new file is the only thing that makes an encoder empty its buffer."""
+
+    def __init__(self, file: _Measured) -> None:
+        self.write, self.writable = file.write, file.writable
+
+
+def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
+    """Encode a message that contains arrays or long buffers, whose elements are not copied.
+
+    Raises:
+        CBOREncodeError: a value is neither an array nor supported by CBOR.
+        TooLarge: the message exceeds the limit even without those elements.
+    """
+    written = _Measured()
+    written.left = max_bytes
+    parts: list[bytes | bytearray | memoryview] = []
+    start = 0
+
+    def write_array(encoder: cbor2.CBOREncoder, value: object) -> None:
+        nonlocal start
+        elements = write_head(encoder, value)
+        encoder.fp = _SameFile(written)  # type: ignore[assignment] # it needs no more of a file
+        parts.extend((b"".join(written[start:]), elements))
+        start = len(written)
+
+    cbor2.CBOREncoder(written, default=write_array).encode(packed)  # type: ignore[arg-type] # as above
+    return Parts((*parts, b"".join(written[start:])))
+
+
 class _PacedInput(io.BytesIO):
     """A message that cbor2 reads through Python, so that other threads can run."""
 
@@ -140,11 +171,11 @@ class MessageSizer:
             return cast(bytes, long_bytes(packed))
         if type(packed) is str and len(packed) > self.max_bytes:
             raise TooLarge
-        write: Callable[..., bytes] = cbor2.dumps if self.count < _FEW and not self.is_for_bulky else self._measure
+        is_measured = self.count >= _FEW or self.is_for_bulky
         try:
-            return write(packed)
+            return self._measure(packed) if is_measured else cbor2.dumps(packed)
         except cbor2.CBOREncodeError:  # it may contain arrays, which is rare
-            parts = write_with_arrays(packed, write)
+            parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
         is_copied = may_change or len(parts) <= LONG_MESSAGE or self.count >= LARGE
         return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
 
@@ -157,22 +188,21 @@ class MessageSizer:
         try:
             return len(self._measure(packed))
         except cbor2.CBOREncodeError:
-            size = len(write_with_arrays(packed, self._measure))
+            size = len(_write_with_arrays(packed, self.max_bytes))
         if size > self.max_bytes:
             raise TooLarge
         return size
 
-    def _measure(self, packed: Any, default: Callable[..., object] | None = None) -> bytes:
+    def _measure(self, packed: Any) -> bytes:
         try:
             encoder, measured = _encoders.pop()
         except IndexError:
             measured = _Measured()
             encoder = cbor2.CBOREncoder(measured)  # type: ignore[arg-type] # it needs no more of a file
-        measured.left, encoder.default = self.max_bytes, default
+        measured.left = self.max_bytes
         encoder.encode(packed)  # after an error, the encoder is not used again
         data = b"".join(measured)
         measured.clear()
-        encoder.default = None
         _encoders.append((encoder, measured))
         return data
 

@@ -14,7 +14,6 @@ The rules of this file:
 from __future__ import annotations
 
 import array
-import itertools
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -153,34 +152,15 @@ def long_bytes(value: bytes) -> Parts:
     return Parts((head, value))
 
 
-def write_with_arrays(packed: Any, write: Callable[..., bytes]) -> Parts:
-    """Encode a message that contains arrays or long buffers.
-
-    Args:
-        packed: the message.
-        write: encodes it; takes the option ``default`` of ``cbor2.dump``.
+def write_head(encoder: cbor2.CBOREncoder, value: object) -> bytes | bytearray | memoryview:
+    """Encode an array or a long buffer up to its elements, and return their memory.
 
     Raises:
-        CBOREncodeError: a value is neither an array nor supported by CBOR.
+        CBOREncodeError: the value is neither.
     """
-    number = 0
-    while True:
-        # Where an array belongs is only known from the text around it, so it must not contain the marker otherwise.
-        marker = b"<array %d>" % number
-        found: list[bytes | bytearray | memoryview] = []
-        parts = write(packed, default=partial(_write_head, found, marker)).split(marker)
-        if len(parts) == len(found) + 1:
-            return Parts(itertools.chain.from_iterable(itertools.zip_longest(parts, found, fillvalue=b"")))
-        number += 1
-
-
-def _write_head(found: list[Any], marker: bytes, encoder: cbor2.CBOREncoder, value: object) -> None:
-    """Encode an array or a long buffer with a marker instead of its elements."""
     if isinstance(value, LongBuffer):
         encoder.encode_length(_BYTES, len(value.data))
-        encoder.write(marker)
-        found.append(value.data)
-        return
+        return value.data
     if not isinstance(value, TypedArray):
         if not is_array(value):
             raise cbor2.CBOREncodeError(f"cannot encode type {type(value)}")
@@ -196,8 +176,7 @@ def _write_head(found: list[Any], marker: bytes, encoder: cbor2.CBOREncoder, val
         encoder.encode(value.element)
     encoder.encode_length(_TAG, _tag_of(code, is_little=value.is_little))
     encoder.encode_length(_BYTES, len(value.data))
-    encoder.write(marker)
-    found.append(value.data)
+    return value.data
 
 
 # --- reading

@@ -17,6 +17,7 @@ from _versions import Version, check
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rpcnet._core import typed_arrays
 from rpcnet._core.calls.framing import FrameKind, FrameReader, encode_frame
 from rpcnet._core.cbor import MessageSizer
 from rpcnet._core.contracts.cddl import to_cddl
@@ -24,6 +25,7 @@ from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method, read_description
 from rpcnet._core.typed_arrays import LongBody, Parts, ReceivedParts, strings_of
 from rpcnet._services.annotations import check_annotation, show
+from rpcnet._services.arrays import pack_array
 from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
 
 np = pytest.importorskip("numpy")
@@ -189,11 +191,22 @@ def test_other_objects_cannot_be_written() -> None:
         MessageSizer(1000).encode([object()])
 
 
-def test_text_that_looks_like_a_place_for_an_array_is_only_text() -> None:
-    one = codec(list[str], np.ndarray)
-    text = [f"<array {number}>" for number in range(3)]
-    found = one.decode_arguments(one.encode_arguments((text, np.array([5])), {}))
-    assert found == [text, [5]]
+@pytest.mark.parametrize("count", [3, 3000])
+def test_text_beside_an_array_does_not_make_it_be_encoded_again(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, text, packed = codec(list[str], Any), [f"<array {number}>" for number in range(count)], []
+    monkeypatch.setattr(typed_arrays, "pack_array", lambda value: packed.append(value) or pack_array(value))
+    assert one.decode_arguments(one.encode_arguments((text, np.array([5])), {})) == [text, [5]]
+    assert len(packed) == 1
+
+
+@settings(max_examples=50, deadline=None)
+@given(st.lists(st.tuples(st.booleans(), st.integers(0, 3) | st.integers(4080, 4100) | st.just(9000)), max_size=20))
+def test_the_elements_of_arrays_are_in_their_place_among_values_of_any_size(sizes: list[tuple[bool, int]]) -> None:
+    strings = [(is_array, bytes([index]) * size) for index, (is_array, size) in enumerate(sizes)]
+    sent = [np.frombuffer(string, "u1") if is_array else string for is_array, string in strings]
+    expected = cbor2.dumps([cbor2.CBORTag(64, string) if is_array else string for is_array, string in strings])
+    assert MessageSizer(1 << 20).encode(sent) == expected
+    assert MessageSizer(len(expected)).size_of(sent) == len(expected)
 
 
 def test_arrays_after_many_other_values_arrive() -> None:
