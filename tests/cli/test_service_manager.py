@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -104,6 +105,20 @@ async def test_a_full_queue_delays_keepalives(manager: Manager, monkeypatch: pyt
         nursery.cancel_scope.cancel()
 
 
-async def test_without_a_service_manager_nothing_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    await notify_service_manager(trio.Event())
+@pytest.mark.parametrize("is_empty", [False, True], ids=["unset", "empty"])
+async def test_without_a_service_manager_nothing_is_sent(
+    is_empty: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    monkeypatch.setenv("WATCHDOG_USEC", "10000000")
+    monkeypatch.setenv("NOTIFY_SOCKET", "")
+    if not is_empty:
+        monkeypatch.delenv("NOTIFY_SOCKET")
+    stop = trio.Event()
+    stop.set()
+    with mock.patch("trio.socket.socket", wraps=trio.socket.socket) as open_socket, trio.fail_after(100):
+        await notify_service_manager(stop)
+    open_socket.assert_not_called()
+    assert caplog.records == []
