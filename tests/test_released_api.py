@@ -1,4 +1,4 @@
-"""The public names and signatures of the last release still exist, so that programs written for it keep working."""
+"""The public names and signatures of earlier releases still exist, so that programs written for them keep working."""
 
 from __future__ import annotations
 
@@ -17,16 +17,8 @@ import rpcnet.testing
 pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
-RELEASE = "3931964"
-
-DELIBERATE = frozenset(
-    {
-        # The base class was private; see FORMER_ATTRIBUTES for what clients inherited from it.
-        "- `ClusterClient`: *Base class was removed*: `[rpcnet._clients.hedging.HedgingCaller]` -> `[]`",
-    }
-)
-"""Accepted incompatible changes, each with the reason."""
-
+RELEASES = ("3931964", "6dd17168")
+"""The released commits, oldest first. The tests of mixed clusters run each of them too."""
 
 FORMER_ATTRIBUTES = (
     *("begin", "call", "call_on", "choose", "close", "deadline", "end_failed", "explain", "finish", "give_up"),
@@ -34,15 +26,24 @@ FORMER_ATTRIBUTES = (
 )
 """``ClusterClient.__getattr__`` provides them, which the source does not show."""
 
+DELIBERATE = {
+    "3931964": {
+        # The base class was private; see FORMER_ATTRIBUTES for what clients inherited from it.
+        "- `ClusterClient`: *Base class was removed*: `[rpcnet._clients.hedging.HedgingCaller]` -> `[]`",
+        *(f"- `ClusterClient.{name}`: *Public object was removed*" for name in FORMER_ATTRIBUTES),
+    },
+}
+"""Accepted incompatible changes since a release, each with the reason."""
 
-def unpack_release(folder: Path) -> None:
-    """Write the package of the last release to a folder, or skip the test if this copy has no history of it."""
+
+def unpack_release(release: str, folder: Path) -> None:
+    """Write the package of a release to a folder, or skip the test if this copy has no history of it."""
     try:
-        found = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "rpcnet"], capture_output=True, check=False)
+        found = subprocess.run(["git", "-C", ROOT, "archive", release, "rpcnet"], capture_output=True, check=False)
     except FileNotFoundError:
-        pytest.skip("cannot compare with the last release: git is not installed")
+        pytest.skip("cannot compare with a release: git is not installed")
     if found.returncode:
-        pytest.skip(f"cannot compare with the last release: this copy does not contain commit {RELEASE}")
+        pytest.skip(f"cannot compare with a release: this copy does not contain commit {release}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
         archive.extractall(folder, filter="data")
 
@@ -93,10 +94,10 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
     }
 
 
-def test_all_released_names_and_parameters_still_exist(tmp_path):
-    unpack_release(tmp_path)
-    hidden = {f"- `ClusterClient.{name}`: *Public object was removed*" for name in FORMER_ATTRIBUTES}
-    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE | hidden
+@pytest.mark.parametrize("release", RELEASES)
+def test_all_released_names_and_parameters_still_exist(release, tmp_path):
+    unpack_release(release, tmp_path)
+    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE.get(release, set())
 
 
 def test_former_attributes_of_a_client_exist_but_warn_and_are_not_listed():

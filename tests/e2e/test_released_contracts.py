@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from test_released_api import ROOT, unpack_release
+from test_released_api import RELEASES, ROOT, unpack_release
 
 PROGRAM = """
 import dataclasses, datetime, enum, logging, sys, zoneinfo
@@ -37,9 +37,10 @@ class Folder(pydantic.BaseModel, extra="forbid"):
 
 LATE = datetime.datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))
 LATE_TEXT = "2030-10-27T02:30:00+01:00"
+ARRIVED = LATE if sys.argv[1] == "zones" else datetime.datetime.fromisoformat(LATE_TEXT)
 
-def check_offsets(*moments):
-    assert {repr(each) for each in moments} == {repr(datetime.datetime.fromisoformat(LATE_TEXT))}
+def check_moments(*moments):
+    assert {repr(each) for each in moments} == {repr(ARRIVED)}
 
 class Full(rpcnet.ApplicationError):
     until: datetime.datetime
@@ -56,13 +57,13 @@ class LooseBox:
 class Box:
     @rpcnet.rpc
     async def latest(self, moments: list[datetime.datetime], attachment: bytes) -> list[datetime.datetime]:
-        check_offsets(*moments)
+        check_moments(*moments)
         return [LATE] * len(moments)
 
     @rpcnet.rpc(raises=[Full])
     async def deliver(self, moments: AsyncIterator[datetime.datetime]) -> AsyncIterator[datetime.datetime]:
         async for moment in moments:
-            check_offsets(moment)
+            check_moments(moment)
             yield LATE
         raise Full(LATE)
 
@@ -91,29 +92,32 @@ async def call(address):
         async with connection.stub(Box).folders() as folders:
             assert [each async for each in folders] == [Folder()]
         for count, size in ((1, 0), (10_000, 2 << 20)):
-            check_offsets(*await connection.stub(Box).latest([LATE] * count, bytes(size)))
+            check_moments(*await connection.stub(Box).latest([LATE] * count, bytes(size)))
         try:
             async with connection.stub(Box).deliver([LATE]) as moments:
                 delivered = await anext(moments)
                 await anext(moments)
         except Full as error:
-            check_offsets(delivered, error.until)
+            check_moments(delivered, error.until)
         logging.disable(logging.WARNING)  # about the other contract
         assert await connection.stub(LooseBox).latest([LATE], b"") == [LATE_TEXT]
         assert await connection.stub(LooseBox).rename(Folder()) == {"name": "inbox"}
     print(rpcnet.__file__)
 
 logging.basicConfig(level=logging.WARNING)
-trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
+trio.run(*([call, sys.argv[2]] if sys.argv[2:] else [serve]))
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released", ["client", "server"])
-def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(released: str, tmp_path: Path) -> None:
-    unpack_release(tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
+    release: str, released: str, tmp_path: Path
+) -> None:
+    unpack_release(release, tmp_path)
     client, server = (tmp_path, ROOT) if released == "client" else (ROOT, tmp_path)
-    command = [sys.executable, "-c", PROGRAM]
+    command = [sys.executable, "-c", PROGRAM, "offsets" if release == "3931964" else "zones"]  # it knows no zones
     env = {**os.environ, "RPCNET_SECRET": "a secret for one test only, long enough", "RPCNET_ENGINE": "aioquic"}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=server, env=env, stdin=pipe, stdout=pipe, text=True) as serving:

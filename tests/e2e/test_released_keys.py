@@ -1,4 +1,4 @@
-"""A released node takes part in a rotation to a substitute key, although it cannot derive one."""
+"""A released node takes part in a rotation to a substitute key, even if it cannot derive one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from _peer import PATIENCE, config, eventually
 import rpcnet
 from _pki import GOSSIP_KEY, Files, root
 from rpcnet._core.keys.keyring import GossipKey
-from test_released_api import unpack_release
+from test_released_api import RELEASES, unpack_release
 
 PROGRAM = """
 import sys, rpcnet, trio
@@ -38,8 +38,11 @@ SUBSTITUTE = NEW.variants()[1]
 
 
 @pytest.mark.slow
-def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_the_secret(tmp_path: Path) -> None:
-    unpack_release(tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_the_secret(
+    release: str, tmp_path: Path
+) -> None:
+    unpack_release(release, tmp_path)
     authority = root("keys")
 
     def files(name: str, key: GossipKey) -> Files:
