@@ -19,6 +19,7 @@ import trio
 from ._core.addresses import format_address
 from ._core.bulky import is_bulky
 from ._core.calls.bodies import decode_metadata
+from ._core.typed_arrays import for_reading
 from ._handlers.handlers import Handler
 from ._net.rpc.codec_threads import decode_in_thread
 from ._net.rpc.server_session import IncomingCall
@@ -80,7 +81,7 @@ class ServerCall(Call):
         more than 64 KiB show what the handler has changed in them. Decoding many objects blocks the event loop; see
         :meth:`read_arguments`.
         """
-        return self._by_name(self._handler.codec.decode_arguments(self._incoming.body))
+        return self._decode(self._incoming.body)
 
     async def read_arguments(self) -> Mapping[str, object]:
         """Return :attr:`arguments` without blocking the event loop, in Trio or asyncio.
@@ -92,9 +93,10 @@ class ServerCall(Call):
             return self.arguments
         if bridge is not None and in_asyncio_task():
             return cast("Mapping[str, object]", await bridge.call(self.read_arguments))
-        return self._by_name(await decode_in_thread(self._handler.codec.decode_arguments, body))
+        return await decode_in_thread(self._decode, body)
 
-    def _by_name(self, values: list[object]) -> Mapping[str, object]:
+    def _decode(self, body: bytes) -> Mapping[str, object]:
+        values = self._handler.codec.decode_arguments(for_reading(body))
         names = [parameter.name for parameter in self._handler.definition.parameters]
         return dict(zip(names, values, strict=False))
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from typing import TypeVar
 
-from .typed_arrays import ReceivedParts
+from .typed_arrays import LongBody, ReceivedParts
 
 T = TypeVar("T")
 
@@ -92,7 +92,7 @@ def is_bulky(body: bytes | bytearray | ReceivedParts) -> bool:
         return False
     if isinstance(body, ReceivedParts):
         return not body.is_one_string and is_bulky(body.joined())
-    return has_more_values(body, _FEW_VALUES)
+    return has_more_values(body.readable if isinstance(body, LongBody) else body, _FEW_VALUES)
 
 
 def has_more_values(data: bytes | bytearray, limit: int) -> bool:

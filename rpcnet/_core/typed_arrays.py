@@ -8,6 +8,7 @@ The rules of this file:
   the generic tag 27 adds the name of their type.
 * Long strings of bytes are not copied. A long message that is sent refers to them, as one of its :class:`Parts`; in one
   that arrives they stay where they are, and only the rest is decoded.
+* That uses the message up. Whoever only wants to look at it decodes :func:`for_reading` instead.
 * Everything is checked before memory is allocated for it.
 """
 
@@ -18,7 +19,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, final
+from typing import Any, cast, final
 
 import attrs
 import cbor2
@@ -250,6 +251,15 @@ class LongBody(bytearray):
         """Whether :meth:`cut_out` has been called, after which the bytes are no longer the message."""
         return self._cut is not None
 
+    @property
+    def readable(self) -> bytes | bytearray:
+        """The message; after :meth:`cut_out`, without its long strings."""
+        return self if self._cut is None else self._cut[0]
+
+    def for_reading(self) -> LongBody:
+        """See :func:`for_reading`."""
+        return self if self.is_cut else LongBody(self)
+
     def cut_out(self, *, buffers: bool = False) -> tuple[bytes, Mapping[int, Callable[[Any, bool], object]]]:
         """Cut out the long strings of bytes, so that decoding the rest does not copy them.
 
@@ -300,6 +310,10 @@ class ReceivedParts:
             self._parts = []
         return self._joined
 
+    def for_reading(self) -> ReceivedParts | LongBody:
+        """See :func:`for_reading`."""
+        return ReceivedParts(self._parts) if self._joined is None else self._joined.for_reading()
+
     @property
     def is_one_string(self) -> bool:
         """Whether :meth:`only_string` can decode the message."""
@@ -319,6 +333,15 @@ class ReceivedParts:
         is_alone = start == len(first) and len(others) == 1
         string = bytes(others[0]) if is_alone else b"".join((memoryview(first)[start:], *others))
         return [string] if first[0] == _ONE_ELEMENT else string
+
+
+def for_reading(body: bytes) -> bytes:
+    """Return a message that can be decoded without changing this one, and without sharing memory with it.
+
+    A long message is copied, unless it has been decoded before: then decoding copies its arrays and buffers.
+    """
+    message: object = body
+    return cast(bytes, message.for_reading()) if isinstance(message, (LongBody, ReceivedParts)) else body
 
 
 def _string_start(first: bytes | memoryview, size: int) -> int:

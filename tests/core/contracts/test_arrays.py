@@ -18,12 +18,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rpcnet._core import typed_arrays
+from rpcnet._core.bulky import is_bulky
 from rpcnet._core.calls.framing import FrameKind, FrameReader, encode_frame
 from rpcnet._core.cbor import MessageSizer
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method, read_description
-from rpcnet._core.typed_arrays import LongBody, Parts, ReceivedParts, strings_of
+from rpcnet._core.typed_arrays import LongBody, Parts, ReceivedParts, for_reading, strings_of
 from rpcnet._services.annotations import check_annotation, show
 from rpcnet._services.arrays import pack_array
 from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
@@ -163,6 +164,46 @@ def test_a_message_in_parts_is_decoded_like_one_in_one_piece(first: int) -> None
         assert found[0] == value
         assert np.array_equal(found[1], np.arange(LONG))
     assert bytes(body)[:1] == body[:1]
+
+
+def joined(body: bytes) -> ReceivedParts:
+    parts = in_parts(body, 10)
+    parts.joined()
+    return parts
+
+
+@pytest.mark.parametrize("receive", [bytes, LongBody, lambda body: in_parts(body, 10), joined])
+@pytest.mark.parametrize("kind", [np.ndarray, Any, memoryview])
+def test_reading_a_message_changes_neither_its_bytes_nor_what_is_decoded_later(kind: Any, receive: Any) -> None:
+    one, numbers = codec(str, kind), np.arange(LONG, dtype="u8")
+    value = memoryview(numbers.tobytes()) if kind is memoryview else numbers
+
+    def read_and_overwrite() -> None:
+        read: Any = one.decode_arguments(for_reading(body))
+        assert bytes(read[1]) == numbers.tobytes()
+        np.asarray(read[1])[:] = 0
+
+    for length in range(8):  # elements begin at any address
+        sent = bytes(one.encode_arguments(("x" * length, value), {}))
+        body = receive(sent)
+        read_and_overwrite()
+        read_and_overwrite()
+        assert bytes(body) == sent
+        found: Any = one.decode_arguments(body)
+        read_and_overwrite()
+        assert bytes(found[1]) == numbers.tobytes()
+        if receive is LongBody:
+            assert np.shares_memory(np.asarray(found[1]), np.frombuffer(body, "u1"))
+
+
+@pytest.mark.parametrize("count", [0, 5000])
+def test_decoding_a_message_does_not_change_whether_it_is_bulky(count: int) -> None:
+    one = codec(str, np.ndarray, list[str])
+    for length in range(8):
+        for byte in (0x18, 0xFF):  # as CBOR, many numbers, and the end
+            body = LongBody(one.encode_arguments(("x" * length, np.full(300_000, byte, "u1"), ["a"] * count), {}))
+            one.decode_arguments(body)
+            assert is_bulky(body) is (count > 0)
 
 
 def test_decoding_a_long_string_that_arrived_with_others_does_not_copy_it_again() -> None:
