@@ -151,6 +151,10 @@ _INSTEAD = {
 _KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
 
+class Forwarded:
+    """The annotation of an argument for a worker process: as ``Any``, but its arrays do not need numpy."""
+
+
 def strip(annotation: Any) -> Any:
     """Return what is inside NewType, Annotated, ReadOnly and the like, and an alias unless it is invalid."""
     while True:
@@ -216,8 +220,8 @@ def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
         Unsupported: the annotation is too vague, or is a type that cannot be sent.
     """
     annotation = without_alias(strip(annotation))
-    if annotation is Any:
-        return Description(Form.ANY, Any)
+    if annotation is Any or annotation is Forwarded:
+        return Description(Form.ANY, annotation)
     origin = typing.get_origin(annotation)
     if origin in (typing.Union, types.UnionType):
         return _describe_union(annotation)

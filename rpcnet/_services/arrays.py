@@ -65,6 +65,14 @@ class TypedArray:
 
 
 @attrs.frozen
+class EncodedArray(TypedArray):
+    """What the middleware of a node without numpy gets for an array that goes to a worker process."""
+
+    data: bytes = attrs.field(repr=False, kw_only=True)
+    """The elements. They count in comparisons, because arguments may be the key of a cache."""
+
+
+@attrs.frozen
 class ArrayType:
     """What an annotation demands of an array."""
 
@@ -228,6 +236,13 @@ def make_array(cls: type | None, typed: TypedArray) -> Any:
     if typed.element == "bool":  # a peer may send other numbers than 0 and 1
         numpy.not_equal(found.view(numpy.uint8), 0, out=found)
     return found.reshape(typed.shape, order="F" if typed.by_column else "C")
+
+
+def make_or_keep_array(typed: TypedArray) -> Any:
+    """Create an ndarray if the program has imported numpy, and an :class:`EncodedArray` otherwise."""
+    if sys.modules.get("numpy") is not None:
+        return make_array(None, typed)
+    return EncodedArray(typed.element, typed.shape, typed.by_column, typed.is_little, data=bytes(typed.data))
 
 
 def _make_plain(typed: TypedArray) -> array.array[Any]:

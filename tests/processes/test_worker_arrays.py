@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import array
+import sys
 
 import numpy as np
 import pytest
@@ -32,3 +33,21 @@ async def test_what_middleware_does_with_the_arguments_does_not_reach_the_handle
         for length in range(8):  # which decides where in the message the array begins
             found = await connection.stub(Numbers).echo("x" * length, VALUES, memoryview(VALUES).cast("B"))
             assert found == (VALUES.tobytes(), VALUES.tobytes())
+
+
+@needs_workers
+@pytest.mark.slow
+async def test_a_node_without_numpy_can_read_the_arguments(monkeypatch):
+    async def note(call, proceed):
+        seen.append((call.arguments["tenant"], call.arguments["values"].shape))
+        return await proceed()
+
+    seen, pool = [], rpcnet.ProcessPool("_array_app:Numbers", workers=1)
+    monkeypatch.delitem(sys.modules, "numpy")
+    async with (
+        rpcnet.Server([pool], middleware=[note], config=config().rpc) as server,
+        rpcnet.connect(server.address, config=config().rpc) as connection,
+    ):
+        for values in (VALUES[:3], VALUES):
+            assert await connection.stub(Numbers).echo("shop", values, memoryview(b"")) == (values.tobytes(), b"")
+    assert seen == [("shop", (3,)), ("shop", (len(VALUES),))]

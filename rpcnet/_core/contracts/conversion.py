@@ -24,6 +24,7 @@ from rpcnet._services.annotations import (
     COLLECTIONS,
     Description,
     Form,
+    Forwarded,
     collection_maker,
     describe,
     fields_of,
@@ -113,7 +114,7 @@ class Conversions:
     def _make(self, described: Description) -> Conversion:  # noqa: PLR0912 - a table
         match described.form:
             case Form.ANY:
-                return any_conversion(self._max_depth, self.sizer)
+                return any_conversion(self._max_depth, self.sizer, is_forwarded=described.type is Forwarded)
             case Form.PLAIN | Form.LEAF | Form.BUFFER:
                 return SCALARS.get(described.type) or text_conversion(described.type)
             case Form.ARRAY:

@@ -34,7 +34,7 @@ from rpcnet._core.bulky import Bulky, paced
 from rpcnet._core.cbor import MessageSizer
 from rpcnet._core.typed_arrays import LONG_STRING, LongBuffer
 from rpcnet._services.annotations import PLAIN_TYPES, Description, sent_literal, show
-from rpcnet._services.arrays import TypedArray, is_array, make_array, pack_array
+from rpcnet._services.arrays import EncodedArray, TypedArray, is_array, make_array, make_or_keep_array, pack_array
 from rpcnet._services.constraints import Constraint
 from rpcnet._services.fields import UNSET_KEY
 from rpcnet._services.models import explain
@@ -343,14 +343,16 @@ _LONG = 5000
 """Plain data with more elements than this is measured before they are checked."""
 
 
-def any_conversion(max_depth: int, sizer: MessageSizer) -> Conversion:
+def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -> Conversion:
+    other = functools.partial(_other, make_or_keep_array if is_forwarded else functools.partial(make_array, None))
+
     def check(value: Any, depth: int, *, is_sent: bool) -> Any:
         kind = type(value)
         if kind in PLAIN_TYPES:
             return value
         if kind not in (list, tuple, dict):
             is_subclass = isinstance(value, _BUILTINS)
-            return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else _other(value, is_sent=is_sent)
+            return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else other(value, is_sent=is_sent)
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
         if is_sent:
@@ -399,21 +401,18 @@ def drop_unset_key(fields: dict[Any, Any]) -> None:
         del fields[UNSET_KEY]
 
 
-def _other(value: Any, *, is_sent: bool) -> Any:
-    """Convert a part of plain data that is neither a builtin nor a subclass of one."""
-    return bytes(value) if type(value) is memoryview and not is_sent else _check_array(value)
-
-
-def _check_array(value: Any) -> Any:
-    """Return an array, which is converted when the message is written, or the content of a buffer."""
+def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> Any:
+    """Convert a part of plain data that is not a builtin. An array is only converted when the message is written."""
+    if type(value) is memoryview and not is_sent:
+        return bytes(value)
     if type(value) is TypedArray:
         try:
-            return make_array(None, value)
+            return make(value)
         except ValueError as error:
             raise Mismatch(str(error)) from None
     if type(value) in (bytearray, memoryview):
         return _read_buffer(value)
-    if not is_array(value):
+    if not is_array(value) and type(value) is not EncodedArray:
         raise Mismatch.of("plain data", value)
     return value
 

@@ -10,6 +10,7 @@ import attrs
 
 from rpcnet._core.contracts.contracts import contract_of, described_service, use_description
 from rpcnet._core.contracts.schema import describe_service
+from rpcnet._services.annotations import Forwarded
 from rpcnet.selectors import Selector
 from rpcnet.service import ServiceDefinition, definition_of
 
@@ -24,12 +25,15 @@ def describe(definition: ServiceDefinition) -> Described:
 
 
 def definition_from(described: Described) -> ServiceDefinition:
-    """Return a definition whose values are not converted: every annotation is Any."""
+    """Return a definition whose values are not converted: they are plain data, as for Any."""
     methods = {}
     for name, description in described["methods"].items():
         allow = described["allow"].get(name)
         method = definition_of(described_service(description)).methods[name]
-        methods[name] = attrs.evolve(method, allow=None if allow is None else Selector.parse(allow))
+        parameters = tuple(attrs.evolve(parameter, annotation=Forwarded) for parameter in method.parameters)
+        methods[name] = attrs.evolve(
+            method, parameters=parameters, allow=None if allow is None else Selector.parse(allow)
+        )
     contract = type(described["name"], (), {})
     definition = ServiceDefinition(described["name"], described["version"], MappingProxyType(methods), contract)
     use_description(definition, described["methods"])

@@ -25,7 +25,7 @@ from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import differences
 from rpcnet._core.contracts.schema import describe_method, read_description
 from rpcnet._core.typed_arrays import LongBody, Parts, ReceivedParts, for_reading, strings_of
-from rpcnet._services.annotations import check_annotation, show
+from rpcnet._services.annotations import Forwarded, check_annotation, show
 from rpcnet._services.arrays import pack_array
 from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
 
@@ -225,6 +225,17 @@ def test_long_strings_are_sent_without_a_copy(size: int) -> None:
     one, value = codec(bytes, result=bytes, max_bytes=1 << 21), b"x" * size
     for body in (one.encode_arguments((value,), {}), one.encode_result(value)):
         assert strings_of(body)[-1] is value
+
+
+def test_arrays_for_a_worker_process_need_no_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
+    one, value = codec(Forwarded, result=Any), np.asfortranarray(np.arange(6, dtype=">f2").reshape(2, 3))
+    body, other = (one.encode_arguments(({"a": [each]},), {}) for each in (value, (value + 1).astype(">f2")))
+    assert same(value, one.decode_arguments(body)[0]["a"][0])
+    monkeypatch.delitem(sys.modules, "numpy")
+    (found,) = one.decode_arguments(body)
+    assert (found["a"][0].element, found["a"][0].shape, found["a"][0].data) == ("float16", (2, 3), value.tobytes("F"))
+    assert one.decode_arguments(body) == [found] != one.decode_arguments(other)
+    assert one.encode_result(found) == body[1:]
 
 
 def test_other_objects_cannot_be_written() -> None:
