@@ -7,7 +7,8 @@ The rules of this file:
   that are not strings are written as JSON within the key. An array is nested lists, which needs numpy; it gets
   a type of elements that holds the numbers.
 * An enum is written as its value; its name is accepted too, and for a flag ``"READ|WRITE"``. A union member that is
-  sent with a name is ``[name, value]``; the value alone is accepted if only one member fits.
+  sent with a name is ``[name, value]``; the value alone is accepted if only one member fits. In a union, the member
+  of the exact JSON type wins, so that no value changes.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
   string, whichever is expected.
 * Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
@@ -45,7 +46,7 @@ from rpcnet._services.fields import UNSET_KEY
 from .descriptions import show
 from .invalid import InvalidInput
 
-__all__ = ["InvalidInput", "Values", "plain", "read_json"]
+__all__ = ["InvalidInput", "Values", "is_large", "plain", "read_json"]
 
 
 class TooDeep(InvalidInput):
@@ -116,6 +117,19 @@ def _plain_array(value: Any) -> Any:
         elif sys.modules["numpy"].isfinite(value).all():
             return value.tolist()
     return plain(value.tolist())
+
+
+def is_large(value: object) -> bool:
+    """Return whether received data has so many values that converting it would block an event loop."""
+    waiting, count = [value], 0
+    while waiting:
+        one = waiting.pop()
+        count += len(one) if isinstance(one, (list, dict)) else getattr(one, "size", 0)  # the size of an array
+        if count > _MANY_VALUES:
+            return True
+        if isinstance(one, (list, dict)):
+            waiting += one.values() if isinstance(one, dict) else one
+    return False
 
 
 class Values:
@@ -268,6 +282,9 @@ class Values:
             case [str() as tag, inner] if tag in tagged:
                 return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
+        if len(fitting) > 1 and self._for_programs:
+            exact = _EXACT.get(type(value))
+            fitting = {tag: wire for tag, wire in fitting.items() if tagged[tag].exact_type == exact} or fitting
         if len(fitting) != 1:
             which = "fits" if fitting else "does not fit"
             raise InvalidInput(
@@ -277,7 +294,7 @@ class Values:
         return list(*fitting.items())
 
     def _first_that_fits(self, value: Any, kind: TypeDescription) -> Any:
-        for member in sorted(kind.items, key=lambda member: _LOOSE.get(member.exact_type, 0)):
+        for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
             for wire in self._attempt(value, member):
                 return wire
         raise _wrong_type(value, kind)
@@ -347,11 +364,14 @@ class Values:
 
 
 _ANY = TypeDescription("any")
+_MANY_VALUES = 10_000
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")
 """An element of an array that is text: a date or time without a zone, or a complex number."""
-_LOOSE = {"str": 1, "bytes": 2, "any": 3}
-"""Members of a union to try last, in this order, because they accept almost any text."""
+_LOOSE = {"str": 1, "float": 2, "bytes": 3, "any": 4}
+"""Members of a union to try last, in this order, because they accept almost any text, or change the value."""
+_EXACT = {int: "int", float: "float", decimal.Decimal: "float", str: "str"}
+"""The member of a union that has exactly the type of a JSON value."""
 
 _WIRE_TYPES: dict[str, tuple[type, ...]] = {
     "uuid": (bytes,),
@@ -363,6 +383,11 @@ _WIRE_TYPES: dict[str, tuple[type, ...]] = {
     "class": (dict,),
 }
 """The types of transmitted values, for types that JSON represents differently."""
+
+
+def _looseness(member: TypeDescription, value: Any) -> int:
+    is_exact_number = type(value) is not str and member.exact_type == _EXACT.get(type(value))
+    return -1 if is_exact_number else _LOOSE.get(member.exact_type, 0)
 
 
 def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -439,7 +464,8 @@ def _duration(value: Any, kind: TypeDescription) -> str:
 
 def _bytes(value: Any, kind: TypeDescription) -> bytes:
     try:
-        return base64.b64decode(_of_type(str, value, kind), validate=True)
+        text = _of_type(str, value, kind)
+        return base64.b64decode(text if "=" in text else text + "=" * (-len(text) % 4), b"-_", validate=True)
     except ValueError:
         raise InvalidInput(f"expected bytes in base64, got {_got(value)}") from None
 

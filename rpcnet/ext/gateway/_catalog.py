@@ -22,10 +22,11 @@ import rpcnet.ext.asyncio
 from rpcnet._core.contracts.contracts import described_service
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet._json.descriptions import Unreadable, read_service
-from rpcnet._json.values import Values
+from rpcnet._json.requests import RequestReader
+from rpcnet._json.values import Values, is_large
 from rpcnet.service import BUILTIN_PREFIX, Shape
 
-from ._errors import declared_error, log
+from ._errors import declared_error, log, to_json_bytes
 
 _AT_ONCE = 16
 """The number of workers to ask concurrently."""
@@ -68,6 +69,10 @@ class Method:
         self.description = description
         self.shape = Shape(description.shape)
         self.values = Values(description, for_programs=True)
+        reader = RequestReader(description, self.values)
+        self.arguments_from_body = reader.from_body
+        self.arguments_from_query = reader.from_query
+        self.item_from_line = reader.from_line
         self._cluster = cluster
         self._contract = described_service(data)
         self._without_metadata = self._function({})
@@ -80,6 +85,14 @@ class Method:
         stub: object = self._cluster.stub(self._contract, metadata=metadata)
         function: Callable[..., Any] = getattr(stub, self.description.name)
         return function
+
+    def is_large(self, result: object) -> bool:
+        """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""
+        return is_large(result)
+
+    def result_json(self, result: object) -> bytes:
+        """Return a result, or an item of a stream, as JSON on one line."""
+        return to_json_bytes(self.values.to_json(result, self.description.result))
 
     def explained(self, error: rpcnet.ApplicationError) -> Exception:
         """Return a declared error for the client."""
