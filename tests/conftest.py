@@ -34,6 +34,7 @@ from _left_behind import (  # noqa: F401 - hooks
     pytest_runtest_setup,
     pytest_runtest_teardown,
 )
+from _machine import clean_environment
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -54,8 +55,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
 
 
+@pytest.hookimpl(trylast=True)  # after pytest has chosen its own colours
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the default secret in a folder of this run: it works without a home directory, and leaves nothing behind."""
+    """Ignore the user's settings, and keep the default secret in a folder of this run, which needs no home."""
+    clean_environment()
     folder = tempfile.TemporaryDirectory(prefix="rpcnet-tests-")
     config.add_cleanup(folder.cleanup)
     os.environ["XDG_DATA_HOME"] = folder.name

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import secrets
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -35,7 +37,10 @@ class Manager:
 
 @pytest.fixture(params=["file", "abstract"])
 def manager(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager]:
-    name = str(tmp_path / "notify")
+    if request.param == "abstract" and sys.platform != "linux":
+        pytest.skip("only Linux has abstract sockets")
+    monkeypatch.chdir(tmp_path)  # a socket's path has at most 107 bytes, which a long TMPDIR would exceed
+    name = f"rpcnet-test-{secrets.token_hex(8)}"
     monkeypatch.setenv("NOTIFY_SOCKET", name if request.param == "file" else f"@{name}")
     opened = Manager(name if request.param == "file" else f"\0{name}")
     with opened.socket:

@@ -21,6 +21,7 @@ import pytest
 from _examples import ROOT, Example, Player, Section, read_sections
 from _forked import plain_commands
 
+from _machine import has_curl
 from rpcnet._simulator.net.memory import STARTS_AT
 from rpcnet.testing import SimulatedCluster, run
 
@@ -45,8 +46,8 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
     is_of_now = any("openssl" in example.text for example in section.examples)
     if is_of_now and shutil.which("openssl") is None:
         pytest.skip("openssl is not installed")
-    if any(example.text.startswith("curl ") for example in section.examples) and shutil.which("curl") is None:
-        pytest.skip("curl is not installed")
+    if any(example.text.startswith("curl ") for example in section.examples) and not has_curl():
+        pytest.skip("curl 7.82 or newer is not installed")
     in_shell = any(example.language == "sh" and not plain_commands(example.text) for example in section.examples)
     if in_shell and shutil.which("bash") is None:
         pytest.skip("bash is not installed")

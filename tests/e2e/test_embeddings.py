@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,6 +22,7 @@ from _peer import PATIENCE
 
 import rpcnet
 import rpcnet.ext.sync
+from _machine import has_curl
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
@@ -120,6 +120,6 @@ def test_flask_and_curl_get_the_vectors_of_a_direct_run_while_a_worker_is_killed
         stop.set()
         for caller in callers:
             caller.result()
-        if shutil.which("curl"):
+        if has_curl():
             command = ["curl", "-sf", f"{gateway}/Embedder/embed", "--json", '{"text": "tax law"}']
             assert np.allclose(json.loads(subprocess.check_output(command)), vectors["tax law"], atol=1e-4)

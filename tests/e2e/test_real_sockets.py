@@ -13,6 +13,7 @@ from _peer import PATIENCE, Peer, config, eventually, pattern
 from _processes import processes
 
 import rpcnet
+from _machine import needs_ipv6
 
 MIB = 1 << 20
 
@@ -118,15 +119,6 @@ async def test_a_small_call_is_not_blocked_by_large_ones_that_use_all_streams() 
     assert answers == [len(data)] * 150
 
 
-def has_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            probe.bind(("::1", 0))
-    except OSError:
-        return False
-    return True
-
-
 def free_port() -> int:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.1", 0))
@@ -148,7 +140,7 @@ def peer(name: str, bind: str, *seeds: str, advertise: str | None = None) -> rpc
     )
 
 
-@pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopback address")
+@needs_ipv6
 async def test_a_cluster_runs_on_ipv6() -> None:
     with trio.fail_after(PATIENCE):
         async with peer("one", "[::1]:0") as one, peer("two", "[::1]:0", one.address) as two:
@@ -192,7 +184,7 @@ async def test_a_node_bound_to_a_host_name_is_found_through_that_name() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopback address")
+@needs_ipv6
 async def test_a_seed_of_another_address_family_causes_a_join_error_that_names_it() -> None:
     with trio.fail_after(PATIENCE):
         async with peer("one", "[::1]:0") as one:

@@ -14,6 +14,7 @@ from _peer import PATIENCE, Peer, config, eventually
 from _processes import Processes, processes
 
 import rpcnet
+from _machine import LOOPBACKS, needs_ipv6
 from _open_files import open_files
 from _pki import GOSSIP_KEY, Authority, Files, root
 from rpcnet._net.environment import set_environment
@@ -22,7 +23,6 @@ from rpcnet._net.udp.udp import RealEnvironment
 SECRET = secrets.token_urlsafe(32)
 SERVER = (str(Path(__file__).with_name("_server.py")),)
 QUICK = rpcnet.RpcConfig(silence_timeout=4.0, connect_timeout=20.0)
-LOOPBACK = ("127.0.0.1:0", "[::1]:0")
 
 
 @pytest.fixture
@@ -35,11 +35,11 @@ def security(secret: str = SECRET) -> rpcnet.Security:
     return rpcnet.Security.shared_secret(secret)
 
 
-def server(name: str = "server", bind: str = LOOPBACK[0]) -> rpcnet.Server:
+def server(name: str = "server", bind: str = "127.0.0.1:0") -> rpcnet.Server:
     return rpcnet.Server([Peer(name)], name=name, bind=bind, security=security())
 
 
-def node(name: str, *seeds: str, bind: str = LOOPBACK[0]) -> rpcnet.Node:
+def node(name: str, *seeds: str, bind: str = "127.0.0.1:0") -> rpcnet.Node:
     return rpcnet.Node(name, bind=bind, seeds=seeds, services=[Peer(name)], security=security(), config=config())
 
 
@@ -59,7 +59,7 @@ class Named(RealEnvironment):
 # --- both address families
 
 
-@pytest.mark.parametrize("bind", LOOPBACK)
+@pytest.mark.parametrize("bind", LOOPBACKS)
 async def test_a_server_can_be_called_over_ipv4_and_ipv6(bind: str) -> None:
     with trio.fail_after(PATIENCE):
         async with server(bind=bind) as served, rpcnet.connect(served.address, security=security()) as connection:
@@ -70,7 +70,7 @@ async def test_a_server_can_be_called_over_ipv4_and_ipv6(bind: str) -> None:
             assert its_port.startswith(bind.removesuffix("0"))  # only the loopback interface
 
 
-@pytest.mark.parametrize("bind", LOOPBACK)
+@pytest.mark.parametrize("bind", LOOPBACKS)
 async def test_a_cluster_can_be_formed_and_followed_over_ipv4_and_ipv6(bind: str) -> None:
     with trio.fail_after(PATIENCE):
         async with node("a", bind=bind) as a, node("b", a.address, bind=bind) as b:
@@ -83,7 +83,7 @@ async def test_a_cluster_can_be_formed_and_followed_over_ipv4_and_ipv6(bind: str
                 assert [info.address for info in client.registry.nodes()] == [a.address, b.address]
 
 
-@pytest.mark.parametrize("bind", ["0.0.0.0:0", "[::]:0"])
+@pytest.mark.parametrize("bind", ["0.0.0.0:0", pytest.param("[::]:0", marks=needs_ipv6)])
 async def test_a_server_bound_to_all_addresses_is_reachable_at_each(bind: str) -> None:
     host = "127.0.0.1" if "." in bind else "[::1]"
     with trio.fail_after(PATIENCE):
@@ -119,7 +119,7 @@ async def test_the_host_name_of_this_machine_can_be_dialled() -> None:
                 assert await client.stub(Peer).who() == "a"
 
 
-@pytest.mark.parametrize("bind", LOOPBACK)
+@pytest.mark.parametrize("bind", LOOPBACKS)
 @pytest.mark.parametrize("ips", [("127.0.0.1", "::1"), ("::1", "127.0.0.1")])
 async def test_if_only_one_address_family_answers_it_is_used(bind: str, ips: tuple[str, str]) -> None:
     set_environment(Named(*ips))
@@ -135,6 +135,7 @@ async def test_if_only_one_address_family_answers_it_is_used(bind: str, ips: tup
                 await eventually(lambda: open_files() <= as_many)  # the port of the other family is closed
 
 
+@needs_ipv6
 async def test_if_both_address_families_answer_the_first_one_is_used() -> None:
     with trio.fail_after(PATIENCE):
         async with server("four") as four:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
 import re
 import shutil
 from collections.abc import Awaitable, Callable
@@ -146,9 +145,10 @@ def test_the_cache_gives_the_same_answers_as_memcached() -> None:
 
 
 @pytest.mark.skipif(shutil.which("memcached") is None, reason="memcached is not installed: apt-get install memcached")
-async def test_memcached_gives_the_expected_answers(tmp_path: Path) -> None:
-    path = str(tmp_path / "socket")
-    process = await trio.lowlevel.open_process(["memcached", "-u", getpass.getuser(), "-s", path])
+async def test_memcached_gives_the_expected_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # a socket's path has at most 107 bytes, which a long TMPDIR would exceed
+    path = "socket"
+    process = await trio.lowlevel.open_process(["memcached", "-u", "root", "-s", path])  # other users ignore -u
     try:
         with trio.fail_after(300):
             while not (tmp_path / "socket").exists():  # noqa: ASYNC110 - another process makes it

@@ -48,7 +48,7 @@ def run_in_own_network(function: Callable[[], Awaitable[None]]) -> None:
 def _set_up_loopback() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         fcntl.ioctl(any_socket, _SIOCSIFFLAGS, struct.pack("16sH14x", b"lo", _IFF_UP))
-    if _IPV6.exists():
+    if _IPV6.exists() and _IPV6.read_text():  # it is empty where IPv6 is turned off
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as any_socket:
             for address in IPV6_ADDRESSES:
                 request = struct.pack("=16sIi", socket.inet_pton(socket.AF_INET6, address), 128, 1)

@@ -19,6 +19,7 @@ from _own_network import run_in_own_network
 from _quic_pair import security
 
 import rpcnet
+from _machine import LOOPBACKS
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.udp.udp import UdpPort
 
@@ -104,7 +105,7 @@ def test_errors_of_other_peers_leave_batching_on() -> None:
     run_in_own_network(main)
 
 
-@pytest.mark.parametrize("bind", ["127.0.0.1:0", "[::1]:0"])
+@pytest.mark.parametrize("bind", LOOPBACKS)
 def test_datagrams_shrink_with_the_mtu_instead_of_being_fragmented(bind: str) -> None:
     async def main() -> None:
         set_mtu(1500)

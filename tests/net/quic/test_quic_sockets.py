@@ -14,6 +14,7 @@ import trio
 from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
 
 import rpcnet
+from _machine import LOOPBACKS
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._net.addresses import Address, format_address, from_socket, parse_address, to_socket
 from rpcnet._net.endpoint import Endpoint
@@ -24,10 +25,9 @@ from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 from rpcnet.config import RpcConfig
 
 SECURITY = Security.shared_secret("a secret that is long enough for a test")
-ADDRESSES = ["127.0.0.1:0", "[::1]:0"]
 MIB = 1 << 20
 _SO_NO_CHECK = 11  # Linux, socket(7); not in the socket module
-addresses = pytest.mark.parametrize("bind", ADDRESSES)
+addresses = pytest.mark.parametrize("bind", LOOPBACKS)
 
 
 @rpcnet.service

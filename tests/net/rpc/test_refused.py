@@ -15,6 +15,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from _machine import has_ipv6, needs_ipv6
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._net.addresses import Address, parse_address
 from rpcnet._net.endpoint import Endpoint, Role
@@ -30,15 +31,6 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tell
 
 IPV4, IPV6 = "127.0.0.1:0", "[::1]:0"
 HERE, THERE, ELSEWHERE = ("10.0.0.1", 7946), ("10.0.0.2", 7946), ("10.0.0.3", 7946)
-
-
-def has_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            probe.bind(("::1", 0))
-    except OSError:
-        return False
-    return True
 
 
 @attrs.frozen
@@ -78,7 +70,6 @@ async def simulated_world() -> AsyncIterator[World]:
         nursery.cancel_scope.cancel()
 
 
-needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
 WORLDS = [
     pytest.param(real_world, id="IPv4"),
     pytest.param(lambda: real_world(IPV6), marks=needs_ipv6, id="IPv6"),

@@ -12,13 +12,14 @@ import trio
 from _own_network import IPV6_ADDRESSES, run_in_own_network
 
 import rpcnet
+from _machine import needs_ipv6
 from rpcnet._net.udp import local_addresses
 from rpcnet._net.udp.local_addresses import LocalAddresses
 from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 FAMILIES = {"0.0.0.0": ("127.0.0.1", "127.0.0.2", "127.0.0.3"), "[::]": ("::1", *IPV6_ADDRESSES)}
-families = pytest.mark.parametrize("everywhere", FAMILIES)
+families = pytest.mark.parametrize("everywhere", ["0.0.0.0", pytest.param("[::]", marks=needs_ipv6)])
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells where a datagram was sent to")
 
@@ -104,6 +105,7 @@ def test_answers_are_sent_from_the_address_that_was_contacted(everywhere: str) -
     run_in_own_network(main)
 
 
+@needs_ipv6
 def test_a_port_of_both_families_answers_both() -> None:
     async def main() -> None:
         sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
-import socket
 from typing import Any, Self
 
 import pytest
 
 import rpcnet
+from _machine import needs_ipv6
 from rpcnet._net.udp import routes
 from rpcnet._net.udp.routes import route_problem
 
@@ -57,7 +57,7 @@ def test_kernel_errors_are_translated_into_reasons(
     assert route_problem(bound, ip).endswith(problem)
 
 
-@pytest.mark.skipif(not socket.has_ipv6, reason="there is no IPv6 on this machine")
+@needs_ipv6
 async def test_a_node_reports_immediately_that_its_seed_has_another_address_family() -> None:
     security = rpcnet.Security.shared_secret("kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C")
     async with rpcnet.Node("a", bind="[::1]:0", security=security) as a:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from _machine import LOOPBACKS
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.environment import current_environment, set_environment
 from rpcnet._net.ports import DatagramPort
@@ -34,19 +35,7 @@ async def read(port: DatagramPort) -> tuple[bytes, tuple[str, int]]:
     return got
 
 
-def has_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            probe.bind(("::1", 0))
-    except OSError:
-        return False
-    return True
-
-
-needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
-
-
-@pytest.mark.parametrize("address", ["127.0.0.1:0", pytest.param("[::1]:0", marks=needs_ipv6), "localhost:0"])
+@pytest.mark.parametrize("address", [*LOOPBACKS, "localhost:0"])
 async def test_datagrams_are_exchanged_between_two_ports(address: str) -> None:
     async with bound(address) as a, bound(address) as b:
         to, back = parse_address(b.local_address), parse_address(a.local_address)
