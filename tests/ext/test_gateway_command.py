@@ -4,23 +4,33 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
-import secrets
-import shutil
 import signal
 import socket
 import ssl
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from importlib.util import find_spec
-from pathlib import Path
 
 import attrs
 import httpx
 import pytest
+from _gateway_processes import (
+    AUTHORIZATION,
+    ENVIRONMENT,
+    client_of,
+    connect,
+    gateway,
+    is_closed,
+    needs_module,
+    needs_program,
+    posix,
+    run,
+    slow,
+    started,
+    store_node,
+    wait_for_history,
+)
 from _store import BLOCK
 from typer.testing import CliRunner
 
@@ -29,68 +39,17 @@ from rpcnet.cli.app import app
 from rpcnet.cli.gateway import _Options
 from rpcnet.ext.gateway import GatewayLimits
 
-TOKEN = secrets.token_urlsafe(16)
-AUTHORIZATION = f"Authorization: Bearer {TOKEN}"
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-ENVIRONMENT |= {"RPCNET_SECRET": secrets.token_urlsafe(32), "RPCNET_GATEWAY_TOKEN": TOKEN}
-posix = pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
-slow = pytest.mark.slow
-
-
-def needs_program(name):
-    return pytest.mark.skipif(shutil.which(name) is None, reason=f"{name} is not installed")
-
-
-def needs_module(name):
-    return pytest.mark.skipif(find_spec(name) is None, reason=f"{name} is not installed; it is in the extra 'interop'")
-
-
-@contextmanager
-def started(*arguments: str, prelude: str = "", **streams) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """Run a command, and yield it with its first line."""
-    command = [sys.executable, "-c", f"{prelude}\nfrom rpcnet.__main__ import main; main()", *arguments]
-    here = Path(__file__).parent
-    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=here, env=ENVIRONMENT, text=True, **streams) as process:
-        try:
-            yield process, process.stdout.readline()
-        finally:
-            process.terminate()
-            process.wait(PATIENCE)
-
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[str]:
-    with started("run", "_store:services", "--bind", "127.0.0.1:0", "--json") as (_, line):
-        yield json.loads(line)["address"]
-
-
-@contextmanager
-def gateway(node: str, *options: str, **more) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    exposed = ("--expose", "Types", "--expose", "Store")
-    with started("gateway", "--seed", node, "--bind", "127.0.0.1:0", *exposed, *options, **more) as found:
-        yield found[0], found[1].split()[0]
+    with store_node() as (_, address):
+        yield address
 
 
 @pytest.fixture(scope="module")
 def url(node) -> Iterator[str]:
     with gateway(node) as (_, url):
         yield url
-
-
-def client_of(url: str, **options) -> httpx.Client:
-    headers = {"authorization": f"Bearer {TOKEN}"}
-    return httpx.Client(base_url=url, headers=headers, timeout=PATIENCE, trust_env=False, **options)
-
-
-def wait_for_history(url: str, last: str) -> None:
-    with client_of(url) as http:
-        until = time.monotonic() + PATIENCE
-        while http.post("/Store/history", json={}).json()[-1:] != [last]:
-            assert time.monotonic() < until
-
-
-def run(*command: str, **options) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(command, capture_output=True, env=ENVIRONMENT, timeout=4 * PATIENCE, check=False, **options)
 
 
 @slow
@@ -339,16 +298,6 @@ def https(tmp_path) -> tuple[tuple[str, ...], ssl.SSLContext]:
     trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusted.load_verify_locations(cert)
     return ("--tls-cert", cert, "--tls-key", key), trusted
-
-
-def connect(url: str) -> socket.socket:
-    return socket.create_connection((httpx.URL(url).host, httpx.URL(url).port), PATIENCE)
-
-
-def is_closed(connection: socket.socket) -> bool:
-    with suppress(ConnectionError):
-        return connection.recv(1) == b""
-    return True
 
 
 NO_IDLE_TIMEOUT = "import rpcnet.ext.gateway._connections as connections; connections.IDLE_TIMEOUT = 3600"

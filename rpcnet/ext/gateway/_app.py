@@ -32,6 +32,7 @@ from ._limits import GatewayLimits
 from ._openapi import openapi_document
 from ._requests import IncomingRequest, requested_timeout
 from ._responses import OutgoingResponse
+from ._spool import Spools
 
 _HEADER = re.compile(r"[a-z0-9_-]+")
 
@@ -76,6 +77,7 @@ class Gateway:
         )
         self._catalog: Catalog | None = None
         self._running = 0
+        self._spools = Spools()
 
     @asynccontextmanager
     async def serving(self, cluster: rpcnet.ClusterClient) -> AsyncGenerator[None, None]:
@@ -111,7 +113,7 @@ class Gateway:
             await send({"type": "websocket.close"})
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request, response = IncomingRequest(scope, receive, self._limits), OutgoingResponse(send)
+        request, response = IncomingRequest(scope, receive, self._limits), OutgoingResponse(scope, send, self._spools)
         self._running += 1
         try:
             if self._running > self._limits.max_requests:

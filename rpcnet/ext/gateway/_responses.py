@@ -6,7 +6,7 @@ The rules of this file:
 * The response to a stream starts with its first value, so that an early error gets its own HTTP status. Events start
   after ``HEAD_AFTER`` seconds at the latest, because a subscription may have nothing to say for hours.
 * A client can tell a complete stream from a broken one. The last event is ``end`` or ``error``. A stream of bytes that
-  fails is cut off, without the final chunk of HTTP.
+  fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks, so it gets the bytes from a spool.
 * The next value is only taken when the server has accepted the previous one.
 """
 
@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
-from starlette.types import Send
+from starlette.types import Scope, Send
 
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet.errors import Internal
@@ -26,6 +26,7 @@ from rpcnet.service import Shape
 from ._catalog import Method
 from ._errors import HttpError, ResponseAborted, send_in_time, to_json_bytes
 from ._requests import BYTES, JSON
+from ._spool import Spools
 
 EVENTS = "text/event-stream"
 HEAD_AFTER = 2.0
@@ -33,6 +34,10 @@ KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
 _THREAD_VALUES = 10_000
 """A result with more values is converted in a thread, so that other requests go on."""
+_UNBUFFERED = (b"x-accel-buffering", b"no")
+"""Tells nginx to pass a stream on as it arrives."""
+_UNCOMPRESSED = (b"content-encoding", b"identity")
+"""Keeps middleware from compressing a download, which would remove its length and swallow ``_Unsendable``."""
 
 
 def response_type(method: MethodDescription) -> str:
@@ -42,11 +47,30 @@ def response_type(method: MethodDescription) -> str:
     return BYTES if method.result.type == "bytes" else EVENTS
 
 
+class _Unsendable:
+    """A block of a body on which the HTTP server fails, so that it cuts the connection.
+
+    If an application raises, Starlette's ``BaseHTTPMiddleware`` completes the response before it passes the exception
+    on. But it passes blocks on unchanged, however many such middlewares there are.
+    """
+
+    def __init__(self, reason: str) -> None:
+        self._reason = reason
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __len__(self) -> int:
+        raise ResponseAborted(self._reason)
+
+
 class OutgoingResponse:
     """The response to one request."""
 
-    def __init__(self, send: Send) -> None:
+    def __init__(self, scope: Scope, send: Send, spools: Spools) -> None:
+        self._scope = scope
         self._send = send
+        self._spools = spools
         self.content_type: str | None = None
         """The type of the response, once it has started."""
         self._is_complete = False
@@ -64,14 +88,8 @@ class OutgoingResponse:
         """Send a stream of results."""
         if response_type(method.description) == EVENTS:
             await self._send_events(method, results)
-            return
-        async for block in results:
-            if not isinstance(block, bytes):
-                raise Internal(f"{method.description.full_name}: sent {type(block).__name__} in a stream of bytes")
-            await self._start(BYTES)
-            await self._write(block)
-        await self._start(BYTES)
-        await self._write(b"", is_last=True)
+        else:
+            await self._send_bytes(method, results)
 
     async def send_late_error(self, error: HttpError) -> None:
         """End a response that has started with an error.
@@ -82,10 +100,38 @@ class OutgoingResponse:
         if self._is_complete:
             return  # the deadline passed while the call was being closed
         if self.content_type != EVENTS:
+            if self._is_in_starlette:
+                body = _Unsendable(str(error))
+                await send_in_time(self._send, {"type": "http.response.body", "body": body, "more_body": True})
             raise ResponseAborted(str(error))
         await send_in_time(
             self._send, {"type": "http.response.body", "body": b"event: error\ndata: %b\n\n" % error.body}
         )
+
+    @property
+    def _is_in_starlette(self) -> bool:
+        return "app" in self._scope
+
+    async def _send_bytes(self, method: Method, results: AsyncIterator[Any]) -> None:
+        headers = (_UNCOMPRESSED,) if self._is_in_starlette else ()
+        async with contextlib.aclosing(_blocks(method, results)) as blocks:
+            if self._scope.get("http_version") == "1.0":
+                await self._send_spooled(blocks, *headers)
+            else:
+                async for block in blocks:
+                    await self._start(BYTES, _UNBUFFERED, *headers)
+                    await self._write(block)
+                await self._start(BYTES, *headers)
+        await self._write(b"", is_last=True)
+
+    async def _send_spooled(self, blocks: AsyncIterator[bytes], *headers: tuple[bytes, bytes]) -> None:
+        with self._spools.open() as spool:
+            async for block in blocks:
+                await spool.write(block)
+            await spool.rewind()
+            await self._start(BYTES, (b"content-length", b"%d" % spool.size), *headers)
+            while block := await spool.read():
+                await self._write(block)
 
     async def _send_events(self, method: Method, results: AsyncIterator[Any]) -> None:
         """Send events, and comments from another task: a timeout around ``anext`` could lose a value."""
@@ -95,7 +141,7 @@ class OutgoingResponse:
         async def write(event: bytes, *, is_last: bool = False) -> None:
             nonlocal comment_at
             async with writing:
-                await self._start(EVENTS)
+                await self._start(EVENTS, _UNBUFFERED)
                 await self._write(event, is_last=is_last)
             comment_at = loop.time() + KEEP_ALIVE_INTERVAL
 
@@ -114,16 +160,23 @@ class OutgoingResponse:
             comments.cancel()
         await write(b"event: end\ndata: {}\n\n", is_last=True)
 
-    async def _start(self, content_type: str, header: tuple[bytes, bytes] = (b"x-accel-buffering", b"no")) -> None:
-        """Send the head, once. The default header tells nginx to pass a stream on as it arrives."""
+    async def _start(self, content_type: str, *more: tuple[bytes, bytes]) -> None:
+        """Send the head, once."""
         if self.content_type is None:
-            headers = [(b"content-type", content_type.encode()), header]
+            headers = [(b"content-type", content_type.encode()), *more]
             await self._send({"type": "http.response.start", "status": 200, "headers": headers})
             self.content_type = content_type
 
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
         self._is_complete = is_last
+
+
+async def _blocks(method: Method, results: AsyncIterator[Any]) -> AsyncGenerator[bytes, None]:
+    async for block in results:
+        if not isinstance(block, bytes):
+            raise Internal(f"{method.description.full_name}: sent {type(block).__name__} in a stream of bytes")
+        yield block
 
 
 async def _encode(method: Method, value: object) -> bytes:
