@@ -14,6 +14,7 @@ The rules of this file:
   message, which are sent separately.
 * Encoding stops early at a bulky value, and starts again with a second codec, whose conversions suit a thread. With
   ``may_block=False`` it raises ``Bulky`` instead, and the caller tries again in a thread. See ``bulky.py``.
+* Decoding hashes and compares objects of the application, so it can raise anything. That means invalid data.
 * Running out of memory is ``ResourceExhausted``: it says nothing about the data.
 * The native codec gets each message first, except declared errors; see ``native.py``. What it declines is converted by
   ``conversion.py`` and cbor2.
@@ -103,7 +104,7 @@ class ErrorCodec:
             return None
         try:
             error = self._conversions[declared].unpack(self._read(fields), None)
-        except (Mismatch, *CBOR_ERRORS):
+        except Exception:  # noqa: BLE001 - see the rules of this file
             return None
         if message is not None and "message" not in self._fields[declared]:
             error.message = message
@@ -132,7 +133,7 @@ _ERRORS = (Mismatch, *CBOR_ERRORS)
 
 
 def _problem(error: BaseException, verb: str) -> str:
-    """Return what follows the name of a value in the message for one of ``_ERRORS``."""
+    """Return what follows the name of a value in the message for an error of its conversion."""
     return f"{error.path}: {error.problem}" if isinstance(error, Mismatch) else f": cannot be {verb}: {reason(error)}"
 
 
@@ -407,7 +408,7 @@ class MethodCodec:
         try:
             value = self._read(body)
             return value if type(value) in self._request_exact else self._request.unpack(value, None)
-        except _ERRORS as error:
+        except Exception as error:  # noqa: BLE001 - see the rules of this file
             failure = self._exhausted("item", error) or self._bad_item(_problem(error, "read"))
         raise failure
 
@@ -497,7 +498,7 @@ class MethodCodec:
             return value if type(value) in self._result_exact else self._result.unpack(value, None)
         except Mismatch as mismatch:
             exhausted, problem = self._exhausted("result", mismatch), f"result{mismatch.path}: {mismatch.problem}"
-        except CBOR_ERRORS as error:
+        except Exception as error:  # noqa: BLE001 - see the rules of this file
             exhausted, problem = self._exhausted("result", error), f"the result cannot be read: {reason(error)}"
         raise exhausted or Internal(f"{self.definition.full_name}: {problem}")
 
@@ -547,6 +548,10 @@ class MethodCodec:
             raise self._exhausted("arguments", error) or self._invalid(name + _problem(error, "converted")) from None
         except RecursionError:
             raise self._invalid(f"{name}: nests too deep") from None
+        except (Bulky, TooLarge):
+            raise
+        except Exception as error:  # noqa: BLE001 - see the rules of this file
+            raise self._invalid(name + _problem(error, "converted")) from None
 
     def _wrong_count(self, values: object) -> InvalidArgument:
         if not isinstance(values, list):
