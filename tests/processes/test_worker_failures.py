@@ -14,6 +14,7 @@ from _worker_apps import Work
 import rpcnet
 from rpcnet._clients.stubs import MADE_OF
 from rpcnet._handlers.processes import supervisor
+from rpcnet._handlers.processes.channel import Message
 from rpcnet._handlers.processes.process import WorkerProcess
 
 pytestmark = [needs_workers, pytest.mark.slow]
@@ -52,6 +53,25 @@ async def test_a_crash_fails_only_the_calls_of_its_worker(signs, caplog):
         (signs / "go").touch()
         await until(lambda: restarts(node) == 2)
     assert "was killed by SIGKILL" in caplog.text
+
+
+async def test_the_traceback_of_a_worker_that_fails_is_only_for_the_log(monkeypatch, caplog):
+    def start_and_fail(process, *arguments):
+        stream = start_call(process, *arguments)
+        nursery.start_soon(fail, process)
+        return stream
+
+    async def fail(process):
+        await sign("running")
+        process._take_message(Message.FAILED, (False, "has failed:\nTraceback: the password is sesame"))
+        os.kill(process.pid, signal.SIGKILL)
+
+    start_call = WorkerProcess.start_call
+    monkeypatch.setattr(WorkerProcess, "start_call", start_and_fail)
+    async with serving(pool_of(1)) as (_, work), trio.open_nursery() as nursery:
+        with pytest.raises(rpcnet.Unavailable, match=r"\(pid \d+\) has failed$"):
+            await work.wait("running")
+        await until(lambda: "sesame" in caplog.text)
 
 
 async def test_a_crash_fails_the_other_calls_that_its_worker_has_started():

@@ -200,8 +200,9 @@ class WorkerProcess:
         self.state = State.ENDED
         self.failure = self.failure or _cause_of_exit(code)
         self.take_back()
+        cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
         for stream in self.calls.values():
-            stream.fail(Unavailable(f"{self} {self.failure}"))
+            stream.fail(Unavailable(f"{self} {cause}"))
         self.calls.clear()
         self.cancelled.clear()
 
