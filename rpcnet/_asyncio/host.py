@@ -9,6 +9,7 @@ The rules of this file:
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterable, Awaitable, Callable
 from contextvars import Context, copy_context
 from typing import Any, Generic, Self, TypeVar
@@ -94,7 +95,8 @@ class HostIterator(Generic[T]):
         self._is_closed = False
         self._wanted = asyncio.Event()
         self._answered = trio.Event()
-        self._answer: Outcome[T] = Error(StopAsyncIteration())
+        self._answers: deque[Outcome[T]] = deque()
+        self._ending: BaseException | None = None
         self._ended = trio.Event()
 
     def __aiter__(self) -> Self:
@@ -105,15 +107,17 @@ class HostIterator(Generic[T]):
 
         After a cancellation, the iterable must be closed.
         """
-        if self._ended.is_set() or self._is_closed:
+        if self._is_closed:
             raise StopAsyncIteration
+        if self._ending is not None:  # the task can also end between two values
+            raise self._ending
         self._answered = trio.Event()
         if self._task is None:
             self._loop.call_soon(self._begin, copy_context())
         else:
             self._wanted.set()
         await self._answered.wait()
-        return self._answer.unwrap()
+        return self._answers.popleft().unwrap()
 
     async def aclose(self) -> None:
         """End the iteration, and wait until the iterable is closed. Called from Trio."""
@@ -142,9 +146,10 @@ class HostIterator(Generic[T]):
 
     def _end(self, task: asyncio.Task[None]) -> None:
         error = CallCancelled("the asyncio task was cancelled") if task.cancelled() else task.exception()
+        self._ending = error or StopAsyncIteration()
         self._ended.set()
-        self._set_answer(Error(error or StopAsyncIteration()))
+        self._set_answer(Error(self._ending))
 
     def _set_answer(self, answer: Outcome[T]) -> None:
-        self._answer = answer
+        self._answers.append(answer)
         self._answered.set()

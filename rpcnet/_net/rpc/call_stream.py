@@ -3,6 +3,7 @@
 The rules of this file:
 
 * Each direction has at most one waiting task, which is woken directly by rescheduling it.
+* Values end normally only if their sender has ended them, or if a caller reads on after it has left its own block.
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
   ``_core/calls/flow.py``.
@@ -22,7 +23,7 @@ from rpcnet._core.calls.flow import GrowthBudget, ReceiveWindow, SendCredit
 from rpcnet._core.calls.framing import ITEM, Frame, FrameKind, encode_frame, encode_head
 from rpcnet._core.typed_arrays import strings_of
 from rpcnet._net.quic.endpoint import QuicLink
-from rpcnet.errors import RpcNetError, StatusError
+from rpcnet.errors import CallCancelled, RpcNetError, StatusError
 
 from .send_queue import SendQueue
 
@@ -316,6 +317,12 @@ class CallStream:
         self._window.close()
         self.stop_sending()
         self._wake_receiver()
+
+    def finish_serving(self) -> None:
+        """Finish at the server, where a task that has outlived its handler must not take that for the last request."""
+        if self.error is None and (not self._ended or self.unread_bytes):
+            self.error = CallCancelled("the call ended before all of its requests were read")
+        self.finish()
 
     def succeed(self, result: bytes) -> None:
         """End a client's call with its result."""

@@ -286,6 +286,8 @@ class ServerSession(Session):
         if inbound is not None:
             inbound.channel = call.channel
             call.channel.accept(window)
+        elif call.is_cancelled:  # by a reset, or with its connection
+            call.channel.fail(CallCancelled("cancelled by the caller"))
         else:  # the client has already closed its half
             call.channel.accept(0)
             call.channel.end()
@@ -298,7 +300,7 @@ class ServerSession(Session):
             self._request_bytes -= call.size
             call.size = 0
         if call.channel is not None:
-            call.channel.finish()
+            call.channel.finish_serving()
 
     def _send(self, call: IncomingCall, head: bytes, body: bytes) -> None:
         if call.is_cancelled or self._closed is not None:

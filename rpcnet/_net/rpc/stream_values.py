@@ -34,7 +34,7 @@ from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._util.threads import Portal, check_thread
-from rpcnet.errors import RpcNetError
+from rpcnet.errors import Aborted, RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 
 from .call_stream import CallStream
@@ -221,6 +221,17 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
             if left <= 0:
                 left = BATCH
                 await trio.lowlevel.checkpoint()
+    check_complete(values)
+
+
+def check_complete(values: object) -> None:
+    """Check that values that were passed on are not the results of another call whose block was left too early.
+
+    Raises:
+        Aborted: they are.
+    """
+    if getattr(values, "was_cut_short", False):
+        raise Aborted("a stream was closed before its end; pass it on inside its block")
 
 
 async def each_of(values: Iterable[T]) -> AsyncGenerator[T, None]:

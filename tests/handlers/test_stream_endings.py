@@ -1,0 +1,110 @@
+"""A stream ends normally only if its sender has ended it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+import trio
+
+import rpcnet
+import rpcnet.ext.asyncio
+from _asyncio_loops import run_in
+
+
+@rpcnet.service
+class Store:
+    def __init__(self, nursery=None):
+        self.nursery, self.endings, self.has_ended = nursery, [], trio.Event()
+
+    async def _read(self, items):
+        try:
+            self.endings.append([item async for item in items])
+        except rpcnet.RpcNetError as error:
+            self.endings.append(type(error))
+        finally:
+            self.has_ended.set()
+
+    @rpcnet.rpc
+    async def replace(self, items: AsyncIterator[int]) -> None:
+        await self._read(items)
+
+    @rpcnet.rpc
+    async def replace_later(self, items: AsyncIterator[int]) -> None:
+        self.nursery.start_soon(self._read, items)
+
+    @rpcnet.rpc
+    async def count(self) -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep_forever()
+
+
+async def endless():
+    yield 1
+    await trio.sleep_forever()
+
+
+async def test_an_upload_that_was_cancelled_before_it_was_accepted_does_not_look_empty():
+    async def proceed_when_cancelled(_call, proceed):
+        try:
+            caller.cancel()
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):  # as if the cancellation arrived at the last moment
+                await proceed()
+
+    store = Store()
+    async with (
+        rpcnet.Server([store], middleware=[proceed_when_cancelled]) as server,
+        rpcnet.connect(server.address) as connection,
+    ):
+        with trio.CancelScope() as caller:
+            await connection.stub(Store).replace(endless())
+        await store.has_ended.wait()
+    assert store.endings == [rpcnet.CallCancelled]
+
+
+async def test_a_task_that_outlives_its_handler_gets_an_error_instead_of_the_end():
+    async with trio.open_nursery() as nursery:
+        store = Store(nursery)
+        async with rpcnet.Server([store]) as server, rpcnet.connect(server.address) as connection:
+            await connection.stub(Store).replace_later(endless())
+            await store.has_ended.wait()
+    assert store.endings == [rpcnet.CallCancelled]
+
+
+async def test_results_whose_block_was_left_cannot_be_passed_on_as_complete():
+    store = Store()
+    async with rpcnet.Server([store]) as server, rpcnet.connect(server.address) as connection:
+        async with connection.stub(Store).count() as numbers:
+            pass
+        with pytest.raises(rpcnet.Aborted, match="inside its block"):
+            await connection.stub(Store).replace(numbers)
+    assert [] not in store.endings
+
+
+def test_an_asyncio_generator_that_is_cancelled_between_two_values_fails_its_call():
+    async def cancelled_meanwhile():
+        task = asyncio.current_task()
+        for _ in range(100):
+            yield bytes(1 << 20)
+            asyncio.get_running_loop().call_soon(task.cancel)  # as by a timeout around the yields
+
+    @rpcnet.service(asyncio=True)
+    class Slow:
+        @rpcnet.rpc
+        async def save(self, blocks: AsyncIterator[bytes]) -> int:
+            return len([block async for block in blocks])
+
+    async def main():
+        async with (
+            rpcnet.ext.asyncio.Server([Slow()]) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+            contextlib.aclosing(cancelled_meanwhile()) as blocks,
+        ):
+            await connection.stub(Slow).save(blocks)
+
+    with pytest.raises(rpcnet.CallCancelled):
+        run_in("asyncio", main)
