@@ -45,10 +45,8 @@ def without_pydantic(annotation: Any) -> Any:
     return annotation
 
 
-def is_text_class(cls: type) -> bool:
-    """Return whether objects of a class are created from text and return it as ``str(...)``: IP addresses and URLs."""
-    if cls.__module__ == "ipaddress":
-        return True
+def is_url_class(cls: type) -> bool:
+    """Return whether a class is one of pydantic's URLs, which are created from text and return it as ``str(...)``."""
     return any(base.__module__ == "pydantic.networks" and base.__name__ in _PYDANTIC_URLS for base in cls.__mro__)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 
 from rpcnet._services.fields import Unsupported
-from rpcnet._services.models import is_text_class
+from rpcnet._services.models import is_url_class
 from rpcnet._services.time_zones import zone_keys
 
 
@@ -37,6 +37,7 @@ _ANY_ADDRESS = {"IPvAnyAddress": "Address", "IPvAnyInterface": "Interface", "IPv
 _SECRETS = {"SecretStr": str, "SecretBytes": bytes}
 _MAX_FRACTION_LENGTH = 2 * 4300 + 2
 """A sign, a slash, and two integers within Python's default limit, which a program may have lifted."""
+_MAX_MASK_LENGTH = len("255.255.255.255")
 
 
 def text_type(cls: type) -> TextType | None:
@@ -50,20 +51,29 @@ def text_type(cls: type) -> TextType | None:
         return TextType((cls,), _read_zone, _zone_key)
     if library == "pydantic" and name in _ANY_ADDRESS:
         ipaddress = importlib.import_module("ipaddress")
-        return TextType(tuple(getattr(ipaddress, f"IPv{number}{_ANY_ADDRESS[name]}") for number in (4, 6)), cls)
+        classes = tuple(getattr(ipaddress, f"IPv{number}{_ANY_ADDRESS[name]}") for number in (4, 6))
+        return TextType(classes, functools.partial(_read_address, cls))
+    if library == "ipaddress":
+        return TextType((cls,), functools.partial(_read_address, cls))
     if library == "pydantic" and name in _SECRETS:
         return TextType((cls,), cls, operator.methodcaller("get_secret_value"), _SECRETS[name], is_secret=True)
     if library == "pydantic" and name == "NameEmail":
         if importlib.util.find_spec("email_validator") is None:
             raise Unsupported("it needs the package email-validator")
         return TextType((cls,), functools.partial(_read_name_email, cls), _write_name_email)
-    return TextType((cls,), cls) if is_text_class(cls) else None
+    return TextType((cls,), cls) if is_url_class(cls) else None
 
 
 def _read_fraction(cls: type, text: str) -> Any:
     if len(text) > _MAX_FRACTION_LENGTH:
         raise ValueError("too long")
     return cls(*map(int, text.split("/", 1)))  # the class itself would expand "1e999999999"
+
+
+def _read_address(cls: type, text: str) -> Any:
+    if len(text.partition("/")[2]) > _MAX_MASK_LENGTH:  # ipaddress keeps each spelling, with any number of zeros
+        raise ValueError("the mask is too long")
+    return cls(text)
 
 
 def _read_name_email(cls: Any, text: str) -> Any:

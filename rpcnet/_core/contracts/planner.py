@@ -39,6 +39,7 @@ from rpcnet._services.annotations import (
 )
 from rpcnet._services.constraints import Constraint, constraints_of
 from rpcnet._services.fields import Field, Model, caches_hash, is_default, read_fields
+from rpcnet._services.flags import has_own_missing
 from rpcnet._services.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
 from rpcnet._services.time_zones import key_of, read_zoned
 from rpcnet._services.validation import Validation, is_pure, validation_of
@@ -96,7 +97,7 @@ class Planner:
                 return plans.Datetime(self._leaf(kind), key_of, read_zoned)
             case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
                 return self._leaf(kind)
-            case Form.ENUM if issubclass(kind, enum.Flag) and kind._missing_.__module__ == "enum":
+            case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
                 return self._leaf(kind)
             case Form.ENUM:
                 return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])

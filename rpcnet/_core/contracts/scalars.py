@@ -37,6 +37,7 @@ from rpcnet._services.annotations import PLAIN_TYPES, Description, sent_literal,
 from rpcnet._services.arrays import EncodedArray, TypedArray, is_array, make_array, make_or_keep_array, pack_array
 from rpcnet._services.constraints import Constraint
 from rpcnet._services.fields import UNSET_KEY
+from rpcnet._services.flags import bound_combinations
 from rpcnet._services.models import explain
 from rpcnet._services.text_types import TextType, text_type
 from rpcnet._services.time_zones import read_zoned
@@ -460,6 +461,8 @@ def enum_conversion(cls: type[enum.Enum]) -> Conversion:
     values = [member.value for member in cls.__members__.values()]
     wire = frozenset(map(type, values))
     mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None
+    if issubclass(cls, enum.Flag):
+        bound_combinations(cls)
 
     def unknown(value: object) -> Mismatch:
         return Mismatch(f"{value!r:.60} is not a value of {cls.__name__}")

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import datetime as dt
+import enum
+import ipaddress
+import sys
 import tracemalloc
 from typing import Any
 
 import cbor2
+import msgspec
+import pydantic
 import pytest
 from _contracts import (
+    NATIVE,
     Page,
     Tree,
     codec,
@@ -16,6 +22,7 @@ from _contracts import (
 )
 
 from rpcnet._core.contracts.values import MAX_INTEGER_BYTES
+from rpcnet._services.flags import MAX_COMBINATIONS
 from rpcnet.errors import InvalidArgument, ResourceExhausted
 
 
@@ -194,3 +201,47 @@ def test_an_unreadable_value_is_reported_with_its_limit() -> None:
         deep = [deep]
     with pytest.raises(InvalidArgument, match=r"p1: cannot be read: .*depth \(64\) exceeded; RpcConfig.max_depth is"):
         one.decode_arguments(cbor2.dumps([1, deep]))
+
+
+def wide_flag(base: Any) -> Any:
+    return base("Wide", {f"BIT{bit}": 1 << bit for bit in range(20 if base is enum.Flag else 2)})
+
+
+@pytest.mark.parametrize("engine", [None, NATIVE])
+@pytest.mark.parametrize("base", [enum.Flag, enum.IntFlag])
+@pytest.mark.parametrize("place", ["list", "struct", "negative"])
+def test_the_flags_that_arrive_do_not_stay_in_memory(place: str, base: Any, engine: Any) -> None:
+    flag = wide_flag(base)
+    item = msgspec.defstruct("Holder", [("flag", flag)]) if place == "struct" else flag
+    one, blocks = codec(list[item], engine=engine), []
+    for numbers in (range(1, 2 * MAX_COMBINATIONS), range(4 * MAX_COMBINATIONS, 5 * MAX_COMBINATIONS)):
+        sent = [
+            {"flag": number} if place == "struct" else -number if place == "negative" else number for number in numbers
+        ]
+        one.decode_arguments(cbor2.dumps([sent]))
+        del sent
+        blocks.append(sys.getallocatedblocks())
+    assert blocks[1] - blocks[0] < MAX_COMBINATIONS / 4
+
+
+@pytest.mark.parametrize("engine", [None, NATIVE])
+@pytest.mark.parametrize("base", [enum.Flag, enum.IntFlag])
+def test_flags_that_are_not_kept_still_equal_those_of_the_program(base: Any, engine: Any) -> None:
+    flag = wide_flag(base)
+    numbers = list(range(MAX_COMBINATIONS + 100))
+    (found,) = codec(list[flag], engine=engine).decode_arguments(cbor2.dumps([numbers]))
+    assert [(type(each), each.value) for each in found] == [(flag, number) for number in numbers]
+    assert found == [flag(number & ~1) | flag(number & 1) for number in numbers]
+    assert found[1] is flag.BIT0
+    assert msgspec.convert([3, numbers[-1]], list[flag]) == [found[3], found[-1]]
+    assert type(msgspec.convert(3, flag)) is flag
+
+
+@pytest.mark.parametrize("engine", [None, NATIVE])
+@pytest.mark.parametrize("annotation", [ipaddress.IPv4Network, ipaddress.IPv4Interface, pydantic.IPvAnyNetwork])
+def test_a_network_cannot_have_endless_spellings_of_its_mask(annotation: Any, engine: Any) -> None:
+    one = codec(annotation, engine=engine)
+    for mask in ("32", "032", "255.255.255.255"):
+        assert str(one.decode_arguments(cbor2.dumps([f"10.0.0.0/{mask}"]))[0]) == "10.0.0.0/32"
+    with pytest.raises(InvalidArgument, match=r"expected IPv\w+ as text"):
+        one.decode_arguments(cbor2.dumps([f"10.0.0.0/{'0' * 100}32"]))
