@@ -9,13 +9,14 @@ The rules of this file:
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
 import inspect
 import types
 import typing
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -96,11 +97,47 @@ class Model:
 
 
 def is_default(value: Any, default: Any) -> bool:
-    """Return whether a default can take the place of a value."""
+    """Return whether a default can take the place of a value.
+
+    Being equal is not enough: so are ``0.00`` and ``0``, ``(1,)`` and ``(True,)``, and one instant in two zones.
+    """
+    if value is default:
+        return True
     try:
-        return value is default or (type(value) is type(default) and not hasattr(value, "shape") and value == default)
-    except (ValueError, ArithmeticError):  # it contains arrays, or is a signalling NaN
+        is_equal = type(value) is type(default) and not hasattr(value, "shape") and value == default
+        return is_equal and (type(value) in (int, str, bytes) or _has_same_details(value, default))
+    except (ValueError, ArithmeticError, RecursionError):  # it contains arrays, a signalling NaN, or itself
         return False
+
+
+def _has_same_details(value: Any, other: Any) -> bool:
+    """Return whether two equal values of one class also agree in what comparisons ignore."""
+    if isinstance(value, (set, frozenset)):
+        elements = {element: element for element in other}
+        return all(is_default(element, elements[element]) for element in value)
+    parts, other_parts = _parts(value), _parts(other)
+    if parts is None or other_parts is None:
+        return repr(value) in (repr(other), object.__repr__(value))  # the latter only has its address
+    return len(parts) == len(other_parts) and all(map(is_default, parts, other_parts))
+
+
+def _parts(value: Any) -> Sequence[Any] | None:
+    """Return the elements of a container or the fields of an object; None for other values."""
+    if isinstance(value, (list, tuple, collections.deque)):
+        return value
+    if isinstance(value, Mapping):
+        return list(value.items())
+    if hasattr(value, "__pydantic_fields_set__"):
+        return [value.__pydantic_fields_set__, *value]
+    if attrs.has(type(value)):
+        names = [field.name for field in attrs.fields(type(value)) if field.init or field.eq]
+    elif dataclasses.is_dataclass(value):
+        names = [field.name for field in dataclasses.fields(value) if field.init or field.compare]
+    elif hasattr(value, "__struct_fields__"):
+        names = value.__struct_fields__
+    else:
+        return None
+    return [getattr(value, name, None) for name in names]
 
 
 _READ: weakref.WeakKeyDictionary[type, Mapping[str, Field]] = weakref.WeakKeyDictionary()
