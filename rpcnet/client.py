@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, Unpack, 
 import attrs
 
 from ._clients.all_workers import call_each
+from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
 from ._clients.former_attributes import former_attribute
@@ -240,6 +241,7 @@ class ClusterClient:
         )
         return Block(block.kept(), "async with client.keep_warm(...):", self._caller.thread)
 
+    @sends_arguments
     async def call_worker(
         self,
         method: str,
@@ -290,6 +292,7 @@ class ClusterClient:
         within: float | None = None,
         concurrency: int = 256,
     ) -> dict[NodeInfo, T | RpcNetError]: ...
+    @sends_arguments
     async def call_all_workers(
         self,
         method: Any,
@@ -329,6 +332,8 @@ class ClusterClient:
         nodes = self._caller.usable(target, len(args)) or self._host.registry.snapshot().workers(
             target.name[0], target.where
         )
+
+        args, _ = copied_arguments(target.codec, args, {})  # the calls start later, in other tasks
 
         def call(node: NodeInfo) -> Awaitable[Any]:
             pinned = caller_of(self._caller, attrs.evolve(target, node=node.id), self._host.config)(*args)

@@ -10,6 +10,7 @@ from typing import Any, TypeVar, cast
 import attrs
 
 from ._assembly.client import ClientAssembly
+from ._clients.argument_copies import sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
@@ -110,6 +111,7 @@ class Connection:
         target = functools.partial(Target, where=_ANYBODY, metadata=encoded)
         return cast("T", make_stub(self._caller, service, self._config, target))
 
+    @sends_arguments
     async def call(self, method: str, /, *args: object, metadata: Mapping[str, str] | None = None) -> Any:
         """Call a method by name, without its contract: ``await connection.call("printing.submit", job)``.
 

@@ -91,6 +91,8 @@ class HostIterator(Generic[T]):
     def __init__(self, loop: asyncio.AbstractEventLoop, values: AsyncIterable[T]) -> None:
         self._loop = loop
         self._values = values
+        self.on_yield: Callable[[T], Any] = lambda value: value
+        """Takes each value in the asyncio task, and returns what Trio gets; see ``converting_at_source``."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
         self._wanted = asyncio.Event()
@@ -134,7 +136,7 @@ class HostIterator(Generic[T]):
         iterator = aiter(self._values)
         try:
             async for value in iterator:
-                self._set_answer(Value(value))
+                self._set_answer(Value(self.on_yield(value)))
                 await self._wanted.wait()
                 self._wanted.clear()
         finally:

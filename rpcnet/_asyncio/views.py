@@ -7,6 +7,7 @@ The rules of this file:
   and data is returned unchanged. So there is no list of methods, and new features of nodes work in asyncio, too.
 * Arguments are converted in the other direction: views and their methods become the original objects, and an asyncio
   iterable becomes one that Trio can iterate.
+* Trio runs a turn later, so arguments that it is going to send are copied first.
 * An ordinary call of a stub is the exception: it is sent and awaited without a Trio task.
 * In a Trio task, the methods of a view are the original ones.
 """
@@ -25,7 +26,7 @@ import attrs
 import trio
 
 from rpcnet._net.rpc.stream_values import BATCH, ReceivedValues
-from rpcnet._util.context import FROM_ASYNCIO, current_bridge
+from rpcnet._util.context import COPY_ARGUMENTS, FROM_ASYNCIO, current_bridge
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
@@ -91,6 +92,8 @@ def call(bridge: Bridge, function: Callable[..., Any], /, *args: Any, **kwargs: 
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
     if (direct := getattr(function, FROM_ASYNCIO, None)) is not None:
         return direct(bridge, *args, **kwargs)
+    if (copied := getattr(function, COPY_ARGUMENTS, None)) is not None:
+        args, kwargs = copied(args, kwargs)
     token = current_bridge.set(None)  # so that a stub which the function uses does not convert its result too
     try:
         result = function(*map(passed, args), **{name: passed(value) for name, value in kwargs.items()})

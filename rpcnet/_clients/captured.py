@@ -19,28 +19,22 @@ import zlib
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any
 
 import attrs
 
 from rpcnet._core.bulky import Bulky
-from rpcnet._core.contracts.copies import OuterCopy
+from rpcnet._core.contracts.private_copies import OuterCopy
 from rpcnet._core.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
+from .argument_copies import Arguments
 from .remote_methods import RemoteMethod
-
-Arguments: TypeAlias = tuple[tuple[object, ...], Mapping[str, object]]
 
 MAX_COPIED_BYTES = 64 << 20
 """The encoded size of the arguments that a nursery copies for children that have not ended."""
 _IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
 _PIECE_BYTES = 1 << 20
-
-
-def detached(body: bytes | Parts) -> bytes:
-    """Return encoded arguments that share no memory with the arrays that they were made from."""
-    return cast(bytes, Parts(body.strings())) if isinstance(body, Parts) else body
 
 
 def snapshot(
@@ -120,7 +114,7 @@ class ArgumentCopies:
             return CapturedCall(partial(call_with, remote.call, unchanged))
         self._size += len(body)
         if not remote.has_layers:
-            return CapturedCall(partial(remote.caller.call_encoded, remote.target, detached(body)), len(body))
+            return CapturedCall(partial(remote.caller.call_encoded, remote.target, body), len(body))
         return CapturedCall(partial(call_with, remote.call, snapshot(remote, args, kwargs)), len(body))
 
     async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:

@@ -2,6 +2,7 @@
 
 The rules of this file:
 
+* Middleware may wait, or change the arguments, so it gets copies of them.
 * The content of ``call.metadata`` when a middleware proceeds is sent with the call. A call that is retried on another
   node is still one call: middleware runs around all attempts.
 * Around a stream, a middleware runs in the task of the block: ``proceed`` returns when the block ends, and raises the
@@ -26,6 +27,7 @@ from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
 from rpcnet._util.middleware import Call, chained, sole_error
 from rpcnet.config import RpcConfig
 
+from .argument_copies import copied_arguments
 from .caller import Caller
 from .targets import Peer, Target
 
@@ -170,6 +172,7 @@ def with_middleware(
     runner = _MiddlewareRunner(caller, target, config)
 
     async def call(*args: object, **kwargs: object) -> object:
+        args, kwargs = copied_arguments(target.codec, args, kwargs)  # type: ignore[assignment]
         seen = runner.call_of(args, kwargs)
 
         async def innermost() -> object:
@@ -275,12 +278,13 @@ class StreamWithMiddleware(AsyncOnlyStream, AbstractAsyncContextManager[AsyncIte
 
     async def _run(self) -> object:
         runner = self._runner
-        seen = runner.call_of(self._args, self._kwargs)
+        args, kwargs = copied_arguments(runner.target.codec, self._args, self._kwargs)
+        seen = runner.call_of(args, kwargs)
 
         async def innermost() -> None:
             if current_task() is not self._task:
                 raise RuntimeError("a middleware has to proceed in its own task")
-            async with self._make(runner.target_of(seen), self._args, self._kwargs) as self._values:
+            async with self._make(runner.target_of(seen), args, kwargs) as self._values:
                 await _let_the_block_run()
 
         return await chained(runner.caller.middleware, seen, innermost)()

@@ -31,6 +31,7 @@ from rpcnet._util.threads import check_run, check_thread
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
 
+from .argument_copies import sends_arguments
 from .captured import ArgumentCopies
 from .remote_methods import NamedByClass, RemoteMethod, StreamNamedByClass, StubMaker, remote_method
 
@@ -252,6 +253,7 @@ class ClusterNursery:
         *args: _P.args,
         **kwargs: _P.kwargs,
     ) -> _T: ...
+    @sends_arguments
     async def start(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a method on another node as a child of this nursery, and wait until it reports that it has started.
 

@@ -39,15 +39,16 @@ from trio.lowlevel import ParkingLot
 
 from rpcnet._core.bulky import Bulky, is_bulky
 from rpcnet._net.rpc.codec_threads import encode_in_thread
-from rpcnet._net.rpc.stream_values import BATCH, each_of, iterating
+from rpcnet._net.rpc.stream_values import BATCH, converting_at_source, each_of, iterating
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
 from rpcnet._util.blocks import AsyncOnlyStream
 from rpcnet._util.threads import check_run, has_real_threads
 from rpcnet.errors import RpcNetError
 from rpcnet.selectors import Selector
 
+from .argument_copies import Arguments
 from .attempt import Attempt
-from .captured import Arguments, call_with, detached, has_bulky_arguments, snapshot
+from .captured import call_with, has_bulky_arguments, snapshot
 from .nursery import check_concurrency
 from .remote_methods import RemoteMethod, remote_method
 from .stubs import MADE_OF, caller_of
@@ -190,7 +191,8 @@ class ManyCalls:
 
     async def _take_items(self, items: list[Any]) -> None:
         if isinstance(items[0], AsyncIterable):
-            await self._call_each(items.pop(), self._slot_for)
+            slot_for = converting_at_source(items[0], self._slot_for)
+            await self._call_each(items.pop(), slot_for)
         elif is_in_memory(items[0]):
             self._items_may_change = False
             await self._call_each(each_of(items.pop()), self._slot_for)
@@ -221,8 +223,7 @@ class ManyCalls:
             raise Bulky
         try:
             if not self._has_layers:
-                body = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block)
-                slot.request = detached(body) if self._items_may_change else body
+                slot.request = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block)
             elif needs_copy:
                 slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))
         except Bulky:

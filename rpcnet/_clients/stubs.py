@@ -26,12 +26,13 @@ from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
-from rpcnet._util.context import FROM_ASYNCIO, current_bridge
+from rpcnet._util.context import COPY_ARGUMENTS, FROM_ASYNCIO, current_bridge
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.config import RpcConfig
 from rpcnet.errors import StatusError
 from rpcnet.service import Shape, definition_of
 
+from .argument_copies import copied_arguments
 from .attempt import OpenCall
 from .caller import Caller
 from .middleware import stream_with_middleware, with_middleware
@@ -188,7 +189,10 @@ def _also_for_asyncio(call: Callable[..., Any], target: Target) -> Callable[...,
         return await start(*args, **kwargs)
 
     awaited.__qualname__ = target.full_name  # the name in Python's warning if the coroutine is never awaited
-    return start if target.shape.streams_results else awaited
+    method = start if target.shape.streams_results else awaited
+    for each in (call, method):
+        setattr(each, COPY_ARGUMENTS, functools.partial(copied_arguments, target.codec))
+    return method
 
 
 def caller_of(caller: Caller[Any], target: Target, config: RpcConfig) -> Callable[..., Any]:

@@ -18,7 +18,7 @@ import gc
 import sys
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 COUNTS_ARE_EXACT = sys.implementation.name == "cpython" and getattr(sys, "_is_gil_enabled", lambda: True)()
 """Whether the number of references to an object says who can reach it."""
@@ -36,20 +36,29 @@ def owned_buffers(value: list[object], buffers: Sequence[object]) -> list[bool]:
         value: a list with the value, to which nothing else refers.
         buffers: the buffers. Nothing but this sequence refers to them.
     """
-    if not COUNTS_ARE_EXACT:
-        return [False] * len(buffers)
+    owned = _owned_by([value, buffers])
+    return [_is_owned(buffer, owned) for buffer in buffers]
+
+
+def ownership(value: list[object]) -> Callable[[object], bool]:
+    """Return a function that says whether the memory of a buffer can only be reached through the value in a list."""
+    owned = _owned_by([value])
+    return lambda buffer: _is_owned(buffer, owned)
+
+
+def _owned_by(owners: list[object]) -> set[int]:
+    """Return the ids of the objects that can only be reached through some others."""
     found: dict[int, object] = {}
     counts = Counter[int]()
     owned = set[int]()
-    owners: list[object] = [value, buffers]
-    while owners and len(found) < _MOST:
+    while COUNTS_ARE_EXACT and owners and len(found) < _MOST:
         for key in _note_inner(owners.pop(), found):
             counts[key] += 1
             is_complete = sys.getrefcount(found[key]) - _REFERENCES == counts[key]
             if is_complete and not weakref.getweakrefcount(found[key]):
                 owned.add(key)
                 owners.append(found[key])
-    return [_is_owned(buffer, owned) for buffer in buffers]
+    return owned
 
 
 def _note_inner(owner: object, found: dict[int, object]) -> list[int]:

@@ -14,7 +14,6 @@ The rules of this file:
 
 from __future__ import annotations
 
-import array
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,6 +25,7 @@ import cbor2
 
 from rpcnet._services.arrays import ELEMENTS, TypedArray, is_array, pack_array
 
+from .buffer_copies import unchanging
 from .ownership import owned_buffers
 
 LONG_MESSAGE = 1 << 20
@@ -93,13 +93,9 @@ class Parts:
     def __bytes__(self) -> bytes:
         return b"".join(self._parts)
 
-    def without_resizable(self) -> Parts:
-        """Return the message with copies of the arrays whose size can change.
-
-        While something refers to their memory, changing their size is an error, and a traceback could keep the message.
-        """
-        parts = self._parts
-        return Parts([bytes(part) if isinstance(part, memoryview) and _can_grow(part.obj) else part for part in parts])
+    def captured(self) -> Parts:
+        """Return the message with copies of the memory that may still change; see ``buffer_copies.py``."""
+        return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])
 
     def without_shared(self, value: list[object]) -> Parts:
         """Return the message with copies of the memory that may still change.
@@ -132,10 +128,6 @@ class Parts:
 def strings_of(message: bytes | Parts) -> list[bytes]:
     """Return a message as strings that follow each other."""
     return message.strings() if isinstance(message, Parts) else [bytes(message)]
-
-
-def _can_grow(owner: object) -> bool:
-    return isinstance(owner, (bytearray, array.array)) and not isinstance(owner, LongBody)
 
 
 @attrs.frozen

@@ -48,6 +48,9 @@ current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=No
 FROM_ASYNCIO = "__rpcnet_from_asyncio__"
 """The attribute of a stub's method that makes its call without a Trio task, given a bridge and the arguments."""
 
+COPY_ARGUMENTS = "__rpcnet_copy_arguments__"
+"""The attribute of a function that sends its arguments in a Trio task: copies its ``args`` and ``kwargs``."""
+
 logged_as: ContextVar[str] = ContextVar("rpcnet logged as", default="")
 """The name of the node, server or client that the current task belongs to, for the log."""
 

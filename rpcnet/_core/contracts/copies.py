@@ -36,17 +36,12 @@ MISSING = object()
 
 _CONTAINERS = frozenset({list, dict, set})
 _SEQUENCES = (list, tuple, deque)
-_COPIED_CONTAINERS = _CONTAINERS.union(COLLECTIONS)
-_FEW_ELEMENTS = 1000
-_OUTER_DEPTH = 12
-_OUTER_BUDGET, _COPY_COST = 10_000_000, 500
-"""In elements of a list that are copied; each container or object takes about as long as 500."""
 _CHUNK = 1 << 20
 """How many bytes of two arrays are compared at a time."""
 
 
 @attrs.frozen
-class _Layout:
+class Layout:
     """Where the objects of a class keep their data."""
 
     names: tuple[str, ...]
@@ -70,8 +65,9 @@ class _Layout:
         else:
             object.__setattr__(target, name, value)
 
-    def copy(self, value: Any, copy_field: Callable[[Any], Any]) -> Any:
-        made = self.new(value)
+    def copy(self, value: Any, copy_field: Callable[[Any], Any], made: Any = None) -> Any:
+        """Copy an object, into an empty one if that is given."""
+        made = self.new(value) if made is None else made
         for slot in self.slots.values():
             try:
                 inner = slot.__get__(value)
@@ -91,7 +87,7 @@ class _Layout:
 
 
 @functools.lru_cache(maxsize=1024)
-def _layout(cls: type) -> _Layout | None:
+def layout_of(cls: type) -> Layout | None:
     """Return the layout of a class; None if its objects are not sent as their fields."""
     if (
         cls in CUSTOM_TYPES
@@ -107,9 +103,9 @@ def _layout(cls: type) -> _Layout | None:
     slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
     get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
     if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
-        return _Layout(names, slots, copy.copy, get)
+        return Layout(names, slots, copy.copy, get)
     new = empty_object(cls)
-    return _Layout(names, slots, lambda _: new(), get)
+    return Layout(names, slots, lambda _: new(), get)
 
 
 def copied(value: Any, originals: dict[int, Any]) -> Any:
@@ -122,19 +118,19 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     if type(value) in IMMUTABLE:
         return value
     made: Any
-    if (layout := _layout(type(value))) is not None:  # type: ignore[arg-type]
+    if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         made = layout.copy(value, lambda inner: copied(inner, originals))
     elif (custom := custom_type_of(value)) is not None:
         return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
-        made = list(value) if _are_immutable(value) else [copied(inner, originals) for inner in value]
+        made = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
             return tuple.__new__(type(value), made)
         if isinstance(value, deque):
             made = deque(made, value.maxlen)
     elif isinstance(value, (dict, Mapping)):
         made = value.copy() if type(value) in COLLECTIONS else dict(value)  # type: ignore[attr-defined]
-        if not _are_immutable(made.values()):
+        if not are_immutable(made.values()):
             for key, inner in value.items():
                 made[key] = copied(inner, originals)
     elif isinstance(value, memoryview):
@@ -145,39 +141,8 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     return made
 
 
-class OuterCopy:
-    """Copies the outer parts of values, which is quick however many objects they contain.
-
-    A container with more than 1,000 elements is copied without them. Copying ends at a budget and at a depth. Arrays
-    and buffers are not copied, nor are objects with a finalizer, which would run twice.
-    """
-
-    def __init__(self) -> None:
-        self._left = _OUTER_BUDGET
-
-    def of(self, value: Any, depth: int = _OUTER_DEPTH) -> Any:
-        """Return the copy of a value."""
-        kind = type(value)
-        if kind in IMMUTABLE or self._left <= 0 or not depth or hasattr(kind, "__del__"):
-            return value
-        self._left -= _COPY_COST
-        if (layout := _layout(kind)) is not None:  # type: ignore[arg-type]
-            return layout.copy(value, lambda inner: self.of(inner, depth - 1))
-        is_tuple = kind is tuple or (isinstance(value, tuple) and is_model(kind))
-        if is_tuple and len(value) <= _FEW_ELEMENTS:
-            return tuple.__new__(kind, [self.of(inner, depth - 1) for inner in value])
-        if kind not in _COPIED_CONTAINERS:
-            return value
-        self._left -= len(value)
-        made = value.copy()
-        is_mapping = isinstance(made, dict)
-        if kind is not set and len(made) <= _FEW_ELEMENTS and not _are_immutable(made.values() if is_mapping else made):
-            for key, inner in value.items() if is_mapping else enumerate(value):
-                made[key] = self.of(inner, depth - 1)
-        return made
-
-
-def _are_immutable(values: Iterable[Any]) -> bool:
+def are_immutable(values: Iterable[Any]) -> bool:
+    """Return whether none of some values needs a copy."""
     return IMMUTABLE.issuperset(map(type, values))
 
 
@@ -193,7 +158,7 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
     value = originals.get(id(saved), saved)
     if value is saved:
         return saved
-    layout = _layout(type(saved))  # type: ignore[arg-type]
+    layout = layout_of(type(saved))  # type: ignore[arg-type]
     if layout is not None:
         for name in layout.names:
             if hasattr(saved, name):
@@ -212,7 +177,7 @@ def difference(one: Any, other: Any) -> str | None:
     if one is other:
         return None
     if type(one) not in IMMUTABLE:
-        layout = _layout(type(one))  # type: ignore[arg-type]
+        layout = layout_of(type(one))  # type: ignore[arg-type]
         if layout is not None and type(one) is type(other):
             return _field_difference(layout, one, other)
         if (custom := custom_type_of(one)) is not None and custom is custom_type_of(other):
@@ -224,7 +189,7 @@ def difference(one: Any, other: Any) -> str | None:
     return None if _are_equal(one, other) else ""
 
 
-def _field_difference(layout: _Layout, one: Any, other: Any) -> str | None:
+def _field_difference(layout: Layout, one: Any, other: Any) -> str | None:
     first, second = layout.values(one), layout.values(other)
     if not all(map(operator.is_, first, second)):
         for name, found in zip(layout.names, map(difference, first, second), strict=False):

@@ -298,7 +298,7 @@ class MethodCodec:
             packed = self._pack(args)
             found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
             if isinstance(found, Parts):
-                found = found.without_resizable() if len(found) <= self._max_bytes else found
+                found = found.captured() if len(found) <= self._max_bytes else found
                 body = cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
             else:
                 body = _ONE + found if len(packed) == 1 else found

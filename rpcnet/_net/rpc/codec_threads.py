@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import trio
 
 from rpcnet._core.bulky import Bulky, is_abandoned, is_bulky
-from rpcnet._core.contracts.copies import OuterCopy
+from rpcnet._core.contracts.private_copies import OuterCopy
 
 T = TypeVar("T")
 

@@ -26,11 +26,12 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager
 from threading import get_ident
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import trio
 
 from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
+from rpcnet._core.contracts.private_copies import OuterCopy
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._util.threads import Portal, check_thread
@@ -181,7 +182,7 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
     if file is not None:
         await _send_all(stream, FileBlocks(blocks_of(file)), encode)
     elif isinstance(values, AsyncIterable):
-        await _send_all(stream, values, encode)
+        await _send_all(stream, values, converting_at_source(values, encode))
     elif is_in_memory(values):
         await _send_all(stream, each_of(values), encode)
     else:
@@ -232,6 +233,28 @@ def check_complete(values: object) -> None:
     """
     if getattr(values, "was_cut_short", False):
         raise Aborted("a stream was closed before its end; pass it on inside its block")
+
+
+class _Converted(NamedTuple):
+    outcome: Any
+
+
+def converting_at_source(values: object, convert: Callable[..., T]) -> Callable[..., T]:
+    """Return the function that converts the values of an iterable, like an :class:`Encode`.
+
+    If another task yields them, they could change before they get here. Then that task converts them already.
+    """
+    if not hasattr(values, "on_yield"):
+        return convert
+
+    def on_yield(value: object) -> object:
+        try:
+            return _Converted(convert(value, may_block=False))
+        except Bulky:
+            return OuterCopy().of(value)
+
+    values.on_yield = on_yield
+    return lambda value, **options: value.outcome if type(value) is _Converted else convert(value, **options)
 
 
 async def each_of(values: Iterable[T]) -> AsyncGenerator[T, None]:

@@ -19,7 +19,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 
 import attrs
 
-from rpcnet._clients.captured import call_with, detached, snapshot
+from rpcnet._clients.captured import call_with, snapshot
 from rpcnet._clients.nursery import check_concurrency
 from rpcnet._clients.remote_methods import RemoteMethod
 from rpcnet._clients.targets import Peer
@@ -159,7 +159,7 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
 
     def _job_for(self, slot: _Slot, loop: Loop, remote: RemoteMethod, until: float) -> Job:
         if not remote.has_layers:
-            body = detached(remote.target.codec.encode_arguments((*self._args, slot.item), self._kwargs))
+            body = remote.target.codec.encode_arguments((*self._args, slot.item), self._kwargs)
             return UnaryCall(loop, remote, body, until, self._mailbox)
         arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
         watched = RemoteMethod(

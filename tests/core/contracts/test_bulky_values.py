@@ -17,7 +17,7 @@ import rpcnet
 from rpcnet._core.bulky import Abandoned, Bulky, is_abandoned
 from rpcnet._core.cbor import MessageSizer, TooLarge
 from rpcnet._core.contracts import conversion, values
-from rpcnet._core.contracts.copies import OuterCopy
+from rpcnet._core.contracts.private_copies import OuterCopy
 from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet.service import definition_of
 
@@ -238,10 +238,11 @@ class Pair(NamedTuple):
 def test_an_outer_copy_shares_only_the_elements_of_long_containers() -> None:
     rows, index = [Row(number) for number in range(1001)], defaultdict(list, keys=[{1}])
     value = ([Pair(sheet := Sheet(1, rows), index)], array := np.zeros(1))
-    [copy], same_array = OuterCopy().of(value)
+    [copy], copied_array = OuterCopy().of(value)
     assert (copy, type(copy.names)) == (value[0][0], defaultdict)
     assert copy.sheet.rows[0] is rows[0]
-    assert same_array is array
+    array[0] = 1
+    assert copied_array[0] == 0
     sheet.version = 2
     rows.clear()
     index["keys"][0].clear()

@@ -1,0 +1,33 @@
+"""Copies of arguments for the calls that cannot encode them at once, because middleware or another task comes first."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias, TypeVar
+
+from rpcnet._core.contracts.copies import are_immutable
+from rpcnet._core.contracts.private_copies import copy_of_arguments
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._util.context import COPY_ARGUMENTS
+
+F = TypeVar("F", bound=Callable[..., Any])
+Arguments: TypeAlias = tuple[tuple[object, ...], Mapping[str, object]]
+
+
+def copied_arguments(codec: MethodCodec, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Arguments:
+    """Return copies of the arguments of a call. A stream of requests stays as it is."""
+    if are_immutable(args) and are_immutable(kwargs.values()):
+        return args, kwargs
+    index, name = codec.definition.requests_index, codec.definition.requests_name
+    if index is not None and index < len(args):
+        before, after, kwargs = copy_of_arguments((args[:index], args[index + 1 :], kwargs))
+        return (*before, args[index], *after), kwargs
+    requests = {name: kwargs[name]} if index is not None and name in kwargs else {}
+    args, kwargs = copy_of_arguments((args, {key: value for key, value in kwargs.items() if key not in requests}))
+    return args, {**kwargs, **requests}
+
+
+def sends_arguments(method: F) -> F:
+    """Mark an async method whose arguments are sent, so that asyncio copies them before it hands them to Trio."""
+    setattr(method, COPY_ARGUMENTS, lambda args, kwargs: copy_of_arguments((args, kwargs)))
+    return method
