@@ -16,6 +16,7 @@ from rpcnet._net.ports import DatagramPort
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicEndpoint, QuicLink
 from rpcnet._net.quic.engines import open_endpoint
+from rpcnet._net.quic.link import StreamsExhausted
 from rpcnet._net.security.identity import Security
 from rpcnet._net.security.sealing import Sealer
 from rpcnet.config import RpcConfig
@@ -53,6 +54,7 @@ class Connection:
     """Called with every frame."""
     control: int = -1
     _readers: dict[int, FrameReader] = attrs.field(factory=dict)
+    _progress: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
 
     def link_ready(self, link: QuicLink) -> None:
         self.link = link
@@ -77,7 +79,8 @@ class Connection:
     def link_stopped(self, link: QuicLink, stream_id: int, code: int) -> None:
         self.stops.append(stream_id)
 
-    def link_progress(self, link: QuicLink) -> None: ...
+    def link_progress(self, link: QuicLink) -> None:
+        self._progress.unpark_all()
 
     def link_closed(self, link: QuicLink, reason: LinkClosed) -> None:
         self.closed = reason
@@ -89,6 +92,17 @@ class Connection:
         stream_id = self.link.open_stream(unidirectional=unidirectional)
         self.send(stream_id, data, end=end)
         return stream_id
+
+    async def open_when_allowed(self, data: bytes, *, end: bool = False, unidirectional: bool = False) -> int:
+        """Like :meth:`open`, but wait while the other side allows no stream: the native engine allows few at first."""
+        assert self.link is not None
+        with trio.fail_after(1):
+            while True:
+                try:
+                    return self.open(data, end=end, unidirectional=unidirectional)
+                except StreamsExhausted:
+                    self.link.awaits_progress = True
+                    await self._progress.park()
 
     def send(self, stream_id: int, data: bytes, *, end: bool = False) -> None:
         """Send bytes on a stream."""

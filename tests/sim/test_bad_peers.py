@@ -302,8 +302,8 @@ def test_a_peer_that_opens_unused_streams_affects_nobody() -> None:
         connection = await peer.dial(world.handles[1].address)
         await connection.greet()
         for _ in range(60):
-            connection.open(LANE + call(1)[:7])
-            connection.open(CALL + call(2)[:9])
+            await connection.open_when_allowed(LANE + call(1)[:7])
+            await connection.open_when_allowed(CALL + call(2)[:9])
         await trio.sleep(10)
         assert connection.closed is None
 

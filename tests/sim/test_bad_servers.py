@@ -255,13 +255,15 @@ def test_results_for_unknown_calls_are_ignored() -> None:
             assert await bar.unary() == "raw"
         assert len(bar.peer.accepted) == 1
 
-        def in_streams(connection: Connection, stream_id: int, frame: Frame) -> None:
+        async def in_streams(connection: Connection, stream_id: int, frame: Frame) -> None:
             for call_id in range(500, 600):
-                connection.open(RESULT + result(frame, call_id=call_id), unidirectional=True, end=True)
+                unknown = RESULT + result(frame, call_id=call_id)
+                await connection.open_when_allowed(unknown, unidirectional=True, end=True)
             connection.send(stream_id, result(frame))
 
-        bar.answer = in_streams
-        assert await bar.unary() == "raw"
+        async with trio.open_nursery() as nursery:
+            bar.answer = lambda *call: nursery.start_soon(in_streams, *call)
+            assert await bar.unary() == "raw"
         assert len(bar.peer.accepted) == 1
 
     play(scenario)

@@ -369,7 +369,7 @@ def test_children_run_on_the_nodes_selected_by_the_nursery_and_the_stub() -> Non
         await shop.cluster.nodes[2].node.update_tags({"role": "worker", "zone": "us"})
         await shop.node.registry.wait_for(2, where="role=worker")
         async with shop.node.open_nursery(where="role=worker") as nursery:
-            by_class = [nursery.start_soon(Workshop.once, "key") for _ in range(6)]
+            by_class = [nursery.start_soon(Workshop.once, "key") for _ in range(30)]
             by_stub = [nursery.start_soon(shop.node.stub(Workshop, where="zone").once, "key") for _ in range(300)]
             narrower = nursery.start_soon(shop.node.stub(Workshop, where="zone=us").once, "key")
         assert {task.result() for task in by_class} == {task.result() for task in by_stub} == {"n1", "n2"}

@@ -167,7 +167,7 @@ def test_after_a_complete_outage_the_cluster_is_found_again_through_the_seeds() 
             await trio.sleep(60)
             await world.bounce(nodes[0])
             await until(lambda: followed(world) == ["n0"], within=20)
-            assert names(client) == ["n0"]
+            await until(lambda: names(client) == ["n0"], within=0.1)  # its list of members is on the way
             assert await client.stub(Work).who() == "n0"
 
     run(scenario)

@@ -379,13 +379,13 @@ def test_ten_thousand_consecutive_streams_leave_nothing_behind() -> None:
             for _ in range(100):
                 match count % 4:
                     case 0:
-                        connection.open(b"", end=True)
+                        await connection.open_when_allowed(b"", end=True)
                     case 1:
-                        connection.reset(connection.open(b""))
+                        connection.reset(await connection.open_when_allowed(b""))
                     case 2:
-                        connection.open(CALL + call(count), end=True)
+                        await connection.open_when_allowed(CALL + call(count), end=True)
                     case _:
-                        stream = connection.open(CALL + call(count, "pour", 10_000))
+                        stream = await connection.open_when_allowed(CALL + call(count, "pour", 10_000))
                         connection.reset(stream)
                 count += 1
             for _ in range(20):

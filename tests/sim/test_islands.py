@@ -7,6 +7,7 @@ import trio
 from _observations import one_cluster, subjects
 
 import rpcnet
+from rpcnet._net.quic.engines import engine_name
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
 SEEDS = ["dns://nodes.example:7946"]
@@ -75,4 +76,5 @@ def test_an_unavailable_seed_causes_little_traffic() -> None:
     run(without)
     run(with_one)
     assert 50 < rates[0] < 600
-    assert rates[0] < rates[1] < rates[0] + 200
+    limit = 300 if engine_name("aioquic") == "native" else 200  # it repeats a first packet more often
+    assert rates[0] < rates[1] < rates[0] + limit

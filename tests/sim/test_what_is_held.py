@@ -119,7 +119,8 @@ def test_former_nodes_leave_only_the_data_needed_against_replays() -> None:
             await trio.sleep(120)  # until connections that nobody uses have ended
             seen.append(held()[0])
         assert seen[2]["Hello"] - seen[0]["Hello"] <= 64, "more descriptions of nodes are kept than the cache allows"
-        left = {name: n for name, n in (seen[2] - seen[1]).items() if n >= STARTS and name not in DESCRIPTIONS}
+        grown = (seen[1] - seen[0]) & (seen[2] - seen[1])  # a leak grows in each round; other things come and go
+        left = {name: n for name, n in grown.items() if n >= STARTS and name not in DESCRIPTIONS}
         assert left == {"_Sender": 2 * STARTS}, "each of two nodes knows what it heard of each start, 16,384 at most"
 
     run(scenario, check_determinism=False, max_trace_entries=1)

@@ -18,6 +18,7 @@ Both pass the same tests. The native engine differs in this:
   congestion control.
 * Early data is limited to six datagrams; the rest follows with the end of the handshake.
 * A first packet that breaks the rules of QUIC is dropped without creating a connection.
+* It sends about twice as many first packets to an address that does not answer.
 * Data on a new stream may be delivered before older data on other streams, even without packet loss.
 * The engine logs nothing; aioquic logs connections under the name ``quic``.
 """
