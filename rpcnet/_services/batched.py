@@ -170,6 +170,11 @@ def split_results(returned: Any, size: int, method: str) -> list[Any]:
         Internal: the handler has not returned a list or an array of the batch's size.
     """
     dimensions = getattr(returned, "ndim", 0)
+    if hasattr(type(returned), "columns"):  # iterating would give the columns, or their names
+        raise Internal(
+            f"{method} returned {type(returned).__name__} for a batch; it must return one of its columns, or its rows "
+            "as a list or an array"
+        )
     if not dimensions and not isinstance(returned, (list, tuple)):
         raise Internal(f"{method} returned {type(returned).__name__} for a batch; it must return a list or an array")
     if len(returned) != size:

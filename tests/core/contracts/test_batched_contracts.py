@@ -124,3 +124,22 @@ def test_a_decorator_that_a_server_would_skip_is_rejected():
 def test_batched_without_parentheses_says_what_is_missing():
     with pytest.raises(rpcnet.ConfigError, match=r"write @batched\(\)"):
         rpcnet.batched(Wrong.right)
+
+
+def returning(annotation, results):
+    """Return a service whose batched method returns the same for every batch."""
+
+    def predict(self, item):
+        return results
+
+    predict.__annotations__ = {"item": list[int], "return": annotation}
+    return rpcnet.service(type("Model", (), {"predict": rpcnet.rpc(rpcnet.batched()(predict))}))()
+
+
+@pytest.mark.slow
+async def test_a_data_frame_is_not_taken_for_the_names_of_its_columns():
+    pandas = pytest.importorskip("pandas", reason="pandas is not installed; it is in the extra 'interop'")
+    frame = pandas.DataFrame({"label": ["spam"]})
+    with pytest.raises(rpcnet.Internal, match="returned DataFrame for a batch; it must return one of its columns"):
+        await returning(list[str], frame).predict(1)
+    assert await returning(list[str], frame["label"]).predict(1) == "spam"
