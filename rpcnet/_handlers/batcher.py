@@ -197,7 +197,7 @@ class Batcher:
 
     def _results(self, returned: object, size: int) -> list[object]:
         try:
-            return _without_views(split_results(returned, size, self._method.full_name))
+            return _without_views(split_results(returned, size, self._method.full_name, self._method.result))
         except Internal as error:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
             raise

@@ -13,6 +13,7 @@ from __future__ import annotations
 import collections.abc
 import functools
 import inspect
+import sys
 import types
 import typing
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -24,9 +25,11 @@ from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal
 
-from .annotations import is_stream, show, strip
+from .annotations import Form, describe, is_stream, show, strip, union_members
 from .arrays import read_array_type
 from .constraints import is_field_info
+from .custom_types import sent_as
+from .fields import Unsupported
 
 S = TypeVar("S")
 A = TypeVar("A")
@@ -133,8 +136,10 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
         service, *values = bound.args
         return method(service, *([value] for value in values), **{key: [value] for key, value in bound.kwargs.items()})
 
+    annotation = functools.cache(functools.partial(_result_annotation, method))
+
     def result_of(returned: object) -> Any:
-        (result,) = split_results(returned, 1, name)
+        (result,) = split_results(returned, 1, name, annotation())
         if isinstance(result, Exception):
             raise result
         return result
@@ -151,6 +156,16 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
     return for_one  # type: ignore[no-any-return]
 
 
+def _result_annotation(method: Callable[..., Any]) -> Any:
+    """Return the annotation of one result as the method itself has it; ``Any`` if it has none that can be read."""
+    try:
+        found = item_annotations({"return": typing.get_type_hints(method)["return"]}, "")["return"]
+        describe(found)
+    except (KeyError, NameError, ConfigError, Unsupported):
+        return Any
+    return found
+
+
 def _with_default_of_one(parameter: inspect.Parameter, method: str) -> inspect.Parameter:
     default = parameter.default
     if default is parameter.empty:
@@ -163,8 +178,14 @@ def _with_default_of_one(parameter: inspect.Parameter, method: str) -> inspect.P
     return parameter.replace(default=default[0])
 
 
-def split_results(returned: Any, size: int, method: str) -> list[Any]:
+def split_results(returned: Any, size: int, method: str, result: Any) -> list[Any]:
     """Return the result or the exception of each call of a batch.
+
+    Args:
+        returned: what the handler has returned.
+        size: the number of calls.
+        method: its name, for errors.
+        result: the annotation of one call's result, which decides what the rows of an array become.
 
     Raises:
         Internal: the handler has not returned a list or an array of the batch's size.
@@ -179,7 +200,29 @@ def split_results(returned: Any, size: int, method: str) -> list[Any]:
         raise Internal(f"{method} returned {type(returned).__name__} for a batch; it must return a list or an array")
     if len(returned) != size:
         raise Internal(f"{method} returned {len(returned)} results for a batch of {size}")
-    return list(returned.tolist() if dimensions == 1 else returned)
+    if (numpy := sys.modules.get("numpy")) is not None and isinstance(returned, numpy.matrix):
+        returned = numpy.asarray(returned)  # each row of a matrix is a matrix again
+    return _rows(returned, result) if dimensions else list(returned)
+
+
+def _rows(array: Any, annotation: Any) -> list[Any]:
+    """Return the rows of an array or a tensor as values of an annotation, as far as that is possible."""
+    whole = describe(annotation)
+    members = map(describe, union_members(whole.type)) if whole.form is Form.UNION else [whole]
+    wanted = [one for one in members if one.type is not type(None)]
+    forms = {one.form for one in wanted}
+    if any(one.form is Form.CUSTOM and isinstance(array, one.type) for one in wanted):
+        return list(array.clone() if hasattr(array, "clone") else array)  # the handler may fill the tensor again
+    if array.ndim == 1 and (forms != {Form.ARRAY} or getattr(array.dtype, "hasobject", False)):
+        return list(array.tolist())
+    if forms & {Form.ARRAY, Form.ANY} and (numpy := sys.modules.get("numpy")) is not None:
+        numbers = numpy.asanyarray(array.numpy(force=True) if hasattr(array, "requires_grad") else array)
+        return [numbers[index, ...] for index in range(len(numbers))]  # a single number stays an array too
+    for one in wanted:
+        if one.form in (Form.LIST, Form.RUN, Form.TUPLE) and one.arguments:
+            make = list if one.form is Form.LIST else tuple
+            return [make(_rows(row, one.arguments[0])) for row in array]
+    return list(array)
 
 
 def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
@@ -192,7 +235,7 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
     for name, hint in hints.items():
         if typing.get_origin(hint) is typing.Annotated:
             raise ConfigError(f"{method}: {name!r}: put Annotated inside the list, where it describes one item")
-        if name == "self" or (name == "return" and read_array_type(strip(hint)) is not None):
+        if name == "self" or (name == "return" and _is_array_class(strip(hint))):
             found[name] = hint  # each call gets a row of the array
             continue
         item = (*typing.get_args(hint), Any)[0]
@@ -201,6 +244,11 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
             raise ConfigError(f"{method}: {place}: {show(hint)} is not a list of values, one for each call of a batch")
         found[name] = _without_exceptions(item) if name == "return" else item
     return found
+
+
+def _is_array_class(annotation: Any) -> bool:
+    """Return whether an annotation is an array, or a registered class that is like one, such as a tensor."""
+    return read_array_type(annotation) is not None or (hasattr(annotation, "ndim") and sent_as(annotation) is not None)
 
 
 def _without_exceptions(item: Any) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import attrs
 import numpy as np
 import pytest
+import trio.testing
 
 import rpcnet
 from rpcnet._core.contracts.contracts import contract_of
@@ -119,3 +120,38 @@ def test_a_result_does_not_change_with_a_tensor_that_shares_its_memory():
     body = codec.encode_own_result([weights[:]])
     weights.zero_()
     assert codec.decode_result(bytes(body)).sum() == 1 << 20
+
+
+@pytest.mark.parametrize(
+    ("annotation", "columns", "kind"),
+    [
+        (Tensor, 0, Tensor),
+        (Tensor, slice(None), Tensor),
+        (list[Tensor], slice(None), Tensor),
+        (list[float], 0, float),
+        (list[list[float]], slice(None), list),
+        (np.ndarray, 0, np.ndarray),
+        (np.ndarray, slice(None), np.ndarray),
+    ],
+)
+async def test_a_batched_method_may_return_a_tensor(annotation, columns, kind):
+    weights, output = torch.tensor([1.0, 2.0], requires_grad=True), torch.zeros(4, 2)
+
+    def predict(self, number):
+        output.detach_()[: len(number)] = torch.outer(torch.tensor(number), weights)  # the same memory for each batch
+        return output[: len(number), columns]
+
+    async def slowly(_call, proceed):
+        result = await proceed()
+        await trio.testing.wait_all_tasks_blocked()
+        return result
+
+    predict.__annotations__ = {"number": list[float], "return": annotation}
+    model = rpcnet.service(type("Batched", (), {"predict": rpcnet.rpc(rpcnet.batched(max_size=4)(predict))}))
+    async with (
+        rpcnet.Node(services=[model()], bind="127.0.0.1:0", middleware=[slowly]) as node,
+        rpcnet.scatter(node.stub(model).predict, range(12)) as results,
+    ):
+        found = [result async for result in results]
+    assert {type(result) for result in found} == {kind}
+    assert [torch.as_tensor(result).tolist() for result in found] == [[one, 2 * one][columns] for one in range(12)]

@@ -310,6 +310,21 @@ def test_a_handler_may_reuse_its_array_while_results_of_the_last_batch_are_not_s
     run(scenario)
 
 
+def test_each_caller_gets_its_row_of_a_matrix_as_a_list():
+    @rpcnet.service
+    class Pairs:
+        @rpcnet.rpc
+        @rpcnet.batched(max_size=4)
+        async def double(self, number: list[int]) -> list[list[float]]:
+            return np.outer(number, [1.0, 2.0])
+
+    async def scenario(cluster):
+        async with serving(cluster, Pairs()) as (_, stub):
+            assert await outcomes(stub, range(6)) == [[one, 2 * one] for one in range(6)]
+
+    run(scenario)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [doubler, InThread])
 def test_at_three_times_its_capacity_a_batched_method_answers_in_time_and_refuses_the_rest_early(make):

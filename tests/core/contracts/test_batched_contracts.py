@@ -13,6 +13,8 @@ from pydantic import Field, PositiveInt
 
 import rpcnet
 from rpcnet._core.contracts.contracts import contract_of
+from rpcnet._core.contracts.values import compile_method
+from rpcnet._services.batched import split_results
 from rpcnet.service import definition_of
 
 
@@ -143,3 +145,31 @@ async def test_a_data_frame_is_not_taken_for_the_names_of_its_columns():
     with pytest.raises(rpcnet.Internal, match="returned DataFrame for a batch; it must return one of its columns"):
         await returning(list[str], frame).predict(1)
     assert await returning(list[str], frame["label"]).predict(1) == "spam"
+
+
+MATRIX = np.array([[0.5, 1.5], [2.5, 3.5]], np.float32)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "results", "expected"),
+    [
+        (NDArray[np.float32], MATRIX[:, 0], [np.array(0.5, np.float32), np.array(2.5, np.float32)]),
+        (list[NDArray[np.float32] | None], MATRIX[:, 0], [np.array(0.5, np.float32), np.array(2.5, np.float32)]),
+        (list[float | NDArray[np.float32]], MATRIX[:, 0], [0.5, 2.5]),
+        (list[NDArray[np.float32]], np.array([MATRIX[0], MATRIX[1, :1]], object), [MATRIX[0], MATRIX[1, :1]]),
+        (NDArray[np.float32], MATRIX.view(np.matrix), list(MATRIX)),
+        (list[Any], MATRIX, list(MATRIX)),
+        (list[list[float]], MATRIX, MATRIX.tolist()),
+        (list[Sequence[float] | None], MATRIX, MATRIX.tolist()),
+        (list[tuple[float, float]], MATRIX, [(0.5, 1.5), (2.5, 3.5)]),
+        (list[list[list[int]]], np.arange(4).reshape(2, 1, 2), [[[0, 1]], [[2, 3]]]),
+        (list[list[NDArray[np.float32]]], MATRIX[:, None], [[MATRIX[0]], [MATRIX[1]]]),
+        (list[list[str]], np.array([["a"], ["b"]]), [["a"], ["b"]]),
+    ],
+)
+async def test_the_rows_of_an_array_become_what_the_contract_says(annotation, results, expected):
+    assert repr(await returning(annotation, results[:1]).predict(0)) == repr(expected[0])
+    method = definition_of(returning(annotation, results)).methods["predict"]
+    codec = compile_method(method, max_depth=8, max_bytes=1000)
+    rows = split_results(results, 2, "predict", method.result)
+    assert repr([codec.decode_result(codec.encode_result(row)) for row in rows]) == repr(expected)
