@@ -80,6 +80,39 @@ async def test_tables_arrive_as_they_were_sent(connection):
     assert arrived[1]["category"].to_pylist() == ["tea", "milk", "rum", "tea"]
 
 
+def shops(city):
+    return pa.array([f"{city} {number}" for number in range(100)], pa.dictionary(pa.int8(), pa.string()))
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda values: values,
+        lambda values: pa.ListArray.from_arrays([0, 100], values),
+        lambda values: pa.LargeListArray.from_arrays([0, 100], values),
+        lambda values: pa.FixedSizeListArray.from_arrays(values, 50),
+        lambda values: pa.StructArray.from_arrays([values, pa.array(range(100))], ["name", "number"]),
+        lambda values: pa.MapArray.from_arrays([0, 100], pa.array(range(100)), values),
+    ],
+)
+async def test_joined_tables_with_many_categories_arrive_with_wider_indices(connection, wrap):
+    kind = wrap(shops("")).type
+    schema = pa.schema([pa.field("shop", kind, False, {"a": "b"}), ("same", kind)], {"source": "test"})
+    table = pa.concat_tables(
+        pa.table([wrap(shops(city)), wrap(shops(""))], schema=schema) for city in ("north", "south")
+    )
+    (arrived,) = await connection.stub(Tables).echo([table])
+    assert arrived.to_pylist() == table.to_pylist()
+    wider = wrap(shops("").cast(pa.dictionary(pa.int16(), pa.string()))).type
+    assert arrived.schema.equals(schema.set(0, schema[0].with_type(wider)), check_metadata=True)
+
+
+async def test_the_sender_learns_which_column_cannot_be_joined(connection):
+    chunks = [pa.DictionaryArray.from_arrays([0, 1], [word, None]) for word in ("tea", "milk")]
+    with pytest.raises(rpcnet.InvalidArgument, match="the chunks of 'drink' cannot be joined"):
+        await connection.stub(Tables).echo([pa.table({"drink": pa.chunked_array(chunks)})])
+
+
 def test_a_table_in_unaligned_memory_is_copied():
     table = _decode(memoryview(b"\0" + stream_of(pa.table({"a": [1]})))[1:])
     assert table["a"].chunk(0).buffers()[1].address % 8 == 0
