@@ -41,6 +41,7 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
     for layer in (
         "events errors files config service selectors quorum processes _version _util _services",
         "_core",
+        "_json",
         "_net",
         "_asyncio",
         "_handlers",
@@ -51,7 +52,7 @@ LAYERS: tuple[tuple[str, ...], ...] = tuple(
             "_assembly _builtin _dashboard"
         ),
         "__init__",
-        "_simulator _json ext",
+        "_simulator ext",
         "testing cli",
         "__main__",
     )

@@ -7,6 +7,8 @@ from typing import Any
 
 from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
 from rpcnet._core.contracts.contracts import contract_of
+from rpcnet._json.styles import Style
+from rpcnet._util.threads import run_in_thread
 from rpcnet.errors import NotFound
 from rpcnet.service import ServiceDefinition, rpc
 
@@ -40,3 +42,15 @@ class ReflectionService(Reflection):
         if definition is None or method not in definition.methods:
             raise NotFound(f"{name!r} is not served here; available: {', '.join(sorted(self._definitions))}")
         return dict(contract_of(definition).descriptions[method])
+
+    @rpc(idempotent=True)
+    async def describe_json(self, name: str, style: str) -> dict[str, Any]:
+        definition = self._definitions.get(name)
+        if definition is None or style not in [one.value for one in Style]:
+            raise NotFound(f"{name!r} is not served here in the style {style!r:.40}")
+        described = contract_of(definition).json_descriptions
+        if style not in described:
+            from rpcnet._json.describing import describe_json  # noqa: PLC0415 - most programs have no gateway
+
+            described[style] = await run_in_thread(describe_json, definition, Style(style))
+        return described[style]

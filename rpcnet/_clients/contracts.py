@@ -113,7 +113,7 @@ async def compare_contracts(session: ClientSession, target: Target, method: Meth
     """Ask the server for its description of a method, and store whether it is compatible. A checkpoint."""
     if len(session.verdicts) >= _MAX_VERDICTS:
         session.verdicts.clear()
-    session.verdicts[method.number, target.schema] = await _compare(session, target, timeout_ms)
+    session.verdicts[method.number, target.schema] = await _compare(session, target, method, timeout_ms)
 
 
 async def explain_refusal(
@@ -134,8 +134,13 @@ async def explain_refusal(
     return Incompatible(session, error, Limit(-1, _version(session, target), reason, Status.INVALID_ARGUMENT))
 
 
-async def _compare(session: ClientSession, target: Target, timeout_ms: int) -> Limit:
+async def _compare(session: ClientSession, target: Target, method: MethodEntry, timeout_ms: int) -> Limit:
     version = _version(session, target)
+    if target.contract is not None and target.contract.asks_for_json:
+        if ("rpcnet.Reflection", "describe_json") not in session.methods:
+            return Limit(-1, version, "its version of rpcnet cannot answer with JSON")
+        if method.schema == target.contract.hashes[target.name[1]]:
+            return Limit(ANY_NUMBER, version, "")
     theirs = await _describe(session, target, timeout_ms)
     if theirs is None:
         return Limit(ANY_NUMBER, version, "")

@@ -71,7 +71,10 @@ class Target:
 
     @schema.default
     def _hash_schema(self) -> str:
-        return "" if self.contract is None else self.contract.hashes[self.name[1]]
+        if self.contract is None:
+            return ""
+        # No server has the second kind of hash, so each one is checked.
+        return self.contract.hashes[self.name[1]] + (" as JSON" if self.contract.asks_for_json else "")
 
     @contracted.default
     def _identify_contract(self) -> Contracted:

@@ -84,6 +84,19 @@ class Reflection:
         """
         raise NotImplementedError
 
+    @rpc(idempotent=True)
+    async def describe_json(self, name: str, style: str) -> dict[str, Any]:
+        """Return what a gateway needs to know about the JSON of a service, as plain data.
+
+        Args:
+            name: the name of the service.
+            style: ``"rpcnet"`` or ``"fastapi"``.
+
+        Raises:
+            NotFound: there is no such service or style.
+        """
+        raise NotImplementedError
+
 
 @attrs.frozen
 class KeyInfo:

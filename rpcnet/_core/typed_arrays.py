@@ -289,6 +289,8 @@ class ReceivedParts:
         return self._size
 
     def __getitem__(self, index: slice) -> bytes:
+        if self._joined is None and index.start is None and 0 < (index.stop or 0) <= len(self._parts[0]):
+            return bytes(self._parts[0][index])
         return bytes(self.joined()[index])
 
     def __bytes__(self) -> bytes:

@@ -35,6 +35,7 @@ import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
 from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
+from rpcnet._json.bodies import HEAD_START
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
 from rpcnet._net.pump import PortPump
@@ -373,6 +374,8 @@ class Dispatcher:
             handler.guard(call)
             if handler.without_unset is not None and not call.session.knows_unset:
                 handler = handler.without_unset
+        if call.body[:1] == HEAD_START:
+            handler = self._table.for_json(call) or handler
         for limit in handler.limits:
             if limit.running >= limit.most:
                 self.queue.shed += 1

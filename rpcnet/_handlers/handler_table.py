@@ -16,6 +16,8 @@ from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
 from rpcnet._core.contracts.contracts import contract_of
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._json.bodies import read_head
+from rpcnet._json.styles import Style
 from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.batched import batching_of
@@ -86,6 +88,8 @@ class HandlerTable:
         self._handlers: dict[int, Handler] = {}
         self.get: Callable[[int], Handler | None] = self._handlers.get
         """Returns the handler for a method number; None if there is none."""
+        self._makers: dict[int, Callable[[MethodCodec], Handler]] = {}
+        self._for_json: dict[tuple[int, Style], Handler] = {}
         self._entries: list[ServiceEntry] = []
         self._definitions: list[ServiceDefinition] = []
         self._config = config
@@ -132,11 +136,15 @@ class HandlerTable:
         codecs = contract_of(definition).codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
             methods.append(MethodEntry(name, len(self._handlers), method.idempotent, method.shape, hashes[name]))
-            handler = makers[name](codecs[name], self._with_middleware)
-            limits = self._limits_of(handler)
-            self._serve(limited(handler, limits) if limits else handler)
+            make = functools.partial(self._forwarding, makers[name])
+            self._serve(make(codecs[name]), make)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
+
+    def _forwarding(self, make: MakeHandler, codec: MethodCodec) -> Handler:
+        handler = make(codec, self._with_middleware)
+        limits = self._limits_of(handler)
+        return limited(handler, limits) if limits else handler
 
     def _check_name(self, definition: ServiceDefinition) -> None:
         if any(entry.name == definition.name for entry in self._entries):
@@ -168,13 +176,29 @@ class HandlerTable:
                 handler = attrs.evolve(
                     handler, guard=guard, without_unset=self._handler(service, method, other, middleware)
                 )
-            self._serve(handler)
+            self._serve(handler, functools.partial(self._handler, service, method, middleware=middleware))
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 
-    def _serve(self, handler: Handler) -> None:
-        """Give a handler the next number."""
+    def _serve(self, handler: Handler, make: Callable[[MethodCodec], Handler]) -> None:
+        """Give a handler the next number; ``make`` returns the same handler with another codec."""
+        if not handler.is_builtin:
+            self._makers[len(self._handlers)] = make
         self._handlers[len(self._handlers)] = handler
+
+    def for_json(self, call: IncomingCall) -> Handler | None:
+        """Return the handler that answers a call with JSON; None if the call does not ask for that."""
+        head = read_head(call.body)
+        if head is None or call.number not in self._makers:
+            return None
+        key, config = (call.number, head[0]), self._config
+        if key not in self._for_json:
+            from rpcnet._json.node_codec import NodeCodec  # noqa: PLC0415 - most programs have no gateway
+
+            method, size = self._handlers[call.number].codec.definition, config.max_message_bytes
+            codec = NodeCodec(method, head[0], max_depth=config.max_depth, max_bytes=size, engine=native_codec())
+            self._for_json[key] = self._makers[call.number](codec)
+        return self._for_json[key]
 
     def _handler(
         self, service: object, method: MethodDefinition, codec: MethodCodec, middleware: Sequence[Middleware[Any]]
@@ -291,7 +315,7 @@ class HandlerTable:
         """
         seen = call.context
         if not isinstance(seen, Call):
-            seen = call.context = self._host.call_of(call, self._handlers[call.number])
+            seen = call.context = self._host.call_of(call, self.for_json(call) or self._handlers[call.number])
         return seen
 
 

@@ -442,18 +442,20 @@ def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
     error = sole_error(error)
     if not isinstance(error, StatusError):
         return None
-    answer = _status_of(error)
     if isinstance(error, ApplicationError):
-        answer.wire_fields = handler.codec.encode_error(error, may_block=False)
-        if answer.wire_fields is None:
+        fields = handler.codec.encode_error(error, may_block=False)
+        if fields is None:
             return None
+        answer = _status_of(error, handler.codec.message_of(error))
+        answer.wire_fields = fields
     else:
+        answer = _status_of(error, error.message)
         answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
     return answer
 
 
-def _status_of(error: StatusError) -> StatusError:
-    return error_for_status(error.status, error.message, call_id=error.call_id, hops=_hops_behind(error))
+def _status_of(error: StatusError, message: str) -> StatusError:
+    return error_for_status(error.status, message, call_id=error.call_id, hops=_hops_behind(error))
 
 
 class EncodedError(Exception):
@@ -472,7 +474,8 @@ async def encode_bulky_error(error: BaseException, handler: Handler) -> NoReturn
         TypeError: a field does not have the annotated type or cannot be sent.
     """
     declared = cast("ApplicationError", sole_error(error))
-    answer, encode = _status_of(declared), prepare_encoding(handler.codec.encode_error, declared)
+    answer = _status_of(declared, handler.codec.message_of(declared))
+    encode = prepare_encoding(handler.codec.encode_error, declared)
     await trio.lowlevel.cancel_shielded_checkpoint()
     answer.wire_fields = await encode()
     raise EncodedError(error, answer)

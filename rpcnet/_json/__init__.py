@@ -1,1 +1,1 @@
-"""JSON for the values of a method, by its description: shared by the command line and the HTTP gateway."""
+"""JSON for the values of a method: for the command line, the HTTP gateway, and the nodes behind a gateway."""

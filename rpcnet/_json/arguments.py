@@ -80,8 +80,13 @@ def convert_argument(
         raise invalid.inside(f".{name}") from None
 
 
-def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription]) -> list[Any]:
+def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription], gap: Any = ABSENT) -> list[Any]:
     """Return arguments in the order of the parameters, without omitted trailing ones.
+
+    Args:
+        given: the arguments by name.
+        parameters: the parameters.
+        gap: stands for a default that only the node knows, if the node understands that.
 
     Raises:
         InvalidInput: one is missing; the message names it.
@@ -93,8 +98,8 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription]) -> l
             ordered.append(given[parameter.name])
         elif parameter.required:
             raise InvalidInput(f"is missing: {show(parameter.type)}", f".{parameter.name}")
-        elif number < last and parameter.default is ABSENT:
+        elif number < last and parameter.default is ABSENT and gap is ABSENT:
             raise InvalidInput("must be given too: its default is known to the node alone", f".{parameter.name}")
         elif number < last:
-            ordered.append(parameter.default)
+            ordered.append(gap if parameter.default is ABSENT else parameter.default)
     return ordered

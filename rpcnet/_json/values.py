@@ -33,7 +33,7 @@ import operator
 import re
 import sys
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
@@ -45,6 +45,7 @@ from rpcnet._services.fields import UNSET_KEY
 
 from .descriptions import show
 from .invalid import InvalidInput
+from .services import JsonClass
 
 __all__ = ["InvalidInput", "Values", "is_large", "plain", "read_json"]
 
@@ -95,28 +96,28 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 _DECODER = json.JSONDecoder(parse_float=decimal.Decimal, object_pairs_hook=_object)
 
 
-def plain(value: Any) -> Any:
-    """Convert received data to JSON data, without knowing its type."""
+def plain(value: Any, *, keeps_floats: bool = True) -> Any:
+    """Convert data to JSON data, without knowing its type. Floats that are not finite become text, or else None."""
     match value:
-        case bytes():
-            return base64.b64encode(value).decode()
+        case bytes() | bytearray() | memoryview():
+            return base64.b64encode(bytes(value)).decode()
         case float() if not math.isfinite(value):
-            return _NOT_FINITE.get(str(value), "NaN")
-        case list():
-            return [plain(each) for each in value]
+            return _NOT_FINITE.get(str(value), "NaN") if keeps_floats else None
+        case list() | tuple():
+            return [plain(each, keeps_floats=keeps_floats) for each in value]
         case dict():
-            return {_key_text(plain(key)): plain(each) for key, each in value.items()}
+            return {_key_text(plain(key)): plain(each, keeps_floats=keeps_floats) for key, each in value.items()}
         case _:
-            return _plain_array(value) if is_array(value) else value
+            return _plain_array(value, keeps_floats=keeps_floats) if is_array(value) else value
 
 
-def _plain_array(value: Any) -> Any:
+def _plain_array(value: Any, *, keeps_floats: bool) -> Any:
     with contextlib.suppress(AttributeError):  # an array.array has no such types
         if value.dtype.kind in "cmM":  # complex numbers, durations and dates
             value = value.astype(str)
         elif sys.modules["numpy"].isfinite(value).all():
             return value.tolist()
-    return plain(value.tolist())
+    return plain(value.tolist(), keeps_floats=keeps_floats)
 
 
 def is_large(value: object) -> bool:
@@ -140,9 +141,20 @@ class Values:
         for_programs: whether programs write and read the JSON. Some languages only have 64-bit floats, so ``2.0`` is an
             int then, and the elements of float arrays are rounded. Objects in results have exactly the described
             fields.
+        classes: the other ways in which classes may be written, by their names.
+        has_bare_unions: whether the members of unions are shown without their names.
     """
 
-    def __init__(self, method: MethodDescription, *, for_programs: bool = False) -> None:
+    def __init__(
+        self,
+        method: MethodDescription,
+        *,
+        for_programs: bool = False,
+        classes: Mapping[str, JsonClass] | None = None,
+        has_bare_unions: bool = False,
+    ) -> None:
+        self._classes = classes or {}
+        self._has_bare_unions = has_bare_unions
         self._side = Side("server", method)
         self._for_programs = for_programs
         self._attempts: dict[tuple[int, int], tuple[Any, list[Any]]] | None = None
@@ -233,7 +245,7 @@ class Values:
             return _at(f"[{text!r:.40}]", self.from_text, text, kind)
 
     def _class_from_json(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
-        found = _of_type(dict, value, kind)
+        found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
         fields = {field.name: field for field in self._side.named(kind).fields}
         for name in found:
             if name not in fields:
@@ -242,6 +254,41 @@ class Values:
             if field.required and name not in found:
                 raise InvalidInput(f"{kind.name} needs the field {name!r}: {show(field.type)}")
         return {name: _at(f".{name}", self._from_json, item, fields[name].type) for name, item in found.items()}
+
+    def _by_name(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
+        """Return the fields of an object by their names, however its class allows them to be written."""
+        forms = self._classes[kind.name]
+        if forms.is_array and type(value) is list:
+            names = [*(forms.tag or ())[:1], *(field.name for field in self._side.named(kind).fields)]
+            if len(value) > len(names):
+                raise InvalidInput(f"expected {len(names)} elements, got {len(value)}")
+            given, aliases = dict(zip(names, value, strict=False)), {}
+        else:
+            given, aliases = _of_type(dict, value, kind), forms.aliases
+        found: dict[str, Any] = {}
+        for key, item in given.items():
+            name = aliases.get(key) or key
+            if forms.tag is not None and key == forms.tag[0]:
+                if type(item) is not type(forms.tag[1]) or item != forms.tag[1]:
+                    raise InvalidInput(f"expected {json.dumps(forms.tag[1])}, got {_got(item)}", f".{key}")
+            elif name in found:
+                raise InvalidInput("is given twice, by its name and by an alias", f".{name}")
+            elif key not in forms.ignored:
+                found[name] = item
+        return found
+
+    def _is_named_by(self, value: Any, kind: TypeDescription) -> bool:
+        """Return whether an object has the tag of a class, or the values of its literal fields, and has any."""
+        if kind.type != "class" or type(value) is not dict:
+            return False
+        forms = self._classes.get(kind.name, JsonClass())
+        if forms.tag is not None:
+            return bool(value.get(forms.tag[0]) == forms.tag[1])
+        literals = {field.name: field.type for field in self._side.named(kind).fields if field.type.type == "literal"}
+        given = [
+            (item, literals[name]) for key, item in value.items() if (name := forms.aliases.get(key, key)) in literals
+        ]
+        return bool(given) and all(self._attempt(*pair) for pair in given)
 
     def _choice(self, value: Any, kind: TypeDescription) -> Any:
         if self._side.is_flag(kind):
@@ -285,6 +332,9 @@ class Values:
         if len(fitting) > 1 and self._for_programs:
             exact = _EXACT.get(type(value))
             fitting = {tag: wire for tag, wire in fitting.items() if tagged[tag].exact_type == exact} or fitting
+        named = [] if fitting else [tag for tag, member in tagged.items() if self._is_named_by(value, member)]
+        if len(named) == 1:
+            self._from_json(value, tagged[named[0]])  # raises an error that names the field
         if len(fitting) != 1:
             which = "fits" if fitting else "does not fit"
             raise InvalidInput(
@@ -355,11 +405,12 @@ class Values:
         if kind.tags:
             match value:
                 case [str() as tag, inner] if tag in kind.tags:
-                    return [tag, self.to_json(inner, kind.items[kind.tags.index(tag)])]
+                    member = self.to_json(inner, kind.items[kind.tags.index(tag)])
+                    return member if self._has_bare_unions else [tag, member]
             return plain(value)
-        for member in kind.items:
-            if type(value) in _WIRE_TYPES.get(member.type, ()):
-                return self.to_json(value, member)
+        for one in kind.items:
+            if type(value) in _WIRE_TYPES.get(one.type, ()):
+                return self.to_json(value, one)
         return plain(value)
 
 

@@ -126,6 +126,14 @@ class MethodDefinition:
     """The position of the stream parameter."""
     first_keyword: int | None = None
     """The position of the first keyword-only parameter. Such arguments are sent by position, like the others."""
+    annotations: Mapping[str, Any] = attrs.field(factory=dict, eq=False, repr=False)
+    """The annotations with all their metadata, by the name of the parameter or ``"return"``; of a stream, its item."""
+    doc: str = attrs.field(default="", eq=False, repr=False)
+    """The docstring."""
+
+    def written(self, name: str) -> Any:
+        """Return an entry of :attr:`annotations`; ``Any`` if the method is only known from a description."""
+        return self.annotations.get(name, Any)
 
     @property
     def names(self) -> tuple[str, ...]:

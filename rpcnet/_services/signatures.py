@@ -108,6 +108,8 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         requests_name="" if stream is None else stream[1].name,
         requests_index=None if stream is None else stream[0],
         first_keyword=_first_keyword(function),
+        annotations=_written(function, names, where),
+        doc=function.__doc__ or "",
     )
 
 
@@ -171,6 +173,16 @@ def _constrained(function: Callable[..., Any], names: Mapping[str, type], where:
         except Unsupported as error:
             raise ConfigError(f"{location}: {show(hint)} is not supported: {error}") from None
     return {name: annotation for name, annotation in found.items() if annotation is not None}
+
+
+def _written(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
+    """Return the annotations with all their metadata, including a default such as ``Field(ge=1)``."""
+    found = _unannotated(function) | _resolve(function, names, where, include_extras=True)
+    found = {name: stream_item(hint, where) if is_stream(hint) else hint for name, hint in found.items()}
+    for name, parameter in signature_of(function).parameters.items():
+        if name in found and is_field_info(parameter.default):
+            found[name] = typing.Annotated[found[name], parameter.default]
+    return found
 
 
 def _location(where: str, name: str) -> str:

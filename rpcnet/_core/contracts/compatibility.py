@@ -126,8 +126,14 @@ def _describe_limit(names: list[str], limit: Limit) -> str:
     return f"{listed} {verb} {'no version' if limit.version is None else f'version {limit.version}'}: {limit.reason}"
 
 
+_JSON_HEAD = 0x42
+"""The start of the string of two bytes that precedes the arguments of a JSON call."""
+
+
 def count_arguments(body: bytes) -> int:
     """Return the number of arguments in an encoded request, which is one CBOR array (RFC 8949, 3)."""
+    if body[0] == _JSON_HEAD:
+        body = body[3:8]
     short = body[0] & 0x1F
     size = {24: 1, 25: 2, 26: 4}.get(short)
     return short if size is None else int.from_bytes(body[1 : 1 + size], "big")

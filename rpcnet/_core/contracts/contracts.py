@@ -26,7 +26,7 @@ import keyword
 import re
 import types
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -125,17 +125,23 @@ class Contract:
     """The service as declared by its class."""
     reported: BoundedDict[str, None] = attrs.field(factory=lambda: BoundedDict(_MAX_REPORTED), init=False)
     """The warnings about other versions that have been logged."""
+    json_descriptions: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
+    """The descriptions of its JSON by style, as far as they are known."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
     _described: Mapping[str, Mapping[str, Any]] | None = None
+    asks_for_json: ClassVar[bool] = False
+    """Whether its calls ask the server to answer with JSON, which older servers cannot; see ``_json/bodies.py``."""
 
     def codecs(self, max_depth: int, max_bytes: int, engine: Engine | None = None) -> Mapping[str, MethodCodec]:
         """Return the codec of each method, by name. ``engine`` is the native codec, from ``native_codec()``."""
         key = (max_depth, max_bytes, engine)
         found = self._codecs.get(key)
         if found is None:
-            found = compile_service(self.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
-            self._codecs[key] = found
+            found = self._codecs[key] = self._compile(max_depth, max_bytes, engine)
         return found
+
+    def _compile(self, max_depth: int, max_bytes: int, engine: Engine | None) -> Mapping[str, MethodCodec]:
+        return compile_service(self.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
 
     @functools.cached_property
     def descriptions(self) -> Mapping[str, Mapping[str, Any]]:
@@ -169,7 +175,12 @@ def contract_of(definition: ServiceDefinition) -> Contract:
 
 def use_description(definition: ServiceDefinition, descriptions: Mapping[str, Mapping[str, Any]]) -> None:
     """Use a server's own descriptions for the methods of a definition."""
-    _contracts[definition.contract] = Contract(definition, described=descriptions)
+    use_contract(Contract(definition, described=descriptions))
+
+
+def use_contract(contract: Contract) -> None:
+    """Use a contract for the stubs of its definition."""
+    _contracts[contract.definition.contract] = contract
 
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")

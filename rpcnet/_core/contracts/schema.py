@@ -194,6 +194,19 @@ def describe_service(definition: ServiceDefinition) -> dict[str, Any]:
     return {"name": definition.name, "version": definition.version, "methods": methods}
 
 
+def class_names(definition: ServiceDefinition) -> dict[Description, str]:
+    """Return the name that the description of a service has for each class and enum."""
+    names: dict[Description, str] = {}
+    for method in definition.methods.values():
+        _Describer(names).method(method)
+    return names
+
+
+def describe_type(annotation: Any) -> TypeDescription:
+    """Describe an annotation, without the definitions of its classes and enums."""
+    return _Describer({}).read(annotation)
+
+
 def read_description(description: Mapping[str, Any]) -> MethodDescription:
     """Read the description of a method, which may be untrusted.
 

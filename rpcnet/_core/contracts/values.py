@@ -424,6 +424,10 @@ class MethodCodec:
         except Bulky:
             return self._for_bulky(may_block=may_block).encode_error(error)
 
+    def message_of(self, error: ApplicationError) -> str:
+        """Return the message to send with a declared error."""
+        return cast(str, error.message)
+
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
         """Return the declared error with this name, fields and message; None if the fields do not match."""
         return self._errors.decode(name, fields, message)

@@ -10,18 +10,26 @@ import attrs
 
 from rpcnet._core.contracts.contracts import contract_of, described_service, use_description
 from rpcnet._core.contracts.schema import describe_service
+from rpcnet._json.describing import describe_json
+from rpcnet._json.styles import Style
 from rpcnet._services.annotations import Forwarded
 from rpcnet.selectors import Selector
 from rpcnet.service import ServiceDefinition, definition_of
 
 Described = Mapping[str, Any]
-"""The description of a service, and for each method the hash of its schema and who may call it."""
+"""The description of a service, that of its JSON, and for each method the hash of its schema and who may call it."""
 
 
 def describe(definition: ServiceDefinition) -> Described:
     """Describe a service that this worker runs."""
     allow = {name: str(method.allow) for name, method in definition.methods.items() if method.allow is not None}
-    return {**describe_service(definition), "hashes": dict(contract_of(definition).hashes), "allow": allow}
+    json = {style.value: describe_json(definition, style) for style in Style}
+    return {
+        **describe_service(definition),
+        "hashes": dict(contract_of(definition).hashes),
+        "allow": allow,
+        "json": json,
+    }
 
 
 def definition_from(described: Described) -> ServiceDefinition:
@@ -37,6 +45,7 @@ def definition_from(described: Described) -> ServiceDefinition:
     contract = type(described["name"], (), {})
     definition = ServiceDefinition(described["name"], described["version"], MappingProxyType(methods), contract)
     use_description(definition, described["methods"])
+    contract_of(definition).json_descriptions.update(described.get("json", {}))
     return definition
 
 

@@ -26,6 +26,7 @@ def node(name: str, boot_id: int = 1) -> NodeInfo:
 @pytest.mark.parametrize("count", [0, 1, 23, 24, 255, 256, 70_000])
 def test_arguments_are_counted_without_decoding(count: int) -> None:
     assert count_arguments(cbor2.dumps([None] * count)) == count
+    assert count_arguments(cbor2.dumps(b"\0\1") + cbor2.dumps([None] * count)) == count  # a JSON call
 
 
 def test_a_worker_that_knows_fewer_parameters_gets_calls_without_the_others() -> None:

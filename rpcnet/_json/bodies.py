@@ -1,0 +1,46 @@
+"""The bodies of JSON calls: those whose results and errors the node writes as JSON. See docs/protocol.md.
+
+The rules of this file:
+
+* Ordinary arguments are an array. Those of a JSON call start with a string of two bytes, so a node that does not know
+  such calls refuses them, and a worker process recognizes them without help from its node.
+* JSON is marked as such, so neither side can take an ordinary value for it, whatever middleware has returned.
+"""
+
+from __future__ import annotations
+
+from .styles import Style
+
+_STYLES = (Style.RPCNET, Style.FASTAPI)
+HEAD_START = b"\x42"
+"""The first byte of the arguments of a JSON call."""
+HEAD_BYTES = 3
+_HEADS = {
+    HEAD_START + bytes((number, is_separate)): (style, is_separate)
+    for number, style in enumerate(_STYLES)
+    for is_separate in (False, True)
+}
+_TEXT = b"\xd9\x01\x06\x5a"
+"""CBOR's tag for embedded JSON, 262, and the start of a string of bytes whose length takes four."""
+DATA = b"\xd9\xd9\xf7"
+"""CBOR's tag 55799. It precedes plain data that the gateway only has to write as JSON."""
+
+
+def head_of(style: Style, *, is_separate: bool) -> bytes:
+    """Return what precedes the arguments. If they are separate, each is omitted, JSON, or encoded on its own."""
+    return HEAD_START + bytes((_STYLES.index(style), is_separate))
+
+
+def read_head(body: bytes) -> tuple[Style, bool] | None:
+    """Return the style of a JSON call, and whether its arguments are separate; None for any other call."""
+    return _HEADS.get(bytes(body[:HEAD_BYTES]))
+
+
+def embed(text: bytes) -> bytes:
+    """Return the body for a JSON text."""
+    return b"".join((_TEXT, len(text).to_bytes(4), text))
+
+
+def embedded(body: bytes) -> bytes | None:
+    """Return the JSON text in a body; None if it is another kind of body."""
+    return bytes(body[len(_TEXT) + 4 :]) if body[: len(_TEXT)] == _TEXT else None

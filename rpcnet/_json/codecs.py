@@ -1,0 +1,19 @@
+"""What the codecs of JSON calls have in common, on the node and in the gateway."""
+
+from __future__ import annotations
+
+from rpcnet._core.bulky import BULKY_ELEMENTS
+from rpcnet._core.contracts.conversion import Conversions
+from rpcnet._core.contracts.native import Engine, NativeCodecs
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet.service import MethodDefinition
+
+
+class VariantCodec(MethodCodec):
+    """The ordinary codec of a method, for subclasses to build on."""
+
+    def __init__(self, definition: MethodDefinition, *, max_depth: int, max_bytes: int, engine: Engine | None) -> None:
+        conversions = Conversions(max_depth, max_bytes)
+        conversions.sizer.max_count = BULKY_ELEMENTS
+        native = NativeCodecs(engine, conversions, max_depth)
+        super().__init__(definition, conversions, native, max_depth=max_depth, max_bytes=max_bytes)

@@ -1,0 +1,321 @@
+"""Describe the JSON of a service, in the process that has its classes.
+
+The rules of this file:
+
+* A schema describes what ``writers.py`` writes, or what requests may contain. pydantic describes what pydantic writes.
+* Nothing that a class hides is described for results, and a default is only shown if it hides nothing.
+* If a type cannot be described, its schema allows anything, and the log says why: the method can still be called.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import importlib
+import inspect
+import itertools
+import logging
+import math
+import types
+import typing
+from collections.abc import Mapping
+from typing import Any
+
+import attrs
+
+from rpcnet._core.contracts.schema import class_names, describe_type
+from rpcnet._services.aliases import is_alias
+from rpcnet._services.annotations import (
+    Description,
+    Form,
+    describe,
+    is_secret,
+    parts,
+    root_of,
+    sent_literal,
+    strip,
+    union_members,
+    union_tags,
+)
+from rpcnet._services.models import is_root_model
+from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
+
+from .keywords import constrained, notes_of
+from .layouts import JsonField, Layout, layout_of, may_hide, own_doc
+from .libraries import CoreSchema, comes_from, customising_adapter, input_names, outermost, setting_of, whole_adapter
+from .schemas import (
+    INPUT,
+    REFERENCES,
+    Schema,
+    adopt,
+    choice_schema,
+    dict_schema,
+    flag_schema,
+    key_of,
+    object_schema,
+    reference,
+    scalar_schema,
+    tuple_schema,
+    union_schema,
+)
+from .services import JsonClass, JsonMethod, JsonService, write_json_service
+from .styles import Style
+from .text import json_data
+from .writers import Writers
+
+logger = logging.getLogger("rpcnet.rpc")
+
+_FORMATS = {"EmailStr": "email", "IPv4Address": "ipv4", "IPv6Address": "ipv6", "_BaseUrl": "uri"}
+
+
+def describe_json(definition: ServiceDefinition, style: Style) -> dict[str, Any]:
+    """Describe the JSON of a service as plain data; see :class:`JsonService`."""
+    describer = _Describer(style)
+    methods = {name: describer.method(method) for name, method in definition.methods.items()}
+    named = class_names(definition).items()
+    classes = {name: found for one, name in named if (found := _class_of(one, style)) != JsonClass()}
+    return write_json_service(JsonService(methods, classes, describer.schemas, own_doc(definition.contract)))
+
+
+def _class_of(described: Description, style: Style) -> JsonClass:
+    try:
+        layout = layout_of(described, Style.FASTAPI) if described.form is Form.CLASS else Layout({})
+    except Exception:  # noqa: BLE001 - the description of its schema has logged it
+        return JsonClass()
+    fields = layout.fields
+    aliases = {alias: name for name, one in fields.items() for alias in one.aliases if alias != name}
+    if style is Style.RPCNET:  # where the name of a field has always meant that field
+        aliases = {alias: name for alias, name in aliases.items() if alias not in fields}
+    ignored = tuple(dict.fromkeys((*layout.computed, *layout.computed.values())))
+    return JsonClass(aliases, ignored, layout.tag, layout.is_array)
+
+
+class _Describer:
+    """Describes methods in one style, and collects the schemas of the classes and enums that they use."""
+
+    def __init__(self, style: Style) -> None:
+        self._style = style
+        self._keys: dict[tuple[Description, bool], str] = {}
+        self.schemas: dict[str, Schema] = {}
+
+    def method(self, method: MethodDefinition) -> JsonMethod:
+        inputs = {one.name: one.annotation for one in method.parameters}
+        aliases = {
+            alias: name
+            for name in inputs
+            for alias in input_names(setting_of(method.written(name), "validation_alias"))
+            if alias not in inputs
+        }
+        if method.requests is not None and describe_type(method.requests).type != "bytes":
+            inputs[method.requests_name] = method.requests
+        schemas, as_json = {}, []
+        for name, annotation in inputs.items():
+            schemas[name], is_pydantic = self._whole(method, annotation, method.written(name), is_input=True)
+            as_json += [name] if is_pydantic else []
+        return JsonMethod(
+            {one.name: schemas[one.name] | self._parameter_default(one, method) for one in method.parameters},
+            schemas.get(method.requests_name, {}),
+            self._whole(method, method.result, method.written("return"), is_input=False)[0],
+            {error.__name__: self._whole(method, error, error, is_input=False)[0] for error in method.raises},
+            aliases,
+            tuple(as_json),
+            inspect.cleandoc(method.doc),
+        )
+
+    def _whole(self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool) -> tuple[Schema, bool]:
+        """Return the schema of a parameter, a result or an error, and whether pydantic converts all of it."""
+        adapter, before = None, (dict(self.schemas), dict(self._keys))
+        try:
+            adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
+            if adapter is None:
+                return self._value(annotation, written, is_input=is_input, is_free=True), False
+            return self._from_pydantic(adapter, is_input=is_input) | notes_of(outermost(written)[1]), True
+        except Exception as error:  # noqa: BLE001 - classes may describe themselves with code of their own
+            logger.warning("%s: OpenAPI cannot describe a type: %r", method.full_name, error)
+            self.schemas, self._keys = before
+            return {}, adapter is not None
+
+    def _parameter_default(self, parameter: Parameter, method: MethodDefinition) -> Schema:
+        default = attrs.NOTHING if parameter.is_required else parameter.default
+        return self._default(default, parameter.annotation, method.written(parameter.name))
+
+    def _default(self, default: Any, annotation: Any, written: Any) -> Schema:
+        if default is None:
+            return {"default": None} if _allows_none(annotation) else {}
+        if default is attrs.NOTHING or isinstance(default, attrs.Factory) or comes_from(default, "msgspec"):  # type: ignore[arg-type]
+            return {}
+        try:
+            if may_hide(annotation, written) or (self._style is Style.FASTAPI and _has_bytes(annotation, written)):
+                return {}
+            data = json_data(Writers(self._style).of(annotation, written)(default), self._style)
+        except Exception:  # noqa: BLE001 - nothing has checked that it matches its annotation
+            return {}
+        return {} if data is None else {"default": data}
+
+    # --- by pydantic
+
+    def _from_pydantic(self, adapter: Any, *, is_input: bool, field: str | None = None) -> Schema:
+        """Return pydantic's schema for an annotation, or for one field of a class."""
+        roots, definitions = adapter.json_schemas(  # which, unlike json_schema, also names the outermost class
+            [("root", "validation" if is_input else "serialization", adapter)],
+            by_alias=self._style is Style.FASTAPI,
+            ref_template=REFERENCES + "{model}",
+            schema_generator=_generator(),
+        )
+        schema, named = json_data([*roots.values(), definitions.get("$defs", {})], Style.FASTAPI)
+        if field is not None:
+            own = named[schema["$ref"].removeprefix(REFERENCES)] if "$ref" in schema else schema
+            schema = own.get("properties", {}).get(field, {})
+        names = {name: key_of(name) + (INPUT if is_input and "enum" not in one else "") for name, one in named.items()}
+        return adopt(self.schemas, named, schema, names.__getitem__)
+
+    # --- by rpcnet
+
+    def _value(self, annotation: Any, written: Any, *, is_input: bool, is_free: bool) -> Schema:
+        """Return the schema of a value, which is free if it is not a field of one of pydantic's classes."""
+        adapter = customising_adapter(written) if is_free and not is_input else None
+        if adapter is not None:
+            return self._from_pydantic(adapter, is_input=False) | notes_of(outermost(written)[1])
+        try:
+            describe(_without_unset(outermost(written)[0]))
+        except Exception:  # noqa: BLE001 - its metadata cannot be hashed, or it has a type variable
+            written = annotation
+        return self._type(written, (), is_input=is_input)
+
+    def _type(self, written: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
+        if is_alias(written):
+            if written in aliases:
+                return {}
+            aliases = (*aliases, written)
+        kind, metadata = outermost(written)
+        schema = self._level(_without_unset(kind), aliases, is_input=is_input)
+        return constrained(schema, metadata) | notes_of(metadata)
+
+    def _level(self, kind: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
+        described, inner = describe(kind), functools.partial(self._type, aliases=aliases, is_input=is_input)
+        if is_secret(described) and not is_input:
+            return {"type": "string", "format": "password"}
+        match described.form:
+            case Form.CUSTOM:
+                return inner(root_of(described))
+            case Form.CLASS | Form.ENUM:
+                return self._named(described, is_input=is_input and described.form is Form.CLASS)
+            case Form.LITERAL:
+                return choice_schema(map(sent_literal, described.arguments))
+            case Form.UNION:
+                members, tags = union_members(kind), union_tags(described.arguments)
+                return union_schema(list(map(inner, members)), [tags.get(strip(one)) for one in members], self._style)
+            case Form.TUPLE:
+                return tuple_schema(list(map(inner, described.arguments)))
+            case Form.DICT:
+                has_int_keys = describe(described.arguments[0]).type is int
+                return dict_schema(inner(described.arguments[1]), has_int_keys=has_int_keys)
+            case Form.LIST | Form.RUN | Form.SET:
+                unique = {"uniqueItems": True} if described.form is Form.SET else {}
+                return {"type": "array", "items": inner(described.arguments[0]), **unique}
+        formats = [_FORMATS[base.__name__] for base in getattr(kind, "__mro__", ()) if base.__name__ in _FORMATS]
+        return scalar_schema(describe_type(kind), self._style) | ({"format": formats[0]} if formats else {})
+
+    def _named(self, described: Description, *, is_input: bool) -> Schema:
+        if (described, is_input) not in self._keys:
+            wanted = key_of(described.class_name) + INPUT * is_input
+            keys = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
+            key = self._keys[described, is_input] = next(key for key in keys if key not in self.schemas)
+            self.schemas[key] = {}  # a placeholder, for a class that contains itself
+            schema = _enum(described.type) if described.form is Form.ENUM else self._class(described, is_input=is_input)
+            doc = own_doc(described.type)
+            self.schemas[key] = schema | ({"description": doc} if doc else {})
+        return reference(self._keys[described, is_input])
+
+    def _class(self, described: Description, *, is_input: bool) -> Schema:
+        layout, is_fastapi = layout_of(described, self._style), self._style is Style.FASTAPI
+        is_root = is_root_model(described.type)
+        if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
+            return self._from_pydantic(layout.adapter, is_input=False)
+        fields = {
+            (one.aliases[0] if one.aliases and is_fastapi else name) if is_input else one.key: one
+            for name, one in layout.fields.items()
+            if is_input or not one.is_excluded
+        }
+        properties = {key: self._field(one, layout, is_input=is_input) for key, one in fields.items()}
+        if is_root:
+            return properties["root"]
+        required = [
+            key for key, one in fields.items() if not one.field.is_optional and (is_input or not one.exclude_if)
+        ]
+        for key in () if is_input else layout.computed.values():
+            properties[key] = self._from_pydantic(layout.adapter, is_input=False, field=key)
+            required.append(key)
+        if is_fastapi and layout.tag is not None:
+            properties, required = (
+                {layout.tag[0]: choice_schema(layout.tag[1:])} | properties,
+                [layout.tag[0], *required],
+            )
+        if is_fastapi and layout.is_array:
+            return tuple_schema(list(properties.values())) | {"minItems": len(required)}
+        return object_schema(properties, required, is_input=is_input)
+
+    def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
+        annotation = field.field.annotation
+        if field.is_customised and not is_input:
+            schema = self._from_pydantic(layout.adapter, is_input=False, field=field.key)
+        else:
+            schema = self._value(annotation, field.written, is_input=is_input, is_free=layout.adapter is None)
+        is_hidden = field.is_excluded or field.is_customised or layout.is_customised or field.exclude_if is not None
+        return schema if is_hidden else schema | self._default(field.default, annotation, field.written)
+
+
+def _enum(cls: type[enum.Enum]) -> Schema:
+    values = {name: member.value for name, member in cls.__members__.items()}
+    return flag_schema(values) if issubclass(cls, enum.Flag) else choice_schema(values.values())
+
+
+def _without_unset(kind: Any) -> Any:
+    """Remove msgspec's ``UnsetType`` from a union."""
+    members = typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, types.UnionType) else ()
+    others = tuple(one for one in members if getattr(one, "__name__", "") != "UnsetType")
+    return kind if len(others) == len(members) else typing.Union[others]  # noqa: UP007 - computed
+
+
+def _allows_none(annotation: Any) -> bool:
+    described = describe(annotation)
+    return described.form is Form.ANY or type(None) in (described.type, *described.arguments)
+
+
+def _has_bytes(annotation: Any, written: Any) -> bool:
+    """Return whether pydantic converts an annotation whose bytes it would not write as base64."""
+    return any(part.type is bytes for part in parts(annotation)) and whole_adapter(annotation, written) is not None
+
+
+@functools.cache
+def _generator() -> type:
+    """Return pydantic's generator of schemas, with the rules of this file."""
+    base: Any = importlib.import_module("pydantic.json_schema").GenerateJsonSchema
+
+    class Generator(base):  # type: ignore[misc]
+        def generate_definitions(self, inputs: Any) -> Any:
+            self._schema = CoreSchema(inputs[0][2])
+            return super().generate_definitions(inputs)
+
+        def field_title_should_be_set(self, _: Any) -> bool:
+            return False  # generators would name different types alike
+
+        def emit_warning(self, *_: Any) -> None:
+            pass  # it has left out a default, or a discriminator
+
+        def handle_invalid_for_json_schema(self, *_: Any) -> Schema:
+            return {}
+
+        def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
+            found: Schema = self.generate_inner(schema["schema"])
+            default = found.get("default")
+            is_hidden = schema.get("serialization_exclude") or schema.get("serialization_exclude_if")
+            if is_hidden or (isinstance(default, float) and not math.isfinite(default)):
+                found.pop("default", None)
+            elif "default" in found and self._schema.is_customised(schema["schema"], {}):
+                del found["default"]
+            return found
+
+        dataclass_field_schema = typed_dict_field_schema = model_field_schema
+
+    return Generator

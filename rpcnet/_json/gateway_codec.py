@@ -1,0 +1,154 @@
+"""The contract and the codec with which a gateway makes JSON calls; see ``bodies.py``."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import json
+from collections.abc import Collection, Mapping
+from typing import Any, cast
+
+import attrs
+
+from rpcnet._core.contracts.contracts import Contract, contract_of, described_service, use_contract
+from rpcnet._core.contracts.native import Engine
+from rpcnet._core.contracts.schema import MethodDescription, read_description
+from rpcnet._core.contracts.values import MethodCodec, compile_method
+from rpcnet._core.typed_arrays import Parts
+from rpcnet._services.annotations import class_fields
+from rpcnet.errors import ApplicationError, Internal, InvalidArgument, Status
+from rpcnet.service import MethodDefinition, Parameter, definition_of
+
+from .bodies import DATA, embed, embedded, head_of
+from .codecs import VariantCodec
+from .styles import Style
+from .text import json_data
+
+JSON_FIELDS = "_json_fields"
+"""The attribute of a declared error that has its fields as JSON data."""
+
+
+class Omitted(enum.Enum):
+    """The marker for an argument whose default only the node knows."""
+
+    OMITTED = "omitted"
+
+
+@attrs.frozen
+class JsonText:
+    """A result as the node has written it."""
+
+    text: bytes
+
+
+def json_contract(description: Mapping[str, Any], style: Style, as_json: Collection[str], *, parses: bool) -> type:
+    """Return a service class with one method, whose stubs make JSON calls.
+
+    Args:
+        description: the ordinary description of the method, as plain data.
+        style: the style of the results.
+        as_json: the parameters, including the stream, whose values are JSON data that the node reads itself.
+        parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
+    """
+    service, method = described_service(description), read_description(description)
+    definition = definition_of(service)
+    make = functools.partial(GatewayCodec, definition.methods[method.name], method, style, as_json, parses=parses)
+    use_contract(_JsonContract(definition, described=contract_of(definition).descriptions, make=make))
+    return service
+
+
+@attrs.define(eq=False)
+class _JsonContract(Contract):
+    asks_for_json = True
+    _make: functools.partial[GatewayCodec] = attrs.field(kw_only=True)
+
+    def _compile(self, max_depth: int, max_bytes: int, engine: Engine | None) -> Mapping[str, MethodCodec]:
+        codec = self._make(max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+        return {codec.definition.name: codec}
+
+
+class GatewayCodec(VariantCodec):
+    """Encodes the arguments of JSON calls, and takes the JSON out of their results and errors."""
+
+    def __init__(
+        self,
+        definition: MethodDefinition,
+        method: MethodDescription,
+        style: Style,
+        as_json: Collection[str],
+        *,
+        parses: bool,
+        max_depth: int,
+        max_bytes: int,
+        engine: Engine | None,
+    ) -> None:
+        super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+        self._method, self._style, self._parses = method, style, parses
+        self._as_json = frozenset(as_json)
+        self._is_separate = any(one.name in as_json for one in definition.parameters)
+        self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+        self._heads = head_of(style, is_separate=False), head_of(style, is_separate=True)
+        self._streams_bytes = definition.shape.streams_results and method.result.type == "bytes"
+        self._single: dict[str, MethodCodec] = {}
+        self._error_classes = {error.__name__: error for error in definition.raises}
+
+    def encode_arguments(
+        self,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        may_block: bool = True,  # noqa: FBT001, FBT002 - as in the base class
+    ) -> bytes:
+        """Encode the arguments, of which some may be omitted."""
+        is_separate = self._is_separate or Omitted in map(type, args)
+        if is_separate:
+            pairs = zip(self.definition.parameters, args, strict=False)
+            args = tuple([self._separate(parameter, value, may_block=may_block) for parameter, value in pairs])
+        body: bytes | Parts = super().encode_arguments(args, kwargs, may_block)
+        head = self._heads[is_separate]
+        return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
+
+    def _separate(self, parameter: Parameter, value: object, *, may_block: bool) -> str | bytes | None:
+        if value is Omitted.OMITTED:
+            return None
+        if parameter.name in self._as_json:
+            return _ENCODER.encode(value)
+        if parameter.name not in self._single:
+            self._single[parameter.name] = self._compile(attrs.evolve(self.definition, parameters=(parameter,)))
+        return bytes(self._single[parameter.name].encode_arguments((value,), {}, may_block))
+
+    def encode_request(self, item: object, *, may_block: bool = True) -> bytes:
+        """Encode one item of the request stream."""
+        if self.definition.requests_name not in self._as_json:
+            return super().encode_request(item, may_block=may_block)
+        try:
+            return embed(_ENCODER.encode(item).encode())
+        except UnicodeEncodeError:
+            problem = f"{self.definition.requests_name}: cannot be sent: its text has a lone surrogate"
+            raise InvalidArgument(f"{self.definition.full_name}: {problem}") from None
+
+    def decode_result(self, body: bytes) -> object:
+        """Return a :class:`JsonText`, plain data, or an item of a stream of bytes."""
+        if self._streams_bytes:
+            return super().decode_result(body)
+        if (text := embedded(body)) is not None:
+            return json.loads(text) if self._parses else JsonText(text)
+        if body[: len(DATA)] != DATA:
+            raise Internal(f"{self.definition.full_name}: the node has not answered with JSON")
+        return super().decode_result(bytes(body[len(DATA) :]))
+
+    def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
+        """Return a declared error whose attributes are the JSON data of its fields."""
+        declared, text = self._method.errors.get(name), embedded(fields)
+        if declared is None or text is None or declared.status not in Status.__members__:
+            return None
+        if name not in self._error_classes:  # a name of it or of its fields is not plain
+            self._error_classes[name] = type(name, (ApplicationError,), {"status": Status[declared.status]})
+        cls, data = self._error_classes[name], json_data(json.loads(text), self._style)
+        error = cls.__new__(cls)
+        vars(error).update({field: data.get(field) for field in class_fields(cls)})
+        vars(error).update({"message": message or name, JSON_FIELDS: data})
+        error.args = (error.message,)
+        return error
+
+
+_ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False, default=float)

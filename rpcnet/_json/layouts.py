@@ -1,0 +1,156 @@
+"""The layout of a class in JSON: which fields it shows, under which names, and who writes them."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+
+from rpcnet._services.annotations import Description, Form, fields_of, is_secret, parts
+from rpcnet._services.constraints import is_field_info
+from rpcnet._services.fields import Field
+
+from .libraries import (
+    CoreSchema,
+    adapter_of,
+    customising_adapter,
+    input_names,
+    is_pydantic_class,
+    setting_of,
+    written_fields,
+)
+from .styles import Style
+
+
+@attrs.frozen(eq=False)
+class JsonField:
+    """A field of a class."""
+
+    field: Field
+    written: Any
+    """Its annotation with all metadata."""
+    key: str
+    """Its name in responses."""
+    aliases: tuple[str, ...] = ()
+    """Its other names in requests."""
+    is_excluded: bool = False
+    exclude_if: Callable[[Any], object] | None = None
+    """Returns whether a value is left out."""
+    is_customised: bool = False
+    """Whether the adapter of the class writes it."""
+
+    @property
+    def default(self) -> Any:
+        """Its default, an ``attrs.Factory`` or ``attrs.NOTHING``."""
+        return attrs.NOTHING if is_field_info(self.field.default) else self.field.default
+
+
+@attrs.frozen(eq=False)
+class Layout:
+    """A class."""
+
+    fields: Mapping[str, JsonField]
+    adapter: Any = None
+    """pydantic's adapter, if the class is one of pydantic's."""
+    is_customised: bool = False
+    """Whether the adapter writes the whole object."""
+    computed: Mapping[str, str] = attrs.field(factory=dict)
+    """The names in responses of the computed fields, which the adapter writes, by the names of their properties."""
+    tag: tuple[str, str | int] | None = None
+    """The key and the value by which msgspec tells the class from others."""
+    is_array: bool = False
+    """Whether the library of the class writes the fields as an array."""
+    omits_defaults: bool = False
+    """Whether the library of the class leaves out fields that have their defaults."""
+
+
+def layout_of(described: Description, style: Style) -> Layout:
+    """Return the layout of a class."""
+    cls, fields, hints = described.type, fields_of(described), written_fields(described)
+    found = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
+    if hasattr(cls, "__struct_fields__"):
+        return _struct(cls, found, style)
+    if is_pydantic_class(cls):
+        return _pydantic(cls[described.arguments] if described.arguments else cls, found, style)
+    return Layout(found, is_array=issubclass(cls, tuple))
+
+
+def _field(field: Field, written: Any, style: Style) -> JsonField:
+    alias = setting_of(written, "serialization_alias") if style is Style.FASTAPI else None
+    return JsonField(
+        field,
+        written,
+        alias or field.name,
+        input_names(setting_of(written, "validation_alias")),
+        bool(setting_of(written, "exclude")),
+        setting_of(written, "exclude_if"),
+    )
+
+
+def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
+    config, keys = cls.__struct_config__, dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    return Layout(
+        {
+            name: attrs.evolve(one, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],))
+            for name, one in fields.items()
+        },
+        tag=None if config.tag is None else (config.tag_field, config.tag),
+        is_array=config.array_like,
+        omits_defaults=config.omit_defaults,
+    )
+
+
+def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
+    adapter = adapter_of(cls)
+    schema = CoreSchema(adapter.core_schema)
+    found = schema.fields()
+    if found is None:
+        return Layout(fields, adapter, is_customised=True)
+    own, computed, config = found
+    by_alias = style is Style.FASTAPI
+
+    def complete(name: str, one: JsonField) -> JsonField:
+        if name not in own:
+            return attrs.evolve(one, is_excluded=True)
+        alias = own[name].get("validation_alias")
+        paths = [[alias]] if isinstance(alias, str) else alias if alias and isinstance(alias[0], list) else []
+        return attrs.evolve(
+            one,
+            key=(by_alias and own[name].get("serialization_alias")) or name,
+            aliases=tuple(path[0] for path in paths if len(path) == 1) or one.aliases,
+            is_excluded=bool(own[name].get("serialization_exclude")),
+            exclude_if=own[name].get("serialization_exclude_if"),
+            is_customised=schema.is_customised(own[name]["schema"], config),
+        )
+
+    names = {one["property_name"]: (by_alias and one.get("alias")) or one["property_name"] for one in computed}
+    return Layout({name: complete(name, one) for name, one in fields.items()}, adapter, computed=names)
+
+
+def may_hide(annotation: Any, written: Any) -> bool:
+    """Return whether the JSON of a value may lack something that the value has."""
+    found = list(parts(annotation))
+    if any(map(is_secret, found)) or customising_adapter(written) is not None:
+        return True
+    layouts = (layout_of(part, Style.RPCNET) for part in found if part.form is Form.CLASS)
+    return any(one.is_customised or any(_hides(field, one) for field in one.fields.values()) for one in layouts)
+
+
+def hidden_fields(described: Description) -> frozenset[str]:
+    """Return the fields of a class whose JSON may lack something that they have."""
+    layout = layout_of(described, Style.RPCNET)
+    fields = layout.fields.items()
+    return frozenset(name for name, one in fields if _hides(one, layout) or may_hide(one.field.annotation, one.written))
+
+
+def _hides(field: JsonField, layout: Layout) -> bool:
+    is_customised = field.is_customised or (layout.adapter is None and customising_adapter(field.written) is not None)
+    return field.is_excluded or field.exclude_if is not None or is_customised
+
+
+def own_doc(cls: type) -> str:
+    """Return the docstring that the author of a class has written; empty if it is inherited or generated."""
+    doc = vars(cls).get("__doc__") or ""
+    return "" if doc.startswith(f"{cls.__name__}(") or doc == "An enumeration." else inspect.cleandoc(doc)

@@ -1,0 +1,264 @@
+"""What pydantic and msgspec know about the JSON of an annotation.
+
+The rules of this file:
+
+* The libraries are recognized by the modules of classes, and only imported for annotations that use them.
+* "Written" annotations are those of the source code, with all their metadata.
+* If pydantic runs code of the application to write a value, the value is *customised*: only pydantic may write it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Any
+
+import attrs
+
+from rpcnet._services.aliases import QUALIFIERS, alias_value, filled, is_alias
+from rpcnet._services.annotations import Description, Form, parts
+from rpcnet._services.arrays import is_array
+from rpcnet._services.constraints import is_field_info
+from rpcnet._services.custom_types import custom_type_of
+from rpcnet._services.fields import Unsupported, type_hints
+
+MASK = "**********"
+"""What stands for a secret, as in pydantic."""
+_GUARDED = ("fractions", "zoneinfo")
+"""The modules of classes that pydantic would create from any text, however long that takes."""
+
+
+def pydantic() -> Any:
+    """Return the module ``pydantic``."""
+    return importlib.import_module("pydantic")
+
+
+def comes_from(value: Any, *libraries: str) -> bool:
+    """Return whether a class, or the class of another value, derives from one of these libraries."""
+    cls = value if isinstance(value, type) else type(value)
+    return any(base.__module__.partition(".")[0] in libraries for base in cls.__mro__)
+
+
+def is_pydantic_class(cls: Any) -> bool:
+    """Return whether a class is a model, or a dataclass with settings or decorators of pydantic."""
+    if hasattr(cls, "__pydantic_serializer__"):
+        return True
+    is_configured = hasattr(cls, "__pydantic_config__") or hasattr(cls, "__get_pydantic_core_schema__")
+    members = (member for base in cls.__mro__ for member in vars(base).values())
+    is_decorated = any(type(member).__name__ in ("PydanticDescriptorProxy", "DecoratorInfos") for member in members)
+    return not attrs.has(cls) and (is_configured or is_decorated)
+
+
+def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Return the type of an annotation without aliases and qualifiers, and the metadata of that level."""
+    metadata: tuple[Any, ...] = ()
+    while True:
+        origin = typing.get_origin(written)
+        if origin is Annotated:
+            written, metadata = written.__origin__, (*written.__metadata__, *metadata)
+        elif getattr(origin, "_name", None) in QUALIFIERS:
+            (written,) = typing.get_args(written)
+        elif isinstance(written, typing.NewType):
+            written = written.__supertype__
+        elif is_alias(written):
+            written = alias_value(written, include_extras=True)
+        else:
+            return written, metadata
+
+
+def _pieces(written: Any, seen: list[Any]) -> Iterator[Any]:
+    """Yield the types and the metadata in an annotation, without those in the fields of classes."""
+    if any(written is one or (is_alias(written) and written == one) for one in seen):
+        return
+    seen.append(written)
+    kind, metadata = outermost(written)
+    yield from (typing.get_origin(kind) or kind, *metadata)
+    yield from (inner for one in metadata if is_field_info(one) for inner in one.metadata)
+    if typing.get_origin(kind) is not typing.Literal:
+        for argument in typing.get_args(kind):
+            yield from _pieces(argument, seen)
+
+
+def written_fields(described: Description) -> dict[str, Any]:
+    """Return the written annotations of the fields of a class, with pydantic's ``Field`` among their metadata."""
+    cls = described.type
+    if hasattr(cls, "__pydantic_serializer__"):
+        found = {name: Annotated[info.annotation, info] for name, info in cls.__pydantic_fields__.items()}
+    else:
+        try:
+            found = type_hints(cls, include_extras=True)
+        except Unsupported:  # it got the name of another module after its fields were read
+            found = {}
+        for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+            if is_field_info(field.default) and field.name in found:
+                found[field.name] = Annotated[found[field.name], field.default]
+    types_of = dict(zip(getattr(cls, "__parameters__", ()), described.arguments, strict=False))
+    return {name: filled(hint, types_of) for name, hint in found.items()} if types_of else found
+
+
+def setting_of(written: Any, name: str) -> Any:
+    """Return a setting from pydantic's ``Field`` on the outermost level of an annotation; None if it has none."""
+    settings = (getattr(one, name, None) for one in reversed(outermost(written)[1]) if is_field_info(one))
+    return next((one for one in settings if one is not None), None)
+
+
+def input_names(alias: Any) -> tuple[str, ...]:
+    """Return the keys that a ``validation_alias`` stands for, without the paths that lead into other objects."""
+    paths = (getattr(one, "path", [one]) for one in getattr(alias, "choices", [alias]))
+    return tuple(path[0] for path in paths if len(path) == 1 and isinstance(path[0], str))
+
+
+def adapter_of(written: Any) -> Any:
+    """Return pydantic's ``TypeAdapter`` for an annotation. It raises an error if pydantic does not support it."""
+    library = pydantic()
+    kind, metadata = outermost(written)
+    marks: list[Any] = []
+    for one in metadata:  # outside a class, pydantic warns about a Field with a default or an alias
+        if not is_field_info(one):
+            marks.append(one)
+        else:
+            marks += one.metadata
+            marks += [] if one.discriminator is None else [library.Field(discriminator=one.discriminator)]
+    # A class refuses the settings, unless it is inside something else.
+    config = library.ConfigDict(arbitrary_types_allowed=True)
+    return library.TypeAdapter(typing.NewType("Value", Annotated[kind, None, *marks]), config=config)
+
+
+def whole_adapter(annotation: Any, written: Any) -> Any | None:
+    """Return the adapter for an annotation that uses pydantic, and has nothing that pydantic lacks; otherwise None."""
+    found = list(parts(annotation))
+    classes = [part for part in found if part.form is Form.CLASS]
+    hints = [written, *(hint for part in classes for hint in written_fields(part).values())]
+    pieces = [piece for hint in hints for piece in _pieces(hint, [])]
+    is_used = any(is_pydantic_class(part.type) for part in classes) or any(
+        comes_from(one, "pydantic") for one in pieces
+    )
+    if not is_used or any(map(_is_beyond_pydantic, found)) or any(comes_from(one, "msgspec") for one in pieces):
+        return None
+    try:
+        return adapter_of(written)
+    except pydantic().PydanticUserError:  # such as typing.TypedDict before Python 3.12
+        return None
+
+
+def _is_beyond_pydantic(part: Description) -> bool:
+    if part.form is Form.CUSTOM:
+        return not comes_from(part.type, "pydantic")
+    if part.form is Form.CLASS:
+        return attrs.has(part.type) or hasattr(part.type, "__struct_fields__")
+    return part.form in (Form.ARRAY, Form.BUFFER) or (part.form is Form.LEAF and comes_from(part.type, *_GUARDED))
+
+
+def customising_adapter(written: Any) -> Any | None:
+    """Return the adapter for an annotation that is customised outside the fields of classes; otherwise None."""
+    hooks = (getattr(piece, "__get_pydantic_core_schema__", None) for piece in _pieces(written, []))
+    has_hook = any(_is_foreign(hook) for hook in hooks if hook is not None)
+    names = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
+    if not has_hook and not any(base.__name__ in names for one in _pieces(written, []) for base in type(one).__mro__):
+        return None
+    adapter = adapter_of(written)
+    return adapter if CoreSchema(adapter.core_schema).is_customised(adapter.core_schema, {}) else None
+
+
+def dumping(adapter: Any, *, by_alias: bool) -> Callable[..., Any]:
+    """Return a function with which pydantic converts a value to JSON data."""
+    dump = adapter.serializer.to_python
+    return functools.partial(dump, mode="json", by_alias=by_alias, warnings=False, fallback=unknown_value)
+
+
+def unknown_value(value: Any) -> Any:
+    """Return what pydantic should write for an array, a buffer or an object of a registered class."""
+    if (custom := custom_type_of(value)) is not None:
+        return str(value) if custom.is_secret else custom.encode(value)
+    if is_array(value):
+        return value.tolist()
+    if isinstance(value, memoryview):
+        return bytes(value)
+    raise TypeError(f"pydantic has no JSON for {type(value).__name__}")
+
+
+def _is_foreign(function: Any) -> bool:
+    function = getattr(function, "func", function)
+    module = getattr(function, "__module__", None) or ""
+    return not module.startswith("pydantic.") or function.__name__ == "get_secret_value"
+
+
+class CoreSchema:
+    """The schema from which pydantic builds its serializer."""
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        self._root = schema
+        self._named = {part["ref"]: part for part in _all_parts(schema) if "ref" in part}
+
+    def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
+        """Return the fields of a class by name, its computed fields, and its settings; None if it is customised."""
+        part, config = self._root, dict[str, Any]()
+        while True:
+            config = part.get("config", config)
+            if self._has_serializer(part):
+                return None
+            if part["type"] in ("model-fields", "typed-dict"):
+                return part["fields"], part.get("computed_fields", []), config
+            if part["type"] == "dataclass-args":
+                return {one["name"]: one for one in part["fields"]}, part.get("computed_fields", []), config
+            if part.get("root_model"):
+                return {"root": part}, [], config
+            if part["type"] == "definition-ref":
+                part = self._named[part["schema_ref"]]
+            elif "schema" in part:
+                part = part["schema"]
+            else:
+                return None
+
+    def is_customised(self, schema: Any, config: Mapping[str, Any], seen: set[str] | None = None) -> bool:
+        """Return whether a part is customised. pydantic's own classes are not entered: they answer for themselves."""
+        seen = set() if seen is None else seen
+        if isinstance(schema, (list, tuple)):
+            return any(self.is_customised(inner, config, seen) for inner in schema)
+        if not isinstance(schema, dict):
+            return False
+        kind = schema.get("type")
+        if not isinstance(kind, str):  # fields or choices, by name
+            return self.is_customised(list(schema.values()), config, seen)
+        if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
+            return True
+        if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
+            return True
+        if kind in ("model", "dataclass") and hasattr(schema["cls"], "__pydantic_serializer__"):
+            return False
+        if kind == "definition-ref" and schema["schema_ref"] not in seen:
+            seen.add(schema["schema_ref"])
+            return self.is_customised(self._named[schema["schema_ref"]], config, seen)
+        return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
+
+    def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
+        serializer = schema.get("serialization")
+        return serializer is not None and ("function" not in serializer or _is_foreign(serializer["function"]))
+
+
+_TEMPORAL = {
+    **dict.fromkeys(("datetime", "date", "time"), ("ser_json_temporal",)),
+    "timedelta": ("ser_json_temporal", "ser_json_timedelta"),
+}
+"""The settings of a model that change the JSON of each type."""
+_NO_SCHEMAS = ("metadata", "default", "config", "definitions", "expected", "members", "function")
+
+
+def _is_own_serializer(schema: Mapping[str, Any]) -> bool:
+    """Return whether the serializer of a model is its ``model_serializer``, rather than one of the place it is in."""
+    own = schema["cls"].__pydantic_decorators__.model_serializers.values()
+    return any(one.func is schema["serialization"].get("function") for one in own)
+
+
+def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+    if isinstance(schema, dict):
+        is_schema = isinstance(schema.get("type"), str)
+        if is_schema:
+            yield schema
+        schema = [inner for key, inner in schema.items() if not is_schema or key not in ("metadata", "default")]
+    if isinstance(schema, (list, tuple)):
+        for inner in schema:
+            yield from _all_parts(inner)

@@ -1,0 +1,210 @@
+"""The codec with which a node serves JSON calls; see ``bodies.py``.
+
+The rules of this file:
+
+* Every result and error passes the ordinary codec first, so the same values are refused as for any other caller, and
+  the same ones are bulky.
+* Arrays and bytes are several times as long in JSON, so a long result that may have them is sent as plain data.
+* The items of a stream of bytes are sent as they are, unless they are secret or customised.
+* Writers and readers are created when they are first used, which is inside a call, so an error only ends that call.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import reprlib
+from collections.abc import Callable
+from typing import Any, cast
+
+import attrs
+
+from rpcnet._core.bulky import Bulky
+from rpcnet._core.contracts.native import Engine
+from rpcnet._core.contracts.scalars import Mismatch
+from rpcnet._core.contracts.schema import describe_type
+from rpcnet._core.contracts.values import MethodCodec, compile_method
+from rpcnet._core.typed_arrays import Parts
+from rpcnet._services.annotations import class_fields, describe
+from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
+from rpcnet.service import MethodDefinition, Parameter
+
+from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
+from .codecs import VariantCodec
+from .layouts import hidden_fields, may_hide
+from .libraries import unknown_value, whole_adapter
+from .readers import PydanticReader
+from .styles import Style
+from .text import json_text
+from .writers import Write, Writers
+
+_LONG_BYTES = 64 << 10
+"""A longer result is not written in the event loop."""
+_MOST_GROWTH = 8
+"""JSON is rarely so many times as long as CBOR."""
+_ENDS_LINES = re.compile("\x85|\u2028|\u2029".encode())
+_LIKE_REPR = re.compile(r"\w+\(")
+
+
+class NodeCodec(VariantCodec):
+    """Reads the arguments of JSON calls, and writes their results and errors in one style."""
+
+    def __init__(
+        self, definition: MethodDefinition, style: Style, *, max_depth: int, max_bytes: int, engine: Engine | None
+    ) -> None:
+        super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+        self._style, self._limit = style, max_bytes
+        self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+        self._readers: dict[str, Callable[[Any], Any]] = {}
+        self._single: dict[str, MethodCodec] = {}
+        self._error_writers: dict[type, Write] = {}
+        self._hidden: dict[type, frozenset[str]] = {}
+
+    # --- arguments
+
+    def decode_arguments(self, body: bytes) -> list[object]:
+        """Decode the arguments of a JSON call; omitted ones before the last get their defaults."""
+        head, rest = read_head(body), bytes(body[HEAD_BYTES:])
+        if head is None:
+            raise self._refusal("the arguments are not those of a JSON call")
+        if not head[1]:
+            return super().decode_arguments(rest)
+        return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
+
+    def _argument(self, parameter: Parameter, sent: object) -> object:
+        if isinstance(sent, str):
+            return self._from_json(parameter.name, parameter.annotation, sent, never_ran=True)
+        if isinstance(sent, bytes):
+            if parameter.name not in self._single:
+                only = (Parameter(parameter.name, parameter.annotation),)
+                self._single[parameter.name] = self._compile(attrs.evolve(self.definition, parameters=only))
+            return self._single[parameter.name].decode_arguments(sent)[0]
+        if sent is not None or parameter.is_required:
+            raise self._refusal(f"parameter {parameter.name!r} is missing")
+        return parameter.make_default()
+
+    def decode_request(self, body: bytes) -> object:
+        """Decode one item of the request stream, which may be JSON."""
+        text, method = embedded(body), self.definition
+        if text is None:
+            return super().decode_request(body)
+        return self._from_json(method.requests_name, method.requests, text, never_ran=False)
+
+    def _from_json(self, name: str, annotation: Any, text: str | bytes, *, never_ran: bool) -> object:
+        try:
+            if name not in self._readers:
+                self._readers[name] = self._reader(name, annotation)
+            return self._readers[name](text)
+        except Mismatch as mismatch:
+            problem = f"{self.definition.full_name}: {name}{mismatch.path}: {mismatch.problem}"
+            raise InvalidArgument(problem, never_ran=never_ran) from None
+
+    def _reader(self, name: str, annotation: Any) -> Callable[[Any], Any]:
+        adapter = whole_adapter(annotation, self.definition.written(name))
+        if adapter is not None:
+            return PydanticReader(annotation, adapter).read
+        if annotation is Any:  # a node shows its middleware what it passes on to a worker process
+            return _untyped_json
+        raise Mismatch("is JSON for pydantic, which this version of the method does not use")
+
+    def _refusal(self, problem: str) -> InvalidArgument:
+        return InvalidArgument(f"{self.definition.full_name}: {problem}", never_ran=True)
+
+    @functools.cached_property
+    def _untyped(self) -> MethodCodec:
+        parameters = tuple(attrs.evolve(one, annotation=Any) for one in self.definition.parameters)
+        return self._compile(attrs.evolve(self.definition, parameters=parameters, result=Any, raises=()))
+
+    # --- results
+
+    def encode_result(self, value: object, *, may_change: bool = True, may_block: bool = True) -> bytes:
+        """Encode the result, or one item of a result stream."""
+        if self._is_plain_bytes:
+            return super().encode_result(value, may_change=may_change, may_block=may_block)
+        size = len(super().encode_result(value, may_change=False, may_block=may_block))
+        if size > _LONG_BYTES and not may_block:
+            raise Bulky
+        if self._streams_bytes:
+            return self._untyped.encode_result(str(self._write(value)).encode())
+        if self._dump is not None:
+            return self._embedded(self._dump(value), "result")
+        data = self._write(value)
+        if size * _MOST_GROWTH < self._limit and not (size > _LONG_BYTES and self.returns_buffers):
+            return self._embedded(json_text(data, self._style), "result")
+        body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
+        return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
+
+    @functools.cached_property
+    def _streams_bytes(self) -> bool:
+        return self.definition.shape.streams_results and describe_type(self.definition.result).type == "bytes"
+
+    @functools.cached_property
+    def _is_plain_bytes(self) -> bool:
+        return self._streams_bytes and not may_hide(self.definition.result, self.definition.written("return"))
+
+    @functools.cached_property
+    def _write(self) -> Write:
+        return Writers(self._style).of(self.definition.result, self.definition.written("return"))
+
+    @functools.cached_property
+    def _dump(self) -> Callable[[Any], bytes] | None:
+        """Returns the text of a result, if pydantic writes all of it."""
+        method = self.definition
+        adapter = whole_adapter(method.result, method.written("return")) if self._style is Style.FASTAPI else None
+        if adapter is None:
+            return None
+        dump = functools.partial(adapter.serializer.to_json, by_alias=True, warnings=False, fallback=unknown_value)
+        return (lambda value: _on_one_line(dump(value))) if method.shape.streams_results else dump
+
+    def _embedded(self, text: bytes, what: str) -> bytes:
+        body = embed(text)
+        if len(body) > self._limit:
+            raise ResourceExhausted(
+                f"{self.definition.full_name}: the JSON of the {what} has {len(body)} bytes, at most {self._limit} are "
+                "allowed; send a stream of smaller parts, or raise max_message_bytes in the RpcConfig of both sides"
+            )
+        return body
+
+    # --- errors
+
+    def encode_error(self, error: ApplicationError, *, may_block: bool = True) -> tuple[str, bytes] | None:
+        """Return the name of a declared error, and its fields as JSON; None if the method does not declare it."""
+        found = super().encode_error(error, may_block=may_block)
+        if found is None:
+            return None
+        if len(found[1]) > _LONG_BYTES and not may_block:
+            raise Bulky
+        declared = self._declared(error)
+        if declared not in self._error_writers:
+            self._error_writers[declared] = Writers(self._style).of(declared, declared)
+        return found[0], self._embedded(json_text(self._error_writers[declared](error), self._style), "error")
+
+    def message_of(self, error: ApplicationError) -> str:
+        """Return the message of a declared error. If that is its repr, fields that may hide something are left out."""
+        declared, message = self._declared(error), str(error.message)
+        if declared not in self._hidden:
+            self._hidden[declared] = hidden_fields(describe(declared))
+        fields, hidden = class_fields(declared), self._hidden[declared]
+        if "message" in fields:
+            return declared.__name__ if "message" in hidden else message
+        if (not hidden and type(error) is declared) or not (_LIKE_REPR.match(message) or message == repr(error)):
+            return message
+        names = [one.name for one in attrs.fields(declared) if one.repr and one.name in fields]
+        shown = (f"{name}={'...' if name in hidden else reprlib.repr(getattr(error, name, None))}" for name in names)
+        return f"{type(error).__name__}({', '.join(shown)})"
+
+    def _declared(self, error: ApplicationError) -> Any:
+        return next(base for base in type(error).__mro__ if base in self.definition.raises)
+
+
+def _untyped_json(text: str | bytes) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        raise Mismatch("is not valid JSON") from None
+
+
+def _on_one_line(text: bytes) -> bytes:
+    """Escape the characters at which some readers of events end a line."""
+    return text if text.isascii() else _ENDS_LINES.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), text)

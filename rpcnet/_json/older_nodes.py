@@ -1,0 +1,89 @@
+"""Describe the JSON of a method from its ordinary description, which is all that an older node offers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription, literal_value
+
+from .schemas import (
+    INPUT,
+    Schema,
+    choice_schema,
+    dict_schema,
+    flag_schema,
+    key_of,
+    object_schema,
+    reference,
+    scalar_schema,
+    tuple_schema,
+    union_schema,
+)
+from .services import JsonMethod, JsonService
+from .styles import Style
+from .values import Values
+
+
+def json_service_of(method: MethodDescription, style: Style) -> JsonService:
+    """Return a service that has only this method. It has neither docstrings nor constraints, and hides nothing."""
+    describer = _Describer(method, style)
+    errors = {name: describer.fields(error.fields, is_input=False) for name, error in method.errors.items()}
+    for name, error in method.errors.items():
+        for field in error.fields:
+            if not field.required:  # an error has None for a field that was not sent
+                properties = errors[name]["properties"]
+                properties[field.name] = {"anyOf": [properties[field.name], {"type": "null"}]}
+    described = JsonMethod(
+        describer.fields(method.parameters, is_input=True)["properties"],
+        {} if method.requests is None else describer.type(method.requests, is_input=True),
+        describer.type(method.result, is_input=False),
+        errors,
+    )
+    return JsonService({method.name: described}, schemas=describer.schemas)
+
+
+class _Describer:
+    def __init__(self, method: MethodDescription, style: Style) -> None:
+        self._method, self._style = method, style
+        self._values = Values(method, has_bare_unions=style is Style.FASTAPI)
+        self._keys: dict[tuple[str, bool], str] = {}
+        self.schemas: dict[str, Schema] = {}
+
+    def fields(self, fields: Sequence[FieldDescription], *, is_input: bool) -> Schema:
+        properties = {field.name: self.type(field.type, is_input=is_input) for field in fields}
+        for field in fields:
+            if field.default is not ABSENT:
+                properties[field.name]["default"] = self._values.to_json(field.default, field.type)
+        return object_schema(properties, [field.name for field in fields if field.required], is_input=is_input)
+
+    def type(self, kind: TypeDescription, *, is_input: bool) -> Schema:
+        items = [self.type(item, is_input=is_input) for item in kind.items]
+        match kind.type:
+            case "list" | "set":
+                return {"type": "array", "items": items[0]}
+            case "tuple":
+                return tuple_schema(items)
+            case "dict":
+                return dict_schema(items[1], has_int_keys=kind.items[0].type == "int")
+            case "union":
+                return union_schema(items, kind.tags or [None] * len(items), self._style)
+            case "literal":
+                return choice_schema(map(literal_value, kind.values))
+            case "class" | "enum":
+                return self._named(kind.name, is_input=is_input and kind.type == "class")
+        return scalar_schema(kind, self._style)
+
+    def _named(self, name: str, *, is_input: bool) -> Schema:
+        if (name, is_input) not in self._keys:
+            key = key_of(name) + INPUT * is_input
+            while key in self.schemas:
+                key += "_"
+            self._keys[name, is_input], self.schemas[key] = key, {}  # a placeholder, for a class that contains itself
+            named = self._method.definitions[name]
+            if named.kind == "class":
+                self.schemas[key] = self.fields(named.fields, is_input=is_input)
+            elif named.kind == "flag":
+                self.schemas[key] = flag_schema(named.values)
+            else:
+                self.schemas[key] = choice_schema(named.values.values())
+        return reference(self._keys[name, is_input])

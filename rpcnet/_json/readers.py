@@ -1,0 +1,154 @@
+"""Let pydantic read the JSON of an argument, as it does in FastAPI.
+
+The rules of this file:
+
+* Fields are accepted by name and by alias, and a member of a union also as ``[name, value]``.
+* pydantic builds sets and dicts from any numbers, so those that were chosen to have one hash are refused first.
+"""
+
+from __future__ import annotations
+
+import collections
+import json
+import types
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from rpcnet._core.collisions import MAX_COLLISIONS, check_elements, check_keys
+from rpcnet._core.contracts.scalars import Mismatch
+from rpcnet._services.annotations import Description, Form, describe, parts, root_of, union_tags
+from rpcnet._services.models import explain, is_root_model
+
+from .layouts import Layout, layout_of
+from .libraries import adapter_of, pydantic
+from .styles import Style
+
+
+class PydanticReader:
+    """Reads the values of one annotation.
+
+    Args:
+        annotation: the annotation as the codecs see it.
+        adapter: pydantic's adapter for it.
+    """
+
+    def __init__(self, annotation: Any, adapter: Any) -> None:
+        self._described, self._adapter = describe(annotation), adapter
+        found = list(dict.fromkeys(parts(annotation)))
+        unions = (part for part in found if part.form is Form.UNION)
+        self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
+        self._names = {tag for members in self._members.values() for tag in members}
+        self._layouts: dict[Description, Layout] = {}
+        self._adapters: dict[Any, Any] = {}
+        omit = pydantic().OnErrorOmit
+        self._hashed = [
+            (part.form, adapter_of(types.GenericAlias(list, omit[part.arguments[0]])))
+            for part in found
+            if part.form in (Form.SET, Form.DICT) and describe(part.arguments[0]).type not in (str, bytes)
+            if (part.form, describe(part.arguments[0]).form) != (Form.DICT, Form.ANY)  # keys stay text
+        ]
+
+    def read(self, text: str | bytes) -> Any:
+        """Return the object for a JSON text.
+
+        Raises:
+            Mismatch: it is not valid.
+        """
+        try:
+            data = json.loads(text)
+            if self._hashed:
+                self._check_hashes(data)
+            if self._names and any(map(self._is_named, _containers(data))):
+                data = self._with_members(data, self._described)
+            return _validate(self._adapter, data)
+        except Mismatch:
+            raise
+        except RecursionError:
+            raise Mismatch("nests too deep") from None
+        except Exception as error:  # noqa: BLE001 - validators are code of the application
+            place, problem = explain(error)
+            raise Mismatch(problem, place) from None
+
+    def _check_hashes(self, data: Any) -> None:
+        """Check every long container: validators and aliases may move it to any place."""
+        for container in _containers(data):
+            if len(container) > MAX_COLLISIONS:
+                distinct = list({repr(one): one for one in container}.values())
+                for form, adapter in self._hashed:
+                    _check_collisions(
+                        [hash(one) for one in _validate(adapter, distinct) if type(one) not in _HOLDING], form
+                    )
+
+    def _is_named(self, value: Any) -> bool:
+        return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
+
+    def _with_members(self, data: Any, described: Description) -> Any:
+        """Replace each ``[name, value]`` by the object, so that pydantic takes it as that member."""
+        if type(data) not in (list, dict):
+            return data
+        if described.form is Form.UNION:
+            return self._member(data, described)
+        if described.form is Form.CLASS and is_root_model(described.type):
+            return self._with_members(data, describe(root_of(described)))
+        annotation_at = self._annotations(described, type(data))
+        for step, inner in list(data.items() if type(data) is dict else enumerate(data)):
+            if type(inner) in (list, dict) and (annotation := annotation_at(step)) is not None:
+                try:
+                    data[step] = self._with_members(inner, describe(annotation))
+                except Mismatch as mismatch:
+                    raise mismatch.inside(f".{step:.40}" if type(step) is str else f"[{step}]") from None
+        return data
+
+    def _annotations(self, described: Description, kind: type) -> Callable[[Any], Any]:
+        """Return a function that finds the annotation for a key or an index; it returns None if there is none."""
+        arguments = described.arguments
+        if described.form is Form.CLASS:
+            if described not in self._layouts:
+                self._layouts[described] = layout_of(described, Style.FASTAPI)
+            fields = enumerate(self._layouts[described].fields.items())
+            return {key: one.field.annotation for at, (name, one) in fields for key in (at, name, *one.aliases)}.get
+        if described.form is Form.TUPLE:
+            return dict(enumerate(arguments)).get
+        fits = described.form is Form.DICT if kind is dict else described.form in (Form.LIST, Form.SET, Form.RUN)
+        return lambda _: arguments[-1] if fits else None
+
+    def _member(self, data: Any, union: Description) -> Any:
+        member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
+        if member is None:
+            containers = [one for one in map(describe, union.arguments) if one.form in _HOLDING[type(data)]]
+            return self._with_members(data, containers[0]) if len(containers) == 1 else data
+        if member not in self._adapters:
+            self._adapters[member] = adapter_of(member)
+        return _validate(self._adapters[member], self._with_members(data[1], describe(member)))
+
+
+_HOLDING: dict[type, tuple[Form, ...]] = {
+    dict: (Form.CLASS, Form.DICT),
+    list: (Form.LIST, Form.SET, Form.RUN, Form.TUPLE),
+}
+"""The forms of annotations that stand for each of JSON's containers."""
+
+
+def _by_tag(union: Description) -> dict[str, Any]:
+    return {tag: member for member, tag in union_tags(union.arguments).items()}
+
+
+def _validate(adapter: Any, data: Any) -> Any:
+    try:
+        return adapter.validator.validate_python(data, by_alias=True, by_name=True)
+    except ValueError as error:
+        place, problem = explain(error)
+        raise Mismatch(problem, place) from None
+
+
+def _check_collisions(hashes: list[int], form: Form) -> None:
+    if max(collections.Counter(map(hex, hashes)).values(), default=0) > MAX_COLLISIONS:
+        raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
+    (check_elements if form is Form.SET else check_keys)(hashes)
+
+
+def _containers(data: Any) -> Iterator[Any]:
+    waiting = [data] if type(data) in (list, dict) else []
+    while waiting:
+        yield (found := waiting.pop())
+        waiting += [one for one in (found.values() if type(found) is dict else found) if type(one) in (list, dict)]

@@ -1,0 +1,160 @@
+"""The parts of JSON Schema that describe rpcnet's own JSON, and the handling of named schemas.
+
+The rules of this file:
+
+* A class has one schema for results, ``Class``, and one for arguments, ``Class-Input``. Only the second may forbid
+  unknown fields, so that a client keeps working when a result gets a new one.
+* Only the schema of an object refers to itself, because TypeScript allows no other cycle in generated types.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, cast
+
+from rpcnet._core.contracts.schema import TypeDescription
+
+from .styles import Style
+from .values import plain
+
+Schema = dict[str, Any]
+
+REFERENCES = "#/components/schemas/"
+INPUT = "-Input"
+_DIMENSIONS = 4
+"""Of an array without a declared shape, so many levels are described. Deeper ones may be anything."""
+_FLOAT_OR_TEXT: Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum": ["NaN", "Infinity", "-Infinity"]}]}
+_SCALARS: dict[str, Schema] = {
+    "any": {},
+    "none": {"type": "null"},
+    "bool": {"type": "boolean"},
+    "int": {"type": "integer"},
+    "float": {"type": "number"},
+    "str": {"type": "string"},
+    "bytes": {"type": "string", "format": "byte", "contentEncoding": "base64"},
+    "date": {"type": "string", "format": "date"},
+    "uuid": {"type": "string", "format": "uuid"},
+    # The formats of JSON Schema require a time zone, and forbid signs and fractions in a duration.
+    "datetime": {"type": "string", "description": "ISO 8601", "examples": ["2030-01-02T03:04:05+00:00"]},
+    "time": {"type": "string", "description": "ISO 8601", "examples": ["03:04:05"]},
+    "timedelta": {"type": "string", "description": "ISO 8601, in days and less", "examples": ["PT1H30M"]},
+    "decimal": {"type": ["string", "number"], "examples": ["19.99"]},
+}
+_TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string"}
+
+
+def scalar_schema(kind: TypeDescription, style: Style) -> Schema:
+    """Return the schema of an array of numbers, or of a type that has no parts."""
+    if kind.exact_type == "array":
+        return _array(kind, style)
+    return dict(_FLOAT_OR_TEXT if kind.type == "float" and style is Style.RPCNET else _SCALARS[kind.exact_type])
+
+
+def _array(kind: TypeDescription, style: Style) -> Schema:
+    kinds = {element.rstrip("0123456789") for element in kind.elements}
+    if kinds and kinds <= {"int", "uint", "float"}:
+        word = "float" if "float" in kinds else "int"
+    else:
+        word = "bool" if kinds == {"bool"} else "any"
+    schema = element = scalar_schema(TypeDescription(word), style)
+    if kind.shape is None:
+        schema = {}
+        for _ in range(_DIMENSIONS + 1 if element else 0):
+            schema = {"anyOf": [{"type": "array", "items": schema}, *element.get("anyOf", [element])]}
+    for size in reversed(kind.shape or ()):
+        schema = {"type": "array", "items": schema, **({} if size is None else {"minItems": size, "maxItems": size})}
+    return schema
+
+
+def choice_schema(values: Iterable[Any]) -> Schema:
+    """Return the schema of a literal or an enum."""
+    found = [value for _, value in dict.fromkeys((type(one), one) for one in map(plain, values))]
+    types = {_TYPES[type(value)] for value in found}
+    if len(types) == 1:
+        return {"type": types.pop(), **({"const": found[0]} if len(found) == 1 else {"enum": found})}
+    return {"anyOf": [choice_schema(one for one in found if _TYPES[type(one)] == kind) for kind in sorted(types)]}
+
+
+def flag_schema(values: Mapping[str, Any]) -> Schema:
+    """Return the schema of an enum whose values can be combined."""
+    flags = ", ".join(f"{name} = {value}" for name, value in values.items())
+    return {"type": "integer", "description": f"A sum of flags: {flags}"}
+
+
+def tuple_schema(items: Sequence[Schema]) -> Schema:
+    """Return the schema of an array with one element of each schema."""
+    schema = {"type": "array", "minItems": len(items), "maxItems": len(items)}
+    return {**schema, "prefixItems": list(items)} if items else {**schema, "items": {}}
+
+
+def dict_schema(values: Schema, *, has_int_keys: bool) -> Schema:
+    """Return the schema of a dict."""
+    keys = {"propertyNames": {"pattern": "^-?(0|[1-9][0-9]*)$"}} if has_int_keys else {}
+    return {"type": "object", "additionalProperties": values or True, **keys}
+
+
+def union_schema(members: Sequence[Schema], tags: Sequence[str | None], style: Style) -> Schema:
+    """Return the schema of a union, given the name that each member is sent with, if any."""
+    pairs = zip(tags if style is Style.RPCNET else [None] * len(members), members, strict=True)
+    return {"anyOf": [tuple_schema([choice_schema([tag]), member]) if tag else member for tag, member in pairs]}
+
+
+def object_schema(properties: Mapping[str, Schema], required: Iterable[str], *, is_input: bool) -> Schema:
+    """Return the schema of an object."""
+    schema: Schema = {"type": "object", "properties": dict(properties), "required": list(required)}
+    return {**schema, "additionalProperties": False} if is_input else schema
+
+
+def reference(name: str) -> Schema:
+    """Return a schema that refers to a named one."""
+    return {"$ref": REFERENCES + name}
+
+
+def key_of(name: str) -> str:
+    """Return a name with only the characters that OpenAPI allows."""
+    return re.sub(r"[^A-Za-z0-9_.-]", "_", name)
+
+
+def adopt(
+    target: dict[str, Schema], source: Mapping[str, Schema], root: Schema, name_of: Callable[[str], str]
+) -> Schema:
+    """Copy the named schemas that a schema refers to, and return it with references to the copies.
+
+    Args:
+        target: gets the copies. If it has another schema under a name, the copy gets a number.
+        source: the named schemas.
+        root: the schema with the references.
+        name_of: returns the wanted name of a copy, given that of the original.
+    """
+    numbers, waiting = dict[str, int](), list(_references(root))
+    while waiting:
+        if (name := waiting.pop()) not in numbers and name in source:
+            numbers[name] = 1
+            waiting += _references(source[name])
+    while True:
+        keys = {name: name_of(name) + (f"-{number}" if number > 1 else "") for name, number in numbers.items()}
+        copies = {name: _renamed(source[name], keys) for name in numbers}
+        taken = dict(target)
+        clashes = [name for name, copy in copies.items() if taken.setdefault(keys[name], copy) != copy]
+        if not clashes:
+            target.update(taken)
+            return cast(Schema, _renamed(root, keys))
+        for name in clashes:
+            numbers[name] += 1
+
+
+def _references(schema: Any) -> Iterator[str]:
+    if isinstance(schema, str) and schema.startswith(REFERENCES):  # also in the mapping of a discriminator
+        yield schema.removeprefix(REFERENCES)
+    for inner in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
+        yield from _references(inner)
+
+
+def _renamed(schema: Any, keys: Mapping[str, str]) -> Any:
+    if isinstance(schema, dict):
+        return {key: _renamed(inner, keys) for key, inner in schema.items()}
+    if isinstance(schema, list):
+        return [_renamed(inner, keys) for inner in schema]
+    name = schema.removeprefix(REFERENCES) if isinstance(schema, str) and schema.startswith(REFERENCES) else ""
+    return REFERENCES + keys[name] if name in keys else schema

@@ -1,0 +1,235 @@
+"""Convert the objects of an application to the data of their JSON, in the process that has their classes.
+
+The rules of this file:
+
+* What a class hides or changes in its own JSON is hidden or changed here, at any depth. Secrets are masked.
+* A value has been checked against its annotation before it is written, so nothing is checked here.
+* The data is plain, and may still have bytes, arrays and floats that are not finite; ``text.py`` converts these.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import datetime as dt
+import decimal
+import operator
+import re
+import uuid
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+
+from rpcnet._core.contracts.conversion import members_by_class
+from rpcnet._core.contracts.durations import duration_text
+from rpcnet._services.annotations import Description, Form, describe, is_secret, sent_literal, union_tags
+from rpcnet._services.custom_types import CUSTOM_TYPES
+from rpcnet._services.fields import is_default
+from rpcnet._services.models import is_root_model, is_typed_dict
+from rpcnet._services.text_types import text_type
+
+from .layouts import JsonField, Layout, layout_of
+from .libraries import MASK, comes_from, customising_adapter, dumping
+from .styles import Style
+
+Write = Callable[[Any], Any]
+_ABSENT = object()
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _with_z(value: dt.datetime | dt.time) -> str:
+    text = value.isoformat()
+    return f"{text[:-6]}Z" if text.endswith("+00:00") else text
+
+
+def _with_years(value: dt.timedelta) -> str:
+    """Return the text of a duration as pydantic writes it, with 365 days as a year."""
+    years, days = divmod(abs(value).days, 365)
+    text = duration_text(value)
+    return re.sub(r"[0-9]+D", f"{years}Y{f'{days}D' if days else ''}", text) if years else text
+
+
+_ISO = operator.methodcaller("isoformat")
+_LEAVES: dict[type, Write] = {
+    **dict.fromkeys((dt.datetime, dt.date, dt.time), _ISO),
+    **dict.fromkeys((decimal.Decimal, uuid.UUID), str),
+    dt.timedelta: duration_text,
+    float: float,
+}
+_LEAVES_BY_STYLE = {
+    Style.RPCNET: _LEAVES,
+    Style.FASTAPI: _LEAVES | {dt.datetime: _with_z, dt.time: _with_z, dt.timedelta: _with_years},
+}
+
+
+class Writers:
+    """Creates the writers of one style. Threads may share a writer, but not this object."""
+
+    def __init__(self, style: Style) -> None:
+        self._style = style
+        self._made: dict[Description, Write] = {}
+
+    def of(self, annotation: Any, written: Any) -> Write:
+        """Return the writer for an annotation, given as the codecs see it and as it was written."""
+        adapter = customising_adapter(written)
+        return self._of(annotation) if adapter is None else dumping(adapter, by_alias=self._style is Style.FASTAPI)
+
+    def _of(self, annotation: Any) -> Write:
+        described = describe(annotation)
+        if described not in self._made:
+            # A type that contains itself finds this.
+            self._made[described] = lambda value: self._made[described](value)  # noqa: PLW0108
+            self._made[described] = self._make(described)
+        return self._made[described]
+
+    def _make(self, described: Description) -> Write:
+        if is_secret(described):
+            return _masked_bytes if described.type.__name__ == "SecretBytes" else str
+        match described.form:
+            case Form.PLAIN | Form.LEAF:
+                text = text_type(described.type) if described.form is Form.LEAF else None
+                return _LEAVES_BY_STYLE[self._style].get(described.type, _same) if text is None else text.write
+            case Form.ENUM | Form.LITERAL:
+                return sent_literal
+            case Form.CLASS:
+                return self._class(described)
+            case Form.CUSTOM:
+                encode, write = CUSTOM_TYPES[described.type].encode, self._of(described.arguments[0])
+                return lambda value: write(encode(value))
+            case Form.UNION:
+                return self._union(described)
+            case Form.ANY | Form.BUFFER | Form.ARRAY:
+                return _same
+            case _:
+                return _container(described, [self._of(argument) for argument in described.arguments])
+
+    def _union(self, described: Description) -> Write:
+        tags = union_tags(described.arguments) if self._style is Style.RPCNET else {}
+        members = members_by_class(described.arguments)
+        by_class = {cls: (tags.get(member), self._of(member)) for cls, member in members.items()}
+
+        def write(value: Any) -> Any:
+            found = by_class.get(type(value))
+            tag, write_member = found or next(by_class[base] for base in type(value).__mro__ if base in by_class)
+            return write_member(value) if tag is None else [tag, write_member(value)]
+
+        return write
+
+    def _class(self, described: Description) -> Write:
+        layout, is_fastapi = layout_of(described, self._style), self._style is Style.FASTAPI
+        is_root = is_root_model(described.type)
+        if layout.is_customised or (is_root and layout.fields["root"].is_customised):
+            return dumping(layout.adapter, by_alias=is_fastapi)
+        shown = [(name, one) for name, one in layout.fields.items() if not one.is_excluded]
+        steps = [(name, one.key, self._field(one, layout), _omission(one, layout, self._style)) for name, one in shown]
+        if is_root:
+            write_root = steps[0][2] or _same
+            return lambda value: write_root(value.root)
+        write = _object(steps, layout, dict.get if is_typed_dict(described.type) else getattr, by_alias=is_fastapi)
+        if not is_fastapi:
+            return write
+        tag = {} if layout.tag is None else dict([layout.tag])
+        if layout.is_array:
+            return lambda value: [*tag.values(), *write(value).values()]
+        return (lambda value: tag | write(value)) if tag else write
+
+    def _field(self, field: JsonField, layout: Layout) -> Write | None:
+        """Return the writer of a field; None if the adapter of its class writes it."""
+        if field.is_customised:
+            return None
+        annotation = field.field.annotation
+        write = self.of(annotation, field.written) if layout.adapter is None else self._of(annotation)
+        if field.field.argument is not None:
+            return write
+
+        def write_if_valid(value: Any) -> Any:  # the codecs do not check such a field, but leave it out
+            try:
+                return write(value)
+            except (TypeError, AttributeError, ValueError, StopIteration):
+                return _ABSENT
+
+        return write_if_valid
+
+
+def _masked_bytes(secret: Any) -> str:
+    return MASK if secret.get_secret_value() else ""
+
+
+def _omission(field: JsonField, layout: Layout, style: Style) -> Callable[[Any], object] | None:
+    """Return a function that says whether a value of a field is left out; None if none is."""
+    default = field.default
+    if comes_from(default, "msgspec") and field.field.may_be_absent:
+        return lambda value: value is default  # UNSET
+    if layout.omits_defaults and not layout.is_array and style is Style.FASTAPI:
+        if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
+            return lambda value: default.factory in (list, set, dict) and type(value) is default.factory and not value
+        return lambda value: is_default(value, default)
+    return field.exclude_if
+
+
+def _object(
+    steps: list[tuple[str, str, Write | None, Callable[[Any], object] | None]],
+    layout: Layout,
+    read: Callable[[Any, str, Any], Any],
+    *,
+    by_alias: bool,
+) -> Write:
+    delegated = {name for name, _, write, _ in steps if write is None} | set(layout.computed)
+    dump = dumping(layout.adapter, by_alias=by_alias) if delegated else None
+    defaults = {name: field.default for name, field in layout.fields.items()}
+
+    def write_object(value: Any) -> dict[str, Any]:
+        own = {} if dump is None else dump(value, include=delegated)
+        found = {}
+        for name, key, write, is_omitted in steps:
+            if write is None:
+                inner = own.pop(key, _ABSENT)
+            elif (inner := read(value, name, _ABSENT)) is _ABSENT or (is_omitted is not None and is_omitted(inner)):
+                continue
+            elif write is _same or inner is None:
+                pass
+            elif inner is defaults[name]:
+                inner = _written_default(write, inner)
+            else:
+                inner = write(inner)
+            if inner is not _ABSENT:
+                found[key] = inner
+        return found | own if own else found
+
+    return write_object
+
+
+def _written_default(write: Write, default: Any) -> Any:
+    """Write a default, which no library checks, as in ``day: date = "2030-01-02"``."""
+    try:
+        return write(default)
+    except (TypeError, AttributeError, ValueError, StopIteration):
+        if type(default) in (str, int, float, bool):
+            return default
+        raise
+
+
+def _container(described: Description, writers: list[Write]) -> Write:
+    first = writers[0] if writers else _same
+    match described.form:
+        case Form.TUPLE:
+            return lambda value: [write(inner) for write, inner in zip(writers, value, strict=True)]
+        case Form.DICT:
+            second = writers[1]
+            return lambda value: {first(key): second(inner) for key, inner in value.items()}
+        case Form.SET:
+            return lambda value: _sorted(list(map(first, value)))
+        case _:
+            is_plain = first is _same and described.type is not collections.deque
+            return _same if is_plain else lambda value: list(map(first, value))
+
+
+def _sorted(elements: list[Any]) -> list[Any]:
+    """Sort elements if they are ordered, so that equal sets have equal JSON in every process."""
+    with contextlib.suppress(TypeError):
+        elements.sort()
+    return elements
