@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import codecs
+from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import parse_qsl
 
-from rpcnet._core.contracts.schema import MethodDescription, TypeDescription
+import attrs
+
+from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
 
 from .arguments import convert_argument, in_order
+from .descriptions import signature
+from .gateway_codec import Omitted
 from .invalid import InvalidInput
+from .services import JsonMethod
 from .values import TooDeep, Values, read_json
 
 _ALSO_TEXT = ("null", "NaN", "Infinity", "-Infinity")
@@ -28,20 +34,51 @@ def parse(data: bytes, max_depth: int) -> Any:
 
 
 class RequestReader:
-    """Reads the requests for one method. All methods raise ``InvalidInput`` if a request does not match it."""
+    """Reads the requests for one method. All methods raise ``InvalidInput`` if a request does not match it.
 
-    def __init__(self, method: MethodDescription, values: Values) -> None:
+    Args:
+        method: its description.
+        values: converts its values.
+        described: the description of its JSON.
+        fills_gaps: whether the node applies the defaults of arguments that are omitted before others.
+    """
+
+    def __init__(self, method: MethodDescription, values: Values, described: JsonMethod, *, fills_gaps: bool) -> None:
         self._method = method
         self._values = values
+        self._aliases = described.aliases
+        self._gap = Omitted.OMITTED if fills_gaps else ABSENT
+        self._as_json = {one.name for one in method.parameters if one.name in described.as_json}
+        self._parameters = [
+            attrs.evolve(one, default=ABSENT) if one.name in self._as_json else one for one in method.parameters
+        ]
+        self._with_parts = {one.name for one in method.parameters if is_json_in_query(one.type)}
+        self._has_json_items = method.requests_name in described.as_json
+        shown = (_as_shown(one, described.parameters[one.name]) for one in method.parameters)
+        self._shown = attrs.evolve(method, parameters=tuple(shown))
+        self.signature = signature(self._shown)
+        """The signature of the method, without the defaults that may hide something."""
 
     def from_body(self, body: bytes, max_depth: int) -> list[Any]:
         """Return the arguments in a JSON object; an empty body has none."""
         found = parse(body, max_depth) if body else {}
         if not isinstance(found, dict):
             raise InvalidInput("the body must be a JSON object with the arguments by name")
-        convert, method = self._values.from_json, self._method
-        given = {name: convert_argument(convert, value, name, method) for name, value in found.items()}
-        return in_order(given, method.parameters)
+        convert, method = self._values.from_json, self._shown
+        given = {
+            name: value if name in self._as_json else convert_argument(convert, value, name, method)
+            for name, value in (self._by_name(found.items()) if self._aliases else found).items()
+        }
+        return in_order(given, self._parameters, self._gap)
+
+    def _by_name(self, pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for key, value in pairs:
+            name = self._aliases.get(key, key)
+            if name in found:
+                raise InvalidInput("is given twice", f".{name}")
+            found[name] = value
+        return found
 
     def from_query(self, query: bytes, max_depth: int) -> list[Any]:
         """Return the arguments in a query, without the stream."""
@@ -61,16 +98,31 @@ class RequestReader:
                 pass  # plain text, such as a date
             return self._values.from_text(text, kind)
 
-        given: dict[str, Any] = {}
-        for name, text in pairs:
-            if name in given:
-                raise InvalidInput("is given twice", f".{name}")
-            given[name] = convert_argument(convert, text, name, self._method)
-        return in_order(given, self._method.parameters)
+        def argument(name: str, text: str) -> Any:
+            if name in self._as_json:  # pydantic reads numbers from text
+                return parse(text.encode(), max_depth) if name in self._with_parts else text
+            return convert_argument(convert, text, name, self._shown)
+
+        given = {name: argument(name, text) for name, text in self._by_name(pairs).items()}
+        return in_order(given, self._parameters, self._gap)
 
     def from_line(self, line: bytes, max_depth: int) -> Any:
         """Return one item of the stream of requests."""
-        return self._values.from_json(parse(line, max_depth), self._method.requests or TypeDescription("any"))
+        found = parse(line, max_depth)
+        if self._has_json_items:
+            return found
+        return self._values.from_json(found, self._method.requests or TypeDescription("any"))
+
+
+def _as_shown(parameter: FieldDescription, schema: Mapping[str, Any]) -> FieldDescription:
+    return attrs.evolve(parameter, default=schema.get("default", ABSENT))
+
+
+def is_json_in_query(kind: TypeDescription) -> bool:
+    """Return whether the values of a type are JSON in a query, rather than plain text."""
+    if kind.type == "union":
+        return any(map(is_json_in_query, kind.items))
+    return bool(kind.items) or kind.exact_type in ("any", "class", "tuple", "array")
 
 
 def _is_text(text: str, kind: TypeDescription) -> bool:

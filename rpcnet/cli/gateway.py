@@ -12,6 +12,7 @@ import typer
 
 import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
+from rpcnet._json.styles import Style
 from rpcnet._net.variables import read_variable
 
 from ._options import (
@@ -60,6 +61,9 @@ class _Options:
     headers: Annotated[
         list[str] | None, _repeatable("--forward-header", "NAME", "A header that handlers get as metadata")
     ] = None
+    json_style: Annotated[
+        Style, typer.Option(help="The names and unions in JSON: rpcnet's own, or those of FastAPI.")
+    ] = Style.RPCNET
     tls_cert: Annotated[Path | None, typer.Option(metavar="FILE", help="The certificate for HTTPS.")] = None
     tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Its private key.")] = None
     max_body_bytes: Annotated[int, _limit("--max-body-bytes", "N", "The size of a JSON body.")] = 1 << 20
@@ -108,6 +112,7 @@ def gateway(
         origins=options.origins or (),
         hosts=options.hosts or (),
         headers=options.headers or (),
+        json_style=options.json_style.value,
         limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
     )
     server = GatewayServer(

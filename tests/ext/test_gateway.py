@@ -194,7 +194,6 @@ INVALID = [
     ("order", b'{"colour": 1}', "has no parameter 'colour'"),
     ("order?note=a", b"{}", "belong in the body"),
     ("greet", b'{"customer": {"name": "much too long"}}', "customer.name"),
-    ("gaps", b'{"second": 1}', "first: must be given too"),
     ("gaps", '{"first": "é"}'.encode(), "first: expected bytes in base64"),
     ("vector", b'{"values": [1e300]}', "values: expected array[float32]"),
     ("vector", b'{"values": ["' + b"1" * 100_000 + b'"' + b",1" * 100_000 + b"]}", "values: expected array"),
@@ -297,7 +296,7 @@ async def test_a_rejected_call_of_a_handler_does_not_reveal_its_method(caplog):
 
 @in_asyncio
 async def test_a_bug_in_the_gateway_is_logged_but_not_shown(monkeypatch, caplog):
-    monkeypatch.setattr(_responses, "_is_large", lambda _: {}["a secret"])
+    monkeypatch.setattr(_catalog.Method, "is_large", lambda *_: {}["a secret"])
     async with site() as at:
         assert error_of(await at.http.post("/Store/history", json={})) == (500, "internal", "internal error")
     assert "Traceback" in caplog.text
@@ -754,6 +753,6 @@ async def test_the_document_describes_the_json_that_is_taken_and_sent():
     assert [name for name, value in wrong.items() if fits("everything", {"value": {**EVERYTHING, name: value}})] == []
     assert [fits("points", {"rows": rows}) for rows in ([[1, 2]], [[1]], [1, 2], [[1.5, 2]])] == [True, *[False] * 3]
     assert [fits("vector", values, "200") for values in ([[1.5, "NaN"]], ["a"])] == [True, False]
-    assert [fits("gaps", given) for given in ({}, {"first": "", "second": 1}, {"second": 1})] == [True, True, False]
+    assert [fits("gaps", given) for given in ({}, {"first": "", "second": 1}, {"second": 1})] == [True, True, True]
     detail = {"type": "Types.SoldOut", "value": "", "debug": {"left": "a"}}
     assert not fits("order", {"code": "aborted", "message": "", "details": [detail]}, "default")

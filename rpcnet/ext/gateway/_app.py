@@ -15,20 +15,22 @@ import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, Literal
 
 from starlette.types import Receive, Scope, Send
 
 import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet._json.invalid import InvalidInput
+from rpcnet._json.styles import Style
 from rpcnet.errors import Status
 from rpcnet.service import Shape
 
 from ._access import Guard, listed
-from ._catalog import Catalog, Exposure, Method
+from ._catalog import Catalog, Exposure
 from ._errors import HttpError, ResponseAborted, public_error, to_json_bytes
 from ._limits import GatewayLimits
+from ._methods import Method
 from ._openapi import openapi_document
 from ._requests import IncomingRequest, requested_timeout
 from ._responses import OutgoingResponse
@@ -52,6 +54,8 @@ class Gateway:
         hosts: its host names besides ``localhost``; only checked if there is no token.
         headers: the request headers that handlers get as metadata, with their names in lower case.
         limits: what clients may use; default ``GatewayLimits()``.
+        json_style: ``"fastapi"`` for the JSON that FastAPI has for the same models: aliases, and members of unions
+            without their names. The default has the names of fields, and ``[name, value]``.
 
     Raises:
         ConfigError: an argument is wrong.
@@ -67,8 +71,12 @@ class Gateway:
         hosts: Iterable[str] = (),
         headers: Iterable[str] = (),
         limits: GatewayLimits | None = None,
+        json_style: Literal["rpcnet", "fastapi"] = "rpcnet",
     ) -> None:
         self._exposure = Exposure(expose)
+        if json_style not in [style.value for style in Style]:
+            raise rpcnet.ConfigError(f"json_style = {json_style!r}: must be 'rpcnet' or 'fastapi'")
+        self._style = Style(json_style)
         self._headers = listed("header", headers, _HEADER, "must be the name of a header, such as X-Request-Id")
         self._limits = limits or GatewayLimits()
         self._has_token = token is not None
@@ -92,7 +100,7 @@ class Gateway:
         """
         if self._catalog is not None:
             raise RuntimeError("the gateway is already serving")
-        catalog = self._catalog = Catalog(cluster, self._exposure)
+        catalog = self._catalog = Catalog(cluster, self._exposure, self._style)
         try:
             yield
         finally:
@@ -234,6 +242,10 @@ class _Exchange:
             return error
         except rpcnet.ApplicationError as error:
             raise method.explained(error) from None
+        except rpcnet.InvalidArgument as error:
+            if not error.never_ran or method.shape.streams_requests:
+                raise
+            return error
         return None
 
     async def _call(self, method: Method, args: list[Any]) -> None:

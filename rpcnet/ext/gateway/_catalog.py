@@ -4,7 +4,8 @@ The rules of this file:
 
 * A name that is not exposed is never looked up, and only exposed methods get a stub.
 * Each worker process is asked once for each exposed service, in the background, after the first request that sees it.
-* During an upgrade a method has several versions. The highest version number comes first, then the latest to appear.
+* During an upgrade a method has several versions. The highest version number comes first, then one whose nodes
+  know what models hide, then the latest to appear.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
 """
 
@@ -12,21 +13,20 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import attrs
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet._core.contracts.contracts import described_service
-from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet._json.descriptions import Unreadable, read_service
-from rpcnet._json.requests import RequestReader
-from rpcnet._json.values import Values, is_large
-from rpcnet.service import BUILTIN_PREFIX, Shape
+from rpcnet._json.services import read_json_service
+from rpcnet._json.styles import Style
+from rpcnet.service import BUILTIN_PREFIX
 
-from ._errors import declared_error, log, to_json_bytes
+from ._errors import log
+from ._methods import Method
 
 _AT_ONCE = 16
 """The number of workers to ask concurrently."""
@@ -62,52 +62,15 @@ def _checked_name(name: object) -> str:
     return name
 
 
-class Method:
-    """One version of an exposed method."""
-
-    def __init__(self, cluster: rpcnet.ClusterClient, description: MethodDescription, data: Mapping[str, Any]) -> None:
-        self.description = description
-        self.shape = Shape(description.shape)
-        self.values = Values(description, for_programs=True)
-        reader = RequestReader(description, self.values)
-        self.arguments_from_body = reader.from_body
-        self.arguments_from_query = reader.from_query
-        self.item_from_line = reader.from_line
-        self._cluster = cluster
-        self._contract = described_service(data)
-        self._without_metadata = self._function({})
-
-    def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
-        """Return the method of a stub that sends this metadata."""
-        return self._function(metadata) if metadata else self._without_metadata
-
-    def _function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
-        stub: object = self._cluster.stub(self._contract, metadata=metadata)
-        function: Callable[..., Any] = getattr(stub, self.description.name)
-        return function
-
-    def is_large(self, result: object) -> bool:
-        """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""
-        return is_large(result)
-
-    def result_json(self, result: object) -> bytes:
-        """Return a result, or an item of a stream, as JSON on one line."""
-        return to_json_bytes(self.values.to_json(result, self.description.result))
-
-    def explained(self, error: rpcnet.ApplicationError) -> Exception:
-        """Return a declared error for the client."""
-        declared = self.description.errors[type(error).__name__].fields
-        fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
-        return declared_error(error, self.description.service, fields)
-
-
 @attrs.frozen(eq=False)
 class _Version:
     """One version of a service."""
 
     description: Mapping[str, Any]
-    rank: tuple[int, int]
-    """Its version number, and the order of appearance."""
+    json: Mapping[str, Any] | None
+    """The description of its JSON; None if the node is too old to have one."""
+    rank: tuple[int, bool, int]
+    """Its version number, whether its nodes write JSON, and the order of appearance."""
     methods: Mapping[str, Method]
     """The exposed methods."""
 
@@ -121,7 +84,9 @@ class _Worker(NamedTuple):
 class Catalog:
     """Follows the descriptions of the exposed services."""
 
-    def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure) -> None:
+    def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure, style: Style) -> None:
+        self._style = style
+        self._has_warned = False
         self._cluster = cluster
         self._registry = cluster.registry
         self._exposure = exposure
@@ -155,13 +120,13 @@ class Catalog:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
         return [version.methods[method] for version in self._versions[service] if method in version.methods]
 
-    async def newest(self) -> list[MethodDescription]:
+    async def newest(self) -> list[Method]:
         """Return the newest version of every exposed method, sorted by name."""
         self._refresh()
         if self._asking:
             await asyncio.wait(self._asking.values())
         found = {
-            method.description.full_name: method.description
+            method.description.full_name: method
             for versions in self._versions.values()
             for version in reversed(versions)
             for method in version.methods.values()
@@ -207,27 +172,44 @@ class Catalog:
     async def _ask(self, worker: _Worker) -> None:
         try:
             async with self._slots, rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
-                description = await self._cluster.stub(rpcnet.Reflection, node=worker.node_id).describe(worker.service)
-            self._described[worker] = self._version(worker.service, description)
+                reflection = self._cluster.stub(rpcnet.Reflection, node=worker.node_id)
+                description = await reflection.describe(worker.service)
+                try:
+                    json = await reflection.describe_json(worker.service, self._style.value)
+                except rpcnet.Unimplemented:
+                    json = None
+                    self._warn_of_older_node(worker)
+            self._described[worker] = self._version(worker.service, description, json)
         except Exception as error:  # noqa: BLE001 - one worker must not stop the gateway
             log.warning("node %s has not described %s: %r", worker.node_id, worker.service, error)
             self._retry_at[worker] = asyncio.get_running_loop().time() + _RETRY_INTERVAL
         self._asking.pop(worker, None)
         self._sort_versions()
 
-    def _version(self, name: str, description: Mapping[str, Any]) -> _Version:
+    def _warn_of_older_node(self, worker: _Worker) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "node %s runs an older rpcnet, so the gateway cannot know what the models of %s hide: clients may get "
+                "excluded fields and secrets in full. Upgrade the nodes; this is only logged once",
+                worker.node_id,
+                worker.service,
+            )
+
+    def _version(self, name: str, description: Mapping[str, Any], json: Mapping[str, Any] | None) -> _Version:
         for known in self._versions.get(name, ()):
-            if known.description == description:
+            if known.description == description and known.json == json:
                 return known
         service = read_service(description)
         if service.name != name or any(method.service != name for method in service.methods.values()):
             raise Unreadable(f"the node was asked for {name}, but describes another service")
+        described = None if json is None else read_json_service(json)
         methods = {
-            method: Method(self._cluster, found, description["methods"][method])
+            method: Method(self._cluster, found, description["methods"][method], described, self._style)
             for method, found in service.methods.items()
             if self._exposure.includes(name, method)
         }
-        return _Version(description, (service.version, next(self._appearances)), methods)
+        return _Version(description, json, (service.version, json is not None, next(self._appearances)), methods)
 
     def _sort_versions(self) -> None:
         running: dict[str, set[_Version]] = {}

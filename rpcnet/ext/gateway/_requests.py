@@ -16,20 +16,17 @@ import re
 import zlib
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, TypeVar
-from urllib.parse import parse_qsl
 
 from starlette.datastructures import Headers
 from starlette.types import Receive, Scope
 
-from rpcnet._core.contracts.schema import MethodDescription, TypeDescription
-from rpcnet._json.arguments import convert_argument, in_order
+from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet._json.invalid import InvalidInput
-from rpcnet._json.values import TooDeep, read_json
 from rpcnet.errors import Status
 
-from ._catalog import Method
 from ._errors import HttpError
 from ._limits import GatewayLimits
+from ._methods import Method
 
 T = TypeVar("T")
 
@@ -85,18 +82,16 @@ class IncomingRequest:
         self._check_headers(request_type(description))
         if description.requests is not None:
             self._check_length(self._limits.max_upload_bytes)
-            args = self._from_query(method)
+            args = method.arguments_from_query(self._query, self._limits.max_depth)
             is_bytes = request_type(description) == BYTES
-            stream = (
-                self._blocks(self._limits.max_upload_bytes) if is_bytes else self._items(method, description.requests)
-            )
+            stream = self._blocks(self._limits.max_upload_bytes) if is_bytes else self._items(method)
             args.insert(description.requests_index or 0, stream)
             return args
         if self._query:
             raise InvalidInput("the arguments of this method belong in the body, not in the query")
         if self._body is None:
             self._body = await self._read_body()
-        return await _convert(self._from_body, self._body, method)
+        return await _convert(method.arguments_from_body, self._body, self._limits.max_depth)
 
     def _check_headers(self, expected: str) -> None:
         media_type, *parameters = self.headers.get("content-type", "").lower().replace(" ", "").split(";")
@@ -132,44 +127,6 @@ class IncomingRequest:
         is_compressed = self.headers.get("content-encoding", "").lower() == "gzip"
         return _decompress(body, limit) if is_compressed and body else bytes(body)
 
-    def _parse(self, data: bytes) -> Any:
-        try:
-            return read_json(data.decode(), self._limits.max_depth)
-        except UnicodeDecodeError:
-            raise InvalidInput("not valid JSON: it is not UTF-8") from None
-
-    def _from_body(self, body: bytes, method: Method) -> list[Any]:
-        found = self._parse(body) if body else {}
-        if not isinstance(found, dict):
-            raise InvalidInput("the body must be a JSON object with the arguments by name")
-        convert, description = method.values.from_json, method.description
-        given = {name: convert_argument(convert, value, name, description) for name, value in found.items()}
-        return in_order(given, description.parameters)
-
-    def _from_query(self, method: Method) -> list[Any]:
-        try:
-            pairs = parse_qsl(self._query.decode(), keep_blank_values=True, errors="strict")
-        except ValueError:
-            raise InvalidInput("the query is not UTF-8") from None
-
-        def convert(text: str, kind: TypeDescription) -> Any:
-            if kind.exact_type == "str":
-                return text  # even with quotes, which the command line would remove
-            try:
-                read_json(text, self._limits.max_depth)
-            except TooDeep:
-                raise
-            except InvalidInput:
-                pass  # plain text, such as a date
-            return method.values.from_text(text, kind)
-
-        given: dict[str, Any] = {}
-        for name, text in pairs:
-            if name in given:
-                raise InvalidInput("is given twice", f".{name}")
-            given[name] = convert_argument(convert, text, name, method.description)
-        return in_order(given, method.description.parameters)
-
     async def _lines(self) -> AsyncGenerator[bytes, None]:
         limit, line = self._limits.max_body_bytes, bytearray()
         async with contextlib.aclosing(self._blocks(self._limits.max_upload_bytes)) as blocks:
@@ -183,10 +140,10 @@ class IncomingRequest:
                 _check_size("a line", len(line), limit)
         yield bytes(line)
 
-    async def _items(self, method: Method, kind: TypeDescription) -> AsyncGenerator[Any, None]:
+    async def _items(self, method: Method) -> AsyncGenerator[Any, None]:
         def convert(line: bytes, number: int) -> Any:
             try:
-                return method.values.from_json(self._parse(line), kind)
+                return method.item_from_line(line, self._limits.max_depth)
             except InvalidInput as invalid:
                 raise InvalidInput(f"line {number}: {invalid}") from None
 

@@ -23,8 +23,8 @@ from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet.errors import Internal
 from rpcnet.service import Shape
 
-from ._catalog import Method
-from ._errors import HttpError, ResponseAborted, send_in_time, to_json_bytes
+from ._errors import HttpError, ResponseAborted, send_in_time
+from ._methods import Method
 from ._requests import BYTES, JSON
 from ._spool import Spools
 
@@ -32,8 +32,6 @@ EVENTS = "text/event-stream"
 HEAD_AFTER = 2.0
 KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
-_THREAD_VALUES = 10_000
-"""A result with more values is converted in a thread, so that other requests go on."""
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 """Tells nginx to pass a stream on as it arrives."""
 _UNCOMPRESSED = (b"content-encoding", b"identity")
@@ -180,19 +178,4 @@ async def _blocks(method: Method, results: AsyncIterator[Any]) -> AsyncGenerator
 
 
 async def _encode(method: Method, value: object) -> bytes:
-    def encode() -> bytes:
-        return to_json_bytes(method.values.to_json(value, method.description.result))
-
-    return await asyncio.to_thread(encode) if _is_large(value) else encode()
-
-
-def _is_large(value: object) -> bool:
-    waiting, count = [value], 0
-    while waiting:
-        one = waiting.pop()
-        count += len(one) if isinstance(one, (list, dict)) else getattr(one, "size", 0)  # the size of an array
-        if count > _THREAD_VALUES:
-            return True
-        if isinstance(one, (list, dict)):
-            waiting += one.values() if isinstance(one, dict) else one
-    return False
+    return await asyncio.to_thread(method.result_json, value) if method.is_large(value) else method.result_json(value)

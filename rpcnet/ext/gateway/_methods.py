@@ -1,0 +1,96 @@
+"""One version of an exposed method: how it is called, and how its values become JSON.
+
+The rules of this file:
+
+* Only a process with the classes knows what they hide, so the node writes results and errors, and they are passed on.
+* An older node cannot. Its values are converted here, by its description, and nothing is hidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import rpcnet
+from rpcnet._core.contracts.contracts import described_service
+from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._json.gateway_codec import JSON_FIELDS, JsonText, json_contract
+from rpcnet._json.older_nodes import json_service_of
+from rpcnet._json.requests import RequestReader
+from rpcnet._json.services import JsonService
+from rpcnet._json.styles import Style
+from rpcnet._json.text import json_text
+from rpcnet._json.values import Values, is_large
+from rpcnet.service import Shape
+
+from ._errors import declared_error
+
+
+class Method:
+    """One version of an exposed method.
+
+    Args:
+        cluster: makes its calls.
+        description: its ordinary description.
+        data: the same as plain data.
+        service: the description of the JSON of its service; None if the node is too old to have one.
+        style: the style of its JSON.
+    """
+
+    def __init__(
+        self,
+        cluster: rpcnet.ClusterClient,
+        description: MethodDescription,
+        data: Mapping[str, Any],
+        service: JsonService | None,
+        style: Style,
+    ) -> None:
+        self.description = description
+        self.shape = Shape(description.shape)
+        self.style = style
+        self.is_of_older_node = service is None
+        self.service: JsonService = service or json_service_of(description, style)
+        self.json = self.service.methods[description.name]
+        self.values = Values(
+            description, for_programs=True, classes=self.service.classes, has_bare_unions=style is Style.FASTAPI
+        )
+        reader = RequestReader(description, self.values, self.json, fills_gaps=not self.is_of_older_node)
+        self.signature = reader.signature
+        self.arguments_from_body = reader.from_body
+        self.arguments_from_query = reader.from_query
+        self.item_from_line = reader.from_line
+        self._cluster = cluster
+        if self.is_of_older_node:
+            self._contract = described_service(data)
+        else:
+            has_middleware = bool(cluster._caller.middleware)  # noqa: SLF001 - a part of the same package
+            self._contract = json_contract(data, style, self.json.as_json, parses=has_middleware)
+        self._without_metadata = self._function({})
+
+    def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
+        """Return the method of a stub that sends this metadata."""
+        return self._function(metadata) if metadata else self._without_metadata
+
+    def _function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
+        stub: object = self._cluster.stub(self._contract, metadata=metadata)
+        function: Callable[..., Any] = getattr(stub, self.description.name)
+        return function
+
+    def is_large(self, result: object) -> bool:
+        """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""
+        return type(result) is not JsonText and is_large(result)
+
+    def result_json(self, result: object) -> bytes:
+        """Return a result, or an item of a stream, as JSON on one line."""
+        if type(result) is JsonText:
+            return result.text
+        data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
+        return json_text(data, self.style)
+
+    def explained(self, error: rpcnet.ApplicationError) -> Exception:
+        """Return a declared error for the client."""
+        fields = vars(error).get(JSON_FIELDS)
+        if fields is None:
+            declared = self.description.errors[type(error).__name__].fields
+            fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
+        return declared_error(error, self.description.service, fields)
