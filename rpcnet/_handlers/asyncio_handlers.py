@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from contextvars import copy_context
-from typing import Any
+from typing import Any, TypeVar
 
 from rpcnet._asyncio.bridge import Bridge
 from rpcnet._asyncio.guest import Guest
@@ -29,10 +29,13 @@ from rpcnet._util.middleware import Call, Proceed
 from rpcnet.errors import Unavailable
 from rpcnet.service import MethodDefinition, Shape
 
+from .capture import Capture
 from .handlers import Handler, Invoke, direct, streaming
 from .loop_watch import LoopWatch
 from .suspended import Suspended, drive
 from .turns import LONG_STEP, Turns, pause
+
+T = TypeVar("T")
 
 
 class AsyncioTurns(Turns):
@@ -102,24 +105,30 @@ class AsyncioLoop:
                 self._bridge = None
 
     def invoking(
-        self, method: MethodDefinition, codec: MethodCodec, function: Callable[..., Any], window: int
-    ) -> Invoke:
+        self,
+        method: MethodDefinition,
+        codec: MethodCodec,
+        function: Callable[..., Any],
+        capture: Capture[T],
+        window: int,
+    ) -> Invoke[T]:
         """Return a function that runs a handler of any shape in an asyncio task, for a Trio task.
 
         Args:
             method: the method as declared.
             codec: converts its arguments and results.
             function: the original bound method.
+            capture: takes its result or error.
             window: bytes of requests that may be buffered.
         """
         if method.shape is Shape.UNARY:
-            run = direct(function)
+            run = direct(function, capture)
         else:
-            run = streaming(method, codec, function, window, wrap_requests=self._view, send=send_results)
+            run = streaming(method, codec, function, capture, window, wrap_requests=self._view, send=send_results)
 
         handler = Handler(method, codec, None, run)
 
-        async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+        async def invoke(call: IncomingCall, arguments: list[object]) -> Any:
             return await self.run(self._run_measured, handler, call, arguments)
 
         return invoke

@@ -19,6 +19,7 @@ import logging
 import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import attrs
 import outcome
@@ -34,7 +35,10 @@ from rpcnet._util.context import served_call, serving_run
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
+from .capture import Capture, Captured
+
 log = logging.getLogger("rpcnet.rpc")
+T = TypeVar("T")
 
 RunBatch = Callable[..., Awaitable[object]]
 """Runs the handler, given a list for each parameter."""
@@ -102,8 +106,11 @@ class Batcher:
             return None
         return batch.members[0].call
 
-    async def invoke(self, call: IncomingCall, arguments: list[object]) -> object:
-        """Run a call as part of a batch, and return its result."""
+    async def invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        """Run a call as part of a batch, and return its outcome."""
+        return await capture.awaited(self._take_part, call, [call, arguments])
+
+    async def _take_part(self, call: IncomingCall, arguments: list[object]) -> object:
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
         member = _Member(call, arguments + omitted, trio.current_time(), deadline)

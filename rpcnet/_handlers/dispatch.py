@@ -34,7 +34,7 @@ import attrs
 import trio
 from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protection, reschedule, wait_task_rescheduled
 
-from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
+from rpcnet._core.bulky import BULKY_BYTES, is_bulky
 from rpcnet._json.bodies import HEAD_START
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
@@ -54,10 +54,12 @@ from rpcnet.errors import (
 
 from .abandoning import end_tasks
 from .asyncio_hints import add_hint
+from .capture import Encoding, Failed
+from .errors import FinalAnswer, undeclared
 from .forwarded_calls import ForwardedCalls
 from .handler_table import HandlerTable
 from .handler_threads import Job
-from .handlers import EncodedError, FinalAnswer, Handler, answer_to, decoding_in_thread, encode_bulky_error, undeclared
+from .handlers import EncodedError, Handler, answer_of, decoding_in_thread
 from .loop_watch import LoopWatch
 from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, Shedder
 from .suspended import Suspended, drive, drive_measured
@@ -415,24 +417,19 @@ class Dispatcher:
 
         The call is returned then. It encodes them in a thread, and fails again with ``EncodedError``.
         """
-        refusal = sole_error(error)
-        if isinstance(error, FinalAnswer):
-            self.refuse(call, error.answer)
+        failed = Failed(error.error, error.answer) if isinstance(error, EncodedError) else None
+        captured = failed or Encoding(handler.codec).error(error)
+        if not isinstance(captured, Failed):
+            coroutine = answer_of(captured)
+            return Suspended(call, handler, coroutine, self.base.copy(), coroutine.send(None))
+        refusal = sole_error(captured.error)
+        if isinstance(refusal, FinalAnswer):
+            self.refuse(call, refusal.answer)
         elif isinstance(refusal, Overloaded) and refusal.call is call:
             self.queue.shed += 1
             self.refuse(call, refusal)
-        elif isinstance(error, EncodedError):
-            self._send_error(call, handler, error.error, error.answer)
         else:
-            try:
-                try:
-                    answer = answer_to(error, handler)
-                except Bulky:
-                    coroutine = encode_bulky_error(error, handler)
-                    return Suspended(call, handler, coroutine, self.base.copy(), coroutine.send(None))
-            except Exception as problem:  # noqa: BLE001 - a field cannot be sent, or the error's own code has failed
-                error, answer = problem, None
-            self._send_error(call, handler, error, answer)
+            self._send_error(call, handler, captured.error, captured.answer)
         return None
 
     def _send_error(

@@ -7,7 +7,7 @@ import types
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import attrs
 import trio
@@ -39,20 +39,20 @@ from rpcnet.service import (
 
 from .asyncio_hints import warn_of_asyncio
 from .batcher import Batcher, check_limits_for_batches
+from .capture import Capture, Copying, Encoding
 from .handlers import (
     Handler,
     Host,
     Invoke,
     RunLimit,
+    answering,
     direct,
-    encoding_bulky_results,
-    end_of_results,
     guard_of,
     limited,
-    sending_own_memory,
     streaming,
     streaming_in_thread,
     threaded,
+    unchanged,
     waiting_for_thread,
     with_middleware,
 )
@@ -61,8 +61,10 @@ from .thread_pool import ThreadPool
 if TYPE_CHECKING:
     from .asyncio_handlers import AsyncioLoop
 
-MakeHandler = Callable[[MethodCodec, Callable[[Handler], Handler]], Handler]
-"""Takes a codec, and a function that puts the node's middleware around a handler."""
+T = TypeVar("T")
+InMiddleware = Callable[[Callable[[Capture[Any]], Invoke[Any]], Encoding], Invoke[bytes]]
+"""Puts the node's middleware around a handler, given a function that makes the handler for a way to capture."""
+MakeHandler = Callable[[MethodCodec, InMiddleware], Handler]
 
 
 class HandlerTable:
@@ -142,7 +144,7 @@ class HandlerTable:
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 
     def _forwarding(self, make: MakeHandler, codec: MethodCodec) -> Handler:
-        handler = make(codec, self._with_middleware)
+        handler = make(codec, functools.partial(self._inside, self._middleware))
         limits = self._limits_of(handler)
         return limited(handler, limits) if limits else handler
 
@@ -203,39 +205,59 @@ class HandlerTable:
     def _handler(
         self, service: object, method: MethodDefinition, codec: MethodCodec, middleware: Sequence[Middleware[Any]]
     ) -> Handler:
-        function = implementation_of(service, method)
-        plain: Callable[..., Any] | None = None
-        window = self._config.stream_window_bytes
-        invoke: Invoke
-        is_bare = False
+        function, encoding = implementation_of(service, method), Encoding(codec)
+        is_builtin = method.service_name.startswith(BUILTIN_PREFIX)
+        middleware = () if is_builtin else self._middleware_with(middleware)
         if (batcher := self._batcher(service, method)) is not None:
-            method, invoke = attrs.evolve(method, kind=Kind.ASYNC), batcher.invoke  # its calls wait in Trio
-        elif method.shape is not Shape.UNARY and method.kind is Kind.THREAD:
-            invoke = streaming_in_thread(method, codec, function, window, self.threads.limiter)
-        elif method.kind is Kind.ASYNCIO:
-            invoke = self._asyncio_loop(method.full_name).invoking(method, codec, function, window)
-        elif method.shape is not Shape.UNARY:
-            invoke = streaming(method, codec, function, window)
-        elif method.kind is Kind.THREAD:
-            is_bare = not (self._middleware or middleware)
-            invoke = threaded(function, self.threads, is_bare=is_bare)
-        else:
-            plain, invoke = function, direct(function)
-        if method.kind is Kind.THREAD:
-            invoke = waiting_for_thread(invoke, method, self.threads)
-        handler = Handler(method, codec, plain, invoke, guard_of(method, self._host), may_batch=is_bare)
-        if method.shape.streams_results:
-            handler = attrs.evolve(handler, encode=end_of_results)
-        handler = self._with_middleware(handler, middleware)
-        is_direct = handler.invoke is invoke and method.shape is Shape.UNARY and not codec.returns_buffers
-        if method.kind is Kind.ASYNCIO and is_direct:
+            method = attrs.evolve(method, kind=Kind.ASYNC)  # its calls wait in Trio
+        is_bare = batcher is None and not middleware and method.shape is Shape.UNARY
+
+        def running(capture: Capture[T]) -> Invoke[T]:
+            if batcher is not None:
+                return functools.partial(batcher.invoke, capture)
+            return self._running(method, codec, function, capture, is_bare=is_bare)
+
+        invoke = answering(self._inside(middleware, running, encoding))
+        handler = Handler(method, codec, None, invoke, guard_of(method, self._host), encode=unchanged)
+        if is_bare and method.kind is Kind.THREAD:
+            handler = attrs.evolve(handler, may_batch=True)
+        elif is_bare and method.kind is Kind.ASYNCIO and not codec.returns_buffers:
             handler = attrs.evolve(handler, in_asyncio=function)
-        if codec.returns_buffers and not method.shape.streams_results:
-            handler = sending_own_memory(handler)
-        elif codec.returns_containers and not method.shape.streams_results:
-            handler = encoding_bulky_results(handler)
         limits = self._limits_of(handler)
-        return limited(handler, limits) if limits else handler
+        if limits:
+            return limited(handler, limits)
+        if is_bare and method.kind is Kind.ASYNC and not (codec.returns_buffers or codec.returns_containers):
+            handler = attrs.evolve(handler, method=function, encode=codec.encode_result)
+        return handler
+
+    def _running(
+        self,
+        method: MethodDefinition,
+        codec: MethodCodec,
+        function: Callable[..., Any],
+        capture: Capture[T],
+        *,
+        is_bare: bool,
+    ) -> Invoke[T]:
+        """Return a function that runs a method of any kind and shape."""
+        window, is_unary = self._config.stream_window_bytes, method.shape is Shape.UNARY
+        if method.kind is Kind.ASYNCIO:
+            return self._asyncio_loop(method.full_name).invoking(method, codec, function, capture, window)
+        if method.kind is not Kind.THREAD:
+            return direct(function, capture) if is_unary else streaming(method, codec, function, capture, window)
+        if is_unary:
+            invoke = threaded(function, capture, self.threads, is_bare=is_bare)
+        else:
+            invoke = streaming_in_thread(method, codec, function, capture, window, limiter=self.threads.limiter)
+        return waiting_for_thread(invoke, method, self.threads)
+
+    def _inside(
+        self, middleware: Sequence[Middleware[Any]], running: Callable[[Capture[Any]], Invoke[Any]], encoding: Encoding
+    ) -> Invoke[bytes]:
+        """Return a function that runs a handler inside any middleware."""
+        if not middleware:
+            return running(encoding)
+        return with_middleware(running(Copying()), middleware, encoding, self.call_of)
 
     def _batcher(self, service: object, method: MethodDefinition) -> Batcher | None:
         """Return the queue of a batched method; None for other methods."""
@@ -256,11 +278,11 @@ class HandlerTable:
         self.asyncio = self.asyncio or AsyncioLoop(user)
         return self.asyncio
 
-    def _with_middleware(self, handler: Handler, more: Sequence[Middleware[Any]] = ()) -> Handler:
+    def _middleware_with(self, more: Sequence[Middleware[Any]]) -> Sequence[Middleware[Any]]:
+        """Return the middleware of the node, and that of a service inside it."""
         if any(hasattr(each, NEEDS_ASYNCIO) for each in more):
             more = (self._asyncio_loop("a middleware").provide, *more)
-        middleware = (*self._middleware, *more)
-        return with_middleware(handler, middleware, self.call_of) if middleware and not handler.is_builtin else handler
+        return (*self._middleware, *more)
 
     def _limits_of(self, handler: Handler) -> tuple[RunLimit, ...]:
         method = handler.definition

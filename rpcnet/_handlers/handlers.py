@@ -13,60 +13,43 @@ The rules of this file:
 * A plain ``def`` with streams runs in one thread until its last value. It gets requests as a plain iterator, and may be
   a generator. The thread counts towards ``max_threads`` all that time.
 * Permissions and limits are checked before the arguments are decoded.
-* A status that a handler raises is passed on unchanged, and a declared error with its fields. Everything else becomes
-  ``Internal``. A status from a call that the handler made keeps the path of nodes, even if the handler raised another
-  exception because of it. A group with a single error is replaced by that error, because it comes from a nursery.
 """
 
 from __future__ import annotations
 
-import enum
 import functools
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import attrs
 import trio
 
-from rpcnet._core.bulky import Bulky
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.codec_threads import decode_in_thread, encode_in_thread, prepare_encoding
+from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_from_thread, send_values
 from rpcnet._services.thread_streams import ValuesForThread
-from rpcnet._util.middleware import Call, Middleware, chained, sole_error
+from rpcnet._util.middleware import Call, Middleware, chained
 from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import (
-    ApplicationError,
-    Hop,
-    Internal,
     InvalidArgument,
     PermissionDenied,
     StatusError,
-    error_for_status,
 )
 from rpcnet.events import NodeInfo
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 from rpcnet.service import BUILTIN_PREFIX, Kind, MethodDefinition, Shape
 
-from .asyncio_hints import HINT, lacks_asyncio
+from .capture import Capture, Captured, Encoding, Failed, Later, unwrapped
+from .errors import FinalAnswer
 from .thread_pool import ThreadPool
 
 T = TypeVar("T")
-_MAX_CAUSES = 16
 
-
-class _EndOfResults(enum.Enum):
-    END = "the results of a streaming call have all been sent"
-
-
-END_OF_RESULTS = _EndOfResults.END
-"""The result of :attr:`Handler.invoke` if the results were sent individually."""
-
-Invoke = Callable[[IncomingCall, list[object]], Coroutine[Any, Any, object]]
-"""Runs a handler with the decoded arguments of a call, and returns its result or ``END_OF_RESULTS``."""
+Invoke: TypeAlias = Callable[[IncomingCall, list[object]], Coroutine[Any, Any, Captured[T]]]
+"""Runs a handler with the decoded arguments of a call, and returns what it has returned or raised."""
 Guard = Callable[[IncomingCall], None]
 """Raises a status if the caller may not make the call; the handler does not run then."""
 
@@ -116,7 +99,7 @@ class Handler:
     """Converts its arguments and results."""
     method: Callable[..., Coroutine[Any, Any, object]] | None
     """The bound method, if it can simply be called with the arguments."""
-    invoke: Invoke
+    invoke: Callable[[IncomingCall, list[object]], Coroutine[Any, Any, object]]
     """Runs all other methods."""
     guard: Guard | None = None
     """Rejects callers that are not allowed; None if every client may call it."""
@@ -163,30 +146,25 @@ class Host(Protocol):
 # --- running
 
 
-def direct(function: Callable[..., Any]) -> Invoke:
+def direct(function: Callable[..., Any], capture: Capture[T]) -> Invoke[T]:
     """Return a function that runs an ``async def``."""
-
-    async def invoke(_: IncomingCall, arguments: list[object]) -> object:
-        return await function(*arguments)
-
-    return invoke
+    return functools.partial(capture.awaited, function)
 
 
-def threaded(function: Callable[..., Any], threads: ThreadPool, *, is_bare: bool) -> Invoke:
+def threaded(function: Callable[..., Any], capture: Capture[T], threads: ThreadPool, *, is_bare: bool) -> Invoke[T]:
     """Return a function that runs a plain ``def`` in a worker thread; it is bare without middleware."""
-    run = _in_list(function)
 
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-        return (await threads.run(call, run, arguments, is_bare=is_bare)).pop()
+    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        return await threads.run(call, capture.called, (function, call, arguments), is_bare=is_bare)
 
     return invoke
 
 
-def waiting_for_thread(run: Invoke, definition: MethodDefinition, threads: ThreadPool) -> Invoke:
+def waiting_for_thread(run: Invoke[T], definition: MethodDefinition, threads: ThreadPool) -> Invoke[T]:
     """Return a function that waits for a thread before it runs a plain ``def``, or accepts its streams."""
     name, is_stream = definition.full_name, definition.shape is not Shape.UNARY
 
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         use = await threads.acquire(call, name, is_stream=is_stream)
         try:
             return await run(call, arguments)
@@ -194,60 +172,6 @@ def waiting_for_thread(run: Invoke, definition: MethodDefinition, threads: Threa
             threads.release(use)
 
     return invoke
-
-
-def _in_list(function: Callable[..., T]) -> Callable[..., list[T]]:
-    """Return a function that returns its result in a list, from which the event loop takes it.
-
-    Otherwise the thread could still refer to the result, which would then have to be copied.
-    """
-
-    @functools.wraps(function)
-    def run(*arguments: Any) -> list[T]:
-        return [function(*arguments)]
-
-    return run
-
-
-def sending_own_memory(handler: Handler) -> Handler:
-    """Return a handler that encodes its result as soon as nothing else needs to refer to it.
-
-    Long arrays are then sent without a copy, unless the application has kept a reference.
-    """
-    run, encode = handler.invoke, handler.codec.encode_own_result
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-        result = [await run(call, arguments)]
-        arguments.clear()  # the result may be one of them
-        call.body = b""
-        try:
-            return encode(result, may_block=False)
-        except Bulky:
-            return await encode_in_thread(encode, result)
-
-    return attrs.evolve(handler, method=None, invoke=invoke, encode=_unchanged)
-
-
-def encoding_bulky_results(handler: Handler) -> Handler:
-    """Return a handler that encodes its result itself, in a thread if it is bulky."""
-    method, run, encode = handler.method, handler.invoke, handler.codec.encode_result
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-        result = await (run(call, arguments) if method is None else method(*arguments))
-        try:
-            return encode(result, may_block=False)
-        except Bulky:
-            return await encode_in_thread(encode, result)
-
-    return attrs.evolve(handler, method=None, invoke=invoke, encode=_unchanged)
-
-
-class FinalAnswer(Exception):
-    """Carries an error that is sent unchanged, even with "never ran": from decoding in a thread, or from a worker."""
-
-    def __init__(self, answer: StatusError) -> None:
-        super().__init__(answer.message)
-        self.answer = answer
 
 
 def decoding_in_thread(handler: Handler) -> Handler:
@@ -268,16 +192,12 @@ def decoding_in_thread(handler: Handler) -> Handler:
         await trio.lowlevel.checkpoint_if_cancelled()
         return await handler.invoke(call, arguments)
 
-    return attrs.evolve(handler, method=None, invoke=invoke)
+    return attrs.evolve(handler, method=None, invoke=invoke, encode=unchanged)
 
 
-def _unchanged(body: bytes) -> bytes:
+def unchanged(body: bytes) -> bytes:
+    """Return a result that is encoded already."""
     return body
-
-
-def end_of_results(_: object) -> bytes:
-    """Return the body of the answer after a stream of results."""
-    return b""
 
 
 def guard_of(definition: MethodDefinition, host: Host) -> Guard | None:
@@ -319,53 +239,54 @@ def limited(handler: Handler, limits: tuple[RunLimit, ...]) -> Handler:
 
 
 def with_middleware(
-    handler: Handler, middleware: Sequence[Middleware[Any]], call_of: Callable[[IncomingCall], Call]
-) -> Handler:
-    """Return a handler that runs inside middleware, the outermost first.
+    run: Invoke[list[object]],
+    middleware: Sequence[Middleware[Any]],
+    encoding: Encoding,
+    call_of: Callable[[IncomingCall], Call],
+) -> Invoke[bytes]:
+    """Return a function that runs a handler inside middleware.
 
     Args:
-        handler: the handler.
-        middleware: the middleware.
+        run: runs the handler, and copies its outcome.
+        middleware: the middleware, the outermost first.
+        encoding: captures the outcome of the middleware.
         call_of: returns what middleware sees of a call.
     """
-    run = handler.invoke
-    streams_results = handler.definition.shape.streams_results
 
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+    async def run_chain(call: IncomingCall, arguments: list[object]) -> object:
         has_proceeded = False
 
         async def innermost() -> object:
             nonlocal has_proceeded
             has_proceeded = True
-            result = await run(call, arguments)
-            return None if result is END_OF_RESULTS else result
+            return await unwrapped(await run(call, arguments))
 
         seen = call_of(call)
         result = await chained(middleware, seen, innermost)()
-        if not streams_results:
-            return result
-        if not has_proceeded:
+        if encoding.is_stream and not has_proceeded:
             raise RuntimeError(f"{seen.method}: a middleware returned a result, but the results are a stream")
-        return END_OF_RESULTS
+        return result
 
-    return attrs.evolve(handler, method=None, send=None, invoke=invoke)
+    return lambda call, arguments: encoding.awaited(run_chain, call, [call, arguments])
 
 
 def streaming(
     definition: MethodDefinition,
     codec: MethodCodec,
     method: Callable[..., Any],
+    capture: Capture[T],
     window: int,
     *,
     wrap_requests: Callable[[ReceivedValues[Any]], object] = lambda requests: requests,
     send: Callable[[CallStream, AsyncIterable[Any], Encode], Awaitable[None]] = send_values,
-) -> Invoke:
+) -> Invoke[T]:
     """Return a function that runs a streaming handler.
 
     Args:
         definition: the method.
         codec: converts its arguments and results.
         method: the original bound method.
+        capture: takes its result or error.
         window: bytes of requests that may be buffered.
         wrap_requests: returns what the handler gets for the stream of requests.
         send: sends the results.
@@ -373,7 +294,7 @@ def streaming(
     index = definition.requests_index
     streams_results = definition.shape.streams_results
 
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+    async def run(call: IncomingCall, arguments: list[object]) -> object:
         stream = call.open_channel(window if index is not None else 0)
         if index is not None:
             arguments.insert(index, wrap_requests(ReceivedValues(stream, codec.decode_request)))
@@ -389,30 +310,33 @@ def streaming(
             kind = type(outcome).__name__
             raise TypeError(f"{definition.full_name}: returned the wrong type: expected an async iterator, got {kind}")
         await send(stream, outcome, codec.encode_result)
-        return END_OF_RESULTS
+        return None
 
-    return invoke
+    return lambda call, arguments: capture.awaited(run, call, [call, arguments])
 
 
 def streaming_in_thread(
     definition: MethodDefinition,
     codec: MethodCodec,
     method: Callable[..., Any],
+    capture: Capture[T],
     window: int,
+    *,
     limiter: trio.CapacityLimiter,
-) -> Invoke:
+) -> Invoke[T]:
     """Return a function that runs a streaming handler that is a plain ``def``.
 
     Args:
         definition: the method.
         codec: converts its arguments and results.
         method: the original bound method.
+        capture: takes its result or error.
         window: bytes of requests that may be buffered.
         limiter: limits how many threads run.
     """
     index = definition.requests_index
 
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
+    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         stream = call.open_channel(window if index is not None else 0)
         requests = ReceivedValues(stream, codec.decode_request)
 
@@ -422,84 +346,41 @@ def streaming_in_thread(
             return method(*arguments)
 
         if not definition.shape.streams_results:
-            return (await run_with_portal(_in_list(start), limiter=limiter)).pop()
-        await send_from_thread(stream, start, codec.encode_result, limiter)
-        return END_OF_RESULTS
+            return await run_with_portal(lambda portal: capture.called(start, call, [portal]), limiter=limiter)
+        failures: list[Captured[T]] = []
+        try:
+            await send_from_thread(
+                stream, start, codec.encode_result, limiter, lambda error: failures.append(capture.error(error))
+            )
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return failures.pop() if failures else capture.error(error)
+        return capture.result(call, [None])
 
     return invoke
-
-
-# --- errors
-
-
-def answer_to(error: BaseException, handler: Handler) -> StatusError | None:
-    """Return the error to send for an exception of a handler; None if the handler did not declare it.
-
-    Raises:
-        Bulky: it is declared, and its fields must be encoded by :func:`encode_bulky_error`.
-        TypeError: it is declared, but a field does not have the annotated type or cannot be sent.
-    """
-    error = sole_error(error)
-    if not isinstance(error, StatusError):
-        return None
-    if isinstance(error, ApplicationError):
-        fields = handler.codec.encode_error(error, may_block=False)
-        if fields is None:
-            return None
-        answer = _status_of(error, handler.codec.message_of(error))
-        answer.wire_fields = fields
-    else:
-        answer = _status_of(error, error.message)
-        answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
-    return answer
-
-
-def _status_of(error: StatusError, message: str) -> StatusError:
-    return error_for_status(error.status, message, call_id=error.call_id, hops=_hops_behind(error))
 
 
 class EncodedError(Exception):
     """Carries an exception of a handler, and the answer to it."""
 
-    def __init__(self, error: BaseException, answer: StatusError) -> None:
+    def __init__(self, error: BaseException, answer: StatusError | None) -> None:
         super().__init__()
         self.error, self.answer = error, answer
 
 
-async def encode_bulky_error(error: BaseException, handler: Handler) -> NoReturn:
-    """Encode the fields of a declared error in a thread. The first step needs no task.
-
-    Raises:
-        EncodedError: with the outcome.
-        TypeError: a field does not have the annotated type or cannot be sent.
-    """
-    declared = cast("ApplicationError", sole_error(error))
-    answer = _status_of(declared, handler.codec.message_of(declared))
-    encode = prepare_encoding(handler.codec.encode_error, declared)
-    await trio.lowlevel.cancel_shielded_checkpoint()
-    answer.wire_fields = await encode()
-    raise EncodedError(error, answer)
+async def answer_of(captured: Captured[bytes]) -> bytes:
+    """Return an encoded result, or raise ``EncodedError``."""
+    if isinstance(captured, Later):
+        await trio.lowlevel.cancel_shielded_checkpoint()  # any task can take over here
+        captured = await captured.finish()
+    if isinstance(captured, Failed):
+        raise EncodedError(captured.error, captured.answer)
+    return captured
 
 
-def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
-    """Return the caller's error for an exception that the handler did not declare."""
-    hint = f": {HINT}" if lacks_asyncio(error) else ""
-    answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}{hint}", call_id=call_id)
-    answer.hops = _hops_behind(error)
-    return answer
+def answering(run: Invoke[bytes]) -> Callable[[IncomingCall, list[object]], Coroutine[Any, Any, bytes]]:
+    """Return a function that runs a handler, and returns its encoded result."""
 
+    async def invoke(call: IncomingCall, arguments: list[object]) -> bytes:
+        return await answer_of(await run(call, arguments))
 
-def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
-    """Return the path of the first failed call among the causes of an error."""
-    cause: BaseException | None = error
-    for _ in range(_MAX_CAUSES):
-        if cause is None:
-            break
-        if isinstance(cause, StatusError) and cause.hops:
-            return cause.hops
-        if isinstance(cause, BaseExceptionGroup):
-            found = next((hops for inner in cause.exceptions if (hops := _hops_behind(inner))), ())
-            if found:
-                return found
-        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
-    return ()
+    return invoke

@@ -161,6 +161,7 @@ async def values_from_thread(
     limiter: trio.CapacityLimiter | None = None,
     may_abandon: bool = False,
     wanted: Callable[[], int] = lambda: 1,
+    on_error: Callable[[Exception], object] = lambda _: None,
 ) -> AsyncGenerator[AsyncIterator[Any], None]:
     """Run a plain function that returns an iterable in a thread, and yield its values as an async iterator.
 
@@ -174,11 +175,12 @@ async def values_from_thread(
         may_abandon: whether the block ends without the thread if the current value takes long. The thread then drops
             that value. It does not count towards ``limiter``.
         wanted: without ``encode``, returns how many values to compute when the reader requests one.
+        on_error: sees an error of the function or its iterator first, in the thread.
 
     Raises:
         TypeError: the function returns something else.
     """
-    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted)
+    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, on_error)
     failure: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
@@ -202,7 +204,10 @@ async def values_from_thread(
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     """The values of one function; its thread adds them, and one task takes them."""
 
-    def __init__(self, encode: Callable[[Any], bytes] | None, wanted: Callable[[], int]) -> None:
+    def __init__(
+        self, encode: Callable[[Any], bytes] | None, wanted: Callable[[], int], on_error: Callable[[Exception], object]
+    ) -> None:
+        self._on_error = on_error
         self._encode = encode
         self._wanted = wanted
         self._n_wanted = 0
@@ -289,7 +294,13 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     def _produce(
         self, portal: Portal, start: Callable[[Portal], object], on_closing: Callable[[], None] | None = None
     ) -> None:
-        values = start(portal)
+        try:
+            self._add_all(portal, start(portal), on_closing)
+        except Exception as error:
+            self._on_error(error)
+            raise
+
+    def _add_all(self, portal: Portal, values: object, on_closing: Callable[[], None] | None) -> None:
         if not isinstance(values, Iterable) or isinstance(values, (str, bytes, bytearray)):
             raise TypeError(f"expected an iterator, got {type(values).__name__}")
         file = opened_file(values)

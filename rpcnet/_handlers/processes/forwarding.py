@@ -11,17 +11,18 @@ The rules of this file:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
-import attrs
 import trio
 
 from rpcnet._core.addresses import format_address
 from rpcnet._core.contracts.values import MethodCodec
-from rpcnet._handlers.handlers import END_OF_RESULTS, FinalAnswer, Handler, Host, guard_of
+from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding, Failed
+from rpcnet._handlers.errors import FinalAnswer
+from rpcnet._handlers.handler_table import InMiddleware
+from rpcnet._handlers.handlers import Handler, Host, Invoke, answering, guard_of, unchanged
 from rpcnet._handlers.shedding import Overloaded
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -36,13 +37,6 @@ from .supervisor import PoolSupervisor
 
 _plain = str.__str__
 """Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``."""
-
-
-@attrs.frozen
-class EncodedResult:
-    """What the node's middleware gets from ``proceed()``, and returns."""
-
-    body: bytes = attrs.field(repr=False)
 
 
 class _Attempt(NamedTuple):
@@ -70,42 +64,39 @@ class Forwarder:
         self._config = pool.config.rpc
         self._errors: dict[IncomingCall, StatusError] = {}
 
-    def handler(self, codec: MethodCodec, add_middleware: Callable[[Handler], Handler]) -> Handler:
+    def handler(self, codec: MethodCodec, in_middleware: InMiddleware) -> Handler:
         """Return the handler of the method.
 
         Args:
             codec: only used if middleware reads the arguments, or returns a result of its own.
-            add_middleware: puts the node's middleware around a handler.
+            in_middleware: puts the node's middleware around a handler.
         """
+        encoding, send = Encoding(codec), None
 
-        def encode(result: object) -> bytes:
-            if isinstance(result, EncodedResult):
-                return result.body
-            return b"" if result is END_OF_RESULTS else codec.encode_result(result)
+        def running(capture: Capture[Any]) -> Invoke[Any]:
+            nonlocal send
+            if capture is encoding and self._method.shape is Shape.UNARY:
+                send = self._send_now
+            return lambda call, sent: capture.awaited(self._forward, call, [call, sent])
+
+        run = in_middleware(running, encoding)
+
+        async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[bytes]:
+            try:
+                captured = await run(call, arguments)
+            finally:
+                answer = self._errors.pop(call, None)
+            if answer is None or not isinstance(captured, Failed) or answer is not sole_error(captured.error):
+                return captured
+            is_refused = isinstance(answer, ResourceExhausted) and answer.never_ran
+            return Failed(Overloaded(answer.message, call) if is_refused else FinalAnswer(answer))
 
         guard = guard_of(self._method, self._host)
-        send = self._send_now if self._method.shape is Shape.UNARY else None
-        handler = add_middleware(
-            Handler(self._method, codec, None, self._invoke, guard, encode=encode, is_forwarded=True, send=send)
+        return Handler(
+            self._method, codec, None, answering(invoke), guard, encode=unchanged, is_forwarded=True, send=send
         )
-        run = handler.invoke
 
-        async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-            try:
-                return await run(call, arguments)
-            except Exception as error:
-                answer = self._errors.get(call)
-                if answer is None or answer is not sole_error(error):
-                    raise
-                if isinstance(answer, ResourceExhausted) and answer.never_ran:
-                    raise Overloaded(answer.message, call) from None
-                raise FinalAnswer(answer) from None
-            finally:
-                self._errors.pop(call, None)
-
-        return attrs.evolve(handler, invoke=invoke)
-
-    async def _invoke(self, call: IncomingCall, sent: list[object]) -> object:
+    async def _forward(self, call: IncomingCall, sent: list[object]) -> EncodedResult | None:
         while True:
             try:
                 body = await self._finish(call, cast("_Attempt", sent.pop()) if sent else await self._send(call))
@@ -115,7 +106,7 @@ class Forwarder:
                 self._errors[call] = error
                 raise
             else:
-                return END_OF_RESULTS if self._method.shape.streams_results else EncodedResult(body)
+                return None if self._method.shape.streams_results else EncodedResult(body)
 
     def _send_now(self, call: IncomingCall) -> _Attempt | None:
         worker = self._pool.choose_now(self._method.service_name)

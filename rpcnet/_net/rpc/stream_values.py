@@ -194,7 +194,8 @@ async def send_from_thread(
     stream: CallStream,
     start: Callable[[Portal], object],
     encode: Callable[[T], bytes],
-    limiter: trio.CapacityLimiter | None = None,
+    limiter: trio.CapacityLimiter,
+    on_error: Callable[[Exception], object],
 ) -> None:
     """Run a plain function in a thread, and send the values of the iterator that it returns. A checkpoint.
 
@@ -203,8 +204,9 @@ async def send_from_thread(
         start: the function.
         encode: turns a value into bytes, in the thread.
         limiter: limits how many threads run.
+        on_error: sees an error of the function or its iterator first, in the thread.
     """
-    async with values_from_thread(start, encode, limiter=limiter) as bodies:
+    async with values_from_thread(start, encode, limiter=limiter, on_error=on_error) as bodies:
         await _send_all(stream, bodies, _unchanged)
 
 

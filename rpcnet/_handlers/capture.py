@@ -1,0 +1,179 @@
+"""Takes the result or the error of a handler at the moment when it is returned or raised.
+
+The rules of this file:
+
+* A program may reuse the object at once. So it is captured where the handler has run, in the same thread, task and
+  step, and only what was captured goes anywhere else.
+* Capturing is encoding, unless middleware comes next. That gets a copy, and what it returns is encoded in turn.
+* Of a bulky value, only the outer parts are captured at once. A Trio task does the rest :class:`Later`, in a thread.
+* Long arrays are not copied if nothing else refers to them. So a result travels in a list that has the only reference.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Generic, TypeAlias, TypeVar
+
+import attrs
+
+from rpcnet._core.bulky import Bulky
+from rpcnet._core.contracts.private_copies import copy_of_result
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._net.rpc.codec_threads import prepare_encoding
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.middleware import sole_error
+from rpcnet.errors import ApplicationError, StatusError
+
+from .errors import answer_to
+
+T = TypeVar("T")
+
+
+@attrs.frozen(eq=False)
+class Failed:
+    """A captured error."""
+
+    error: BaseException
+    answer: StatusError | None = None
+    """What the caller gets, once it is encoded; None if the handler did not declare the error."""
+
+
+@attrs.frozen(eq=False)
+class Later(Generic[T]):
+    """A bulky result or error whose outer parts were captured."""
+
+    finish: Callable[[], Awaitable[T | Failed]]
+    """Captures the rest; for a Trio task."""
+
+
+Captured: TypeAlias = T | Failed | Later[T]
+
+
+@attrs.frozen
+class EncodedResult:
+    """The result of a worker process: what the node's middleware gets from ``proceed()``, and returns."""
+
+    body: bytes = attrs.field(repr=False)
+
+
+class Capture(ABC, Generic[T]):
+    """One way to capture what the handlers of a method return and raise."""
+
+    @abstractmethod
+    def _result(self, call: IncomingCall, held: list[object], may_block: bool) -> T:  # noqa: FBT001 - for speed
+        """Return the captured result; raise ``Bulky`` if that takes long and ``may_block`` is False."""
+
+    @abstractmethod
+    def _error(self, error: BaseException, may_block: bool) -> Failed:  # noqa: FBT001 - as above
+        """Return the captured error; raise ``Bulky`` as above."""
+
+    def result(self, call: IncomingCall, held: list[object]) -> Captured[T]:
+        """Capture the result in a list. One that cannot be sent becomes an error."""
+        try:
+            return self._result(call, held, False)  # noqa: FBT003 - as above
+        except Bulky:
+            return self._later(partial(self._result, call), [held.pop()])
+        except Exception as problem:  # noqa: BLE001 - a handler can return anything
+            return self.error(problem)
+
+    def error(self, error: BaseException) -> Failed | Later[T]:
+        """Capture an error. One that cannot be sent is replaced by the reason."""
+        try:
+            return self._error(error, False)  # noqa: FBT003 - as above
+        except Bulky:
+            return self._later(lambda outer, may_block: self._error(_like(outer, error), may_block), sole_error(error))
+        except Exception as problem:  # noqa: BLE001 - a field cannot be sent, or the error's own code has failed
+            return Failed(problem)
+
+    def _later(self, capture: Callable[[Any, bool], T | Failed], value: object) -> Later[T]:
+        in_thread = prepare_encoding(lambda outer: capture(outer, True), value)  # noqa: FBT003 - as above
+
+        async def finish() -> T | Failed:
+            try:
+                return await in_thread()
+            except Exception as problem:  # noqa: BLE001 - as above
+                failed = self.error(problem)
+                return failed if isinstance(failed, Failed) else Failed(problem)
+
+        return Later(finish)
+
+    def called(self, function: Callable[..., object], call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        """Call a plain function, and capture its outcome."""
+        try:
+            held = [function(*arguments)]
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return self.error(error)
+        arguments.clear()  # the result may be one of them
+        return self.result(call, held)
+
+    async def awaited(
+        self, function: Callable[..., Awaitable[object]], call: IncomingCall, arguments: list[object]
+    ) -> Captured[T]:
+        """Await a function, and capture its outcome."""
+        try:
+            held = [await function(*arguments)]
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return self.error(error)
+        arguments.clear()  # the result may be one of them
+        return self.result(call, held)
+
+
+class Encoding(Capture[bytes]):
+    """Captures for the caller."""
+
+    def __init__(self, codec: MethodCodec) -> None:
+        self._codec = codec
+        self.is_stream = codec.definition.shape.streams_results
+        """Whether the results are a stream, so that the answer only marks its end."""
+
+    def _result(self, call: IncomingCall, held: list[object], may_block: bool) -> bytes:  # noqa: FBT001 - inherited
+        codec = self._codec
+        if self.is_stream:
+            return b""
+        if isinstance(held[0], EncodedResult):
+            return held[0].body
+        if not codec.returns_buffers:
+            return codec.encode_result(held[0], may_block=may_block)
+        call.body = b""  # the result may be in its memory
+        return codec.encode_own_result(held, may_block=may_block)
+
+    def _error(self, error: BaseException, may_block: bool) -> Failed:  # noqa: FBT001 - inherited
+        return Failed(error, answer_to(error, self._codec, may_block=may_block))
+
+
+class Copying(Capture[list[object]]):
+    """Captures for middleware, which gets the outcome from :func:`unwrapped`."""
+
+    def _result(self, call: IncomingCall, held: list[object], may_block: bool) -> list[object]:  # noqa: FBT001
+        return [copy_of_result(held, may_block=may_block)]
+
+    def _error(self, error: BaseException, may_block: bool) -> Failed:  # noqa: FBT001 - inherited
+        declared = sole_error(error)
+        if not isinstance(declared, ApplicationError):  # others have nothing but a message
+            return Failed(error)
+        return Failed(_like(copy_of_result([declared], may_block=may_block), error))
+
+
+def _like(made: BaseException, error: BaseException) -> BaseException:
+    """Return the copy of a declared error with the history of its original, and in the same groups."""
+    if isinstance(error, BaseExceptionGroup):
+        made = error.derive([_like(made, error.exceptions[0])])
+    elif made is not error:
+        made.args = error.args
+    made.__cause__, made.__context__ = error.__cause__, error.__context__
+    made.__suppress_context__ = error.__suppress_context__
+    return made.with_traceback(error.__traceback__)
+
+
+async def unwrapped(captured: Captured[list[object]]) -> object:
+    """Return the result that :class:`Copying` has captured, or raise the error. A checkpoint if it is bulky."""
+    if isinstance(captured, Later):
+        captured = await captured.finish()
+    if not isinstance(captured, Failed):
+        return captured.pop()
+    try:
+        raise captured.error
+    finally:
+        del captured  # the traceback refers to this frame, and the cycle would wait for garbage collection

@@ -1,0 +1,77 @@
+"""What the exceptions of handlers become for their callers.
+
+The rules of this file:
+
+* A status that a handler raises is passed on unchanged, and a declared error with its fields. Everything else becomes
+  ``Internal``.
+* A status from a call that the handler made keeps the path of nodes, even if the handler raised another exception
+  because of it. If that call found no node, the status is ``Unavailable``.
+* A group with a single error is replaced by that error, because it comes from a nursery.
+"""
+
+from __future__ import annotations
+
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._util.middleware import sole_error
+from rpcnet.errors import ApplicationError, Hop, Internal, StatusError, error_for_status
+
+from .asyncio_hints import HINT, lacks_asyncio
+
+_MAX_CAUSES = 16
+
+
+class FinalAnswer(Exception):
+    """Carries an error that is sent unchanged, even with "never ran": from decoding, or from a worker process."""
+
+    def __init__(self, answer: StatusError) -> None:
+        super().__init__(answer.message)
+        self.answer = answer
+
+
+def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> StatusError | None:
+    """Return the error to send for an exception of a handler; None if the handler did not declare it.
+
+    Raises:
+        Bulky: it is declared, its fields are bulky, and ``may_block`` is False.
+        TypeError: it is declared, but a field does not have the annotated type or cannot be sent.
+    """
+    error = sole_error(error)
+    if not isinstance(error, StatusError):
+        return None
+    if not isinstance(error, ApplicationError):
+        answer = _status_of(error, error.message)
+        answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
+    elif (fields := codec.encode_error(error, may_block=may_block)) is not None:
+        answer = _status_of(error, codec.message_of(error))
+        answer.wire_fields = fields
+    else:
+        return None
+    return answer
+
+
+def _status_of(error: StatusError, message: object) -> StatusError:
+    return error_for_status(error.status, str(message), call_id=error.call_id, hops=_hops_behind(error))
+
+
+def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
+    """Return the caller's error for an exception that the handler did not declare."""
+    hint = f": {HINT}" if lacks_asyncio(error) else ""
+    answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}{hint}", call_id=call_id)
+    answer.hops = _hops_behind(error)
+    return answer
+
+
+def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
+    """Return the path of the first failed call among the causes of an error."""
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if cause is None:
+            break
+        if isinstance(cause, StatusError) and cause.hops:
+            return cause.hops
+        if isinstance(cause, BaseExceptionGroup):
+            found = next((hops for inner in cause.exceptions if (hops := _hops_behind(inner))), ())
+            if found:
+                return found
+        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
+    return ()

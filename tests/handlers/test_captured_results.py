@@ -1,0 +1,156 @@
+"""Handlers that reuse one object answer with what it held when they returned or raised it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+import trio
+
+import rpcnet
+import rpcnet.ext.asyncio
+from _asyncio_loops import run_in
+
+USERS = list(range(20))
+
+
+class DeniedError(rpcnet.ApplicationError):
+    record: dict[str, Any]
+
+
+class Records(threading.local):
+    """One object for each thread."""
+
+    def __init__(self):
+        self.record = {"values": np.zeros(4)}
+
+    def of(self, user):
+        self.record["user"] = self.record["values"][:] = user
+        return self.record
+
+
+records = Records()
+
+
+@rpcnet.service(name="Accounts")
+class Plain:
+    @rpcnet.rpc
+    def find(self, user: int) -> dict[str, Any]:
+        return records.of(user)
+
+    @rpcnet.rpc(raises=[DeniedError])
+    def deny(self, user: int) -> None:
+        raise DeniedError(records.of(user))
+
+    @rpcnet.rpc
+    def find_last(self, users: Iterator[int]) -> dict[str, Any]:
+        return records.of(max(users))
+
+    @rpcnet.rpc(raises=[DeniedError])
+    def deny_later(self, user: int) -> Iterator[int]:
+        yield user
+        raise DeniedError(records.of(user))
+
+
+@rpcnet.service(name="Accounts")
+class InTrio:
+    @rpcnet.rpc
+    async def find(self, user: int) -> dict[str, Any]:
+        return records.of(user)
+
+    @rpcnet.rpc(raises=[DeniedError])
+    async def deny(self, user: int) -> None:
+        raise DeniedError(records.of(user))
+
+    @rpcnet.rpc
+    async def find_last(self, users: AsyncIterator[int]) -> dict[str, Any]:
+        return records.of(max([user async for user in users]))
+
+    @rpcnet.rpc(raises=[DeniedError])
+    async def deny_later(self, user: int) -> AsyncIterator[int]:
+        yield user
+        raise DeniedError(records.of(user))
+
+
+@rpcnet.service(name="Accounts", asyncio=True)
+class InAsyncio:
+    @rpcnet.rpc
+    async def find(self, user: int) -> dict[str, Any]:
+        return records.of(user)
+
+    @rpcnet.rpc(raises=[DeniedError])
+    async def deny(self, user: int) -> None:
+        raise DeniedError(records.of(user))
+
+    @rpcnet.rpc
+    async def find_last(self, users: AsyncIterator[int]) -> dict[str, Any]:
+        return records.of(max([user async for user in users]))
+
+    @rpcnet.rpc(raises=[DeniedError])
+    async def deny_later(self, user: int) -> AsyncIterator[int]:
+        yield user
+        raise DeniedError(records.of(user))
+
+
+async def waiting(_call, proceed):
+    try:
+        return await proceed()
+    finally:
+        await trio.sleep(0.001)
+
+
+@pytest.mark.parametrize("middleware", [[], [waiting]], ids=["bare", "middleware"])
+@pytest.mark.parametrize("service", [Plain, InTrio, InAsyncio])
+def test_each_caller_gets_its_own_result_or_error(service, middleware):
+    async def find_last(accounts, user):
+        return await accounts.find_last([user])
+
+    async def deny(accounts, user):
+        with pytest.raises(DeniedError) as denial:
+            await accounts.deny(user)
+        return denial.value.record
+
+    async def deny_later(accounts, user):
+        async with accounts.deny_later(user) as values:
+            await anext(values)
+            with pytest.raises(DeniedError) as denial:
+                await anext(values)
+        return denial.value.record
+
+    async def main():
+        async with (
+            rpcnet.ext.asyncio.Server([service()], middleware=middleware) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+        ):
+            for call in (lambda accounts, user: accounts.find(user), find_last, deny, deny_later):
+                found = await asyncio.gather(*(call(connection.stub(InTrio), user) for user in USERS))
+                assert [(each["user"], each["values"][0]) for each in found] == [(user, user) for user in USERS]
+
+    run_in("asyncio", main)
+
+
+async def test_middleware_changes_the_answer_but_not_the_object_of_the_handler():
+    async def redact(_call, proceed):
+        try:
+            result = await proceed()
+        except DeniedError as error:
+            del error.record["values"]
+            raise
+        del result["values"]
+        return result
+
+    config = rpcnet.RpcConfig(tracebacks=True)
+    async with (
+        rpcnet.Server([InTrio()], middleware=[redact], config=config) as server,
+        rpcnet.connect(server.address, config=config) as connection,
+    ):
+        for user in (1, 2):
+            assert await connection.stub(InTrio).find(user) == {"user": user}
+            with pytest.raises(DeniedError) as denial:
+                await connection.stub(InTrio).deny(user)
+            assert denial.value.record == {"user": user}
+            assert "in deny" in denial.value.remote_traceback
