@@ -7,7 +7,7 @@ The rules of this file:
   ends batches like any other handler.
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
   the latest of theirs, and the calls that its handler makes inherit that.
-* The next batch may start before the results of the last one are encoded. So rows are copied out of their array.
+* The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
 * A call that is cancelled or has expired does not enter a batch.
 """
 
@@ -16,13 +16,11 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
-import sys
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 
 import attrs
-import outcome
 import trio
 
 from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
@@ -30,18 +28,18 @@ from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults
-from rpcnet._services.definitions import MethodDefinition
+from rpcnet._services.definitions import Kind, MethodDefinition
 from rpcnet._util.context import served_call, serving_run
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
-from .capture import Capture, Captured
+from .capture import Capture, Captured, Later
 
 log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
 
-RunBatch = Callable[..., Awaitable[object]]
-"""Runs the handler, given a list for each parameter."""
+Place = Callable[..., Awaitable[Any]]
+"""Runs a function with arguments where the handler belongs, and returns its result."""
 
 
 @attrs.define(eq=False)
@@ -49,13 +47,14 @@ class _Member:
     """A call that waits for a batch, or is in one."""
 
     call: IncomingCall
+    capture: Capture[Any]
     arguments: list[object]
     arrived: float
     deadline: float
     woken: trio.Event = attrs.field(factory=trio.Event)
     """Set when it has a result, or is to lead."""
     batch: _Batch | None = None
-    result: outcome.Outcome[object] | None = None
+    outcome: Captured[Any] | None = None
 
     def is_live(self, now: float) -> bool:
         """Return whether its caller still waits for it."""
@@ -73,6 +72,10 @@ class _Batch:
     left: int = 0
     """How many of its calls no longer wait for it."""
 
+    def columns(self) -> list[list[object]]:
+        """Return the list of values for each parameter."""
+        return [list(column) for column in zip(*(member.arguments for member in self.members), strict=True)]
+
 
 class Batcher:
     """The queue of one batched method.
@@ -80,14 +83,17 @@ class Batcher:
     Args:
         method: the method for one item.
         batching: the settings.
-        run: runs the handler.
+        function: the handler, which takes a list for each parameter.
+        place: runs it in a thread or in asyncio; None for Trio.
     """
 
-    def __init__(self, method: MethodDefinition, batching: Batching, run: RunBatch) -> None:
+    def __init__(
+        self, method: MethodDefinition, batching: Batching, function: Callable[..., Any], place: Place | None
+    ) -> None:
         self._method = method
         self._parameters = with_own_defaults(batching.for_one, method)
         self._max_size, self._max_wait = batching.max_size, batching.max_wait
-        self._run = run
+        self._function, self._place = function, place
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
         self._leader: _Member | None = None
         self._running: _Batch | None = None
@@ -108,12 +114,9 @@ class Batcher:
 
     async def invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
         """Run a call as part of a batch, and return its outcome."""
-        return await capture.awaited(self._take_part, call, [call, arguments])
-
-    async def _take_part(self, call: IncomingCall, arguments: list[object]) -> object:
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
-        member = _Member(call, arguments + omitted, trio.current_time(), deadline)
+        member = _Member(call, capture, arguments + omitted, trio.current_time(), deadline)
         self._waiting[member] = None
         try:
             if self._leader is None:
@@ -125,10 +128,10 @@ class Batcher:
                 await self._lead(member)
         finally:
             self._leave(member)
-        if member.result is None:
+        if member.outcome is None:
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
-        return member.result.unwrap()
+        return member.outcome
 
     def _leave(self, member: _Member) -> None:
         self._waiting.pop(member, None)
@@ -186,36 +189,52 @@ class Batcher:
         return batch
 
     async def _serve(self, batch: _Batch) -> None:
-        columns = [list(column) for column in zip(*(member.arguments for member in batch.members), strict=True)]
+        run: Callable[[_Batch], Any] = self._call if self._method.kind is Kind.THREAD else self._await
         try:
             with batch.scope:
-                results = self._results(await self._run(*columns), len(batch.members))
-                for member, result in zip(batch.members, results, strict=True):
-                    member.result = outcome.Error(result) if isinstance(result, Exception) else outcome.Value(result)
+                outcomes = await (run(batch) if self._place is None else self._place(run, batch))
+                for member, captured in zip(batch.members, outcomes, strict=True):
+                    is_awaited = isinstance(captured, Later) and member.batch is batch
+                    member.outcome = await captured.finish() if is_awaited else captured
         except BaseException as error:  # a handler may raise anything, and only its calls end
             if isinstance(error, (KeyboardInterrupt, GeneratorExit, trio.Cancelled)):
                 raise
             for member in batch.members:
-                member.result = outcome.Error(error)
+                member.outcome = member.capture.error(error)
         finally:
             self._running = None
             for member in batch.members:
                 member.woken.set()
 
-    def _results(self, returned: object, size: int) -> list[object]:
+    def _call(self, batch: _Batch) -> list[Captured[Any]]:
         try:
-            return _without_views(split_results(returned, size, self._method.full_name, self._method.result))
+            return _captured(batch, self._rows(self._function(*batch.columns()), batch))
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return _captured(batch, [error] * len(batch.members))
+
+    async def _await(self, batch: _Batch) -> list[Captured[Any]]:
+        try:
+            return _captured(batch, self._rows(await self._function(*batch.columns()), batch))
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return _captured(batch, [error] * len(batch.members))
+
+    def _rows(self, returned: object, batch: _Batch) -> list[object]:
+        try:
+            return split_results(returned, len(batch.members), self._method.full_name, self._method.result)
         except Internal as error:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
             raise
 
 
-def _without_views(results: list[object]) -> list[object]:
-    """Copy the results that are parts of an array, which the handler may fill again for the next batch."""
-    numpy = sys.modules.get("numpy")
-    if numpy is None:
-        return results
-    return [one.copy("K") if isinstance(one, numpy.ndarray) and not one.flags.owndata else one for one in results]
+def _captured(batch: _Batch, rows: list[object]) -> list[Captured[Any]]:
+    """Capture the result or the exception of each call, and empty the list of them."""
+    rows.reverse()
+    return [
+        member.capture.error(cast("Exception", rows.pop()))
+        if isinstance(rows[-1], Exception)
+        else member.capture.result(member.call, [rows.pop()])
+        for member in batch.members
+    ]
 
 
 def check_limits_for_batches(method: MethodDefinition, batching: Batching, config: RpcConfig) -> None:

@@ -264,12 +264,12 @@ class HandlerTable:
         name, batching = method.full_name, batching_of(written(getattr(type(service), method.name)))
         if batching is not None and name not in self.batchers:
             check_limits_for_batches(method, batching, self._config)
-            run = by_position(types.MethodType(batching.function, service), method)
+            function, place = by_position(types.MethodType(batching.function, service), method), None
             if method.kind is Kind.THREAD:
-                run = functools.partial(run_in_thread, run, limiter=trio.CapacityLimiter(1))
+                place = functools.partial(run_in_thread, limiter=trio.CapacityLimiter(1))
             elif method.kind is Kind.ASYNCIO:
-                run = functools.partial(self._asyncio_loop(name).run, run)
-            self.batchers[name] = Batcher(method, batching, run)
+                place = functools.partial(self._asyncio_loop(name).run)
+            self.batchers[name] = Batcher(method, batching, function, place)
         return self.batchers.get(name)
 
     def _asyncio_loop(self, user: str) -> AsyncioLoop:

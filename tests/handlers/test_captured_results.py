@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -154,3 +155,48 @@ async def test_middleware_changes_the_answer_but_not_the_object_of_the_handler()
                 await connection.stub(InTrio).deny(user)
             assert denial.value.record == {"user": user}
             assert "in deny" in denial.value.remote_traceback
+
+
+@dataclasses.dataclass
+class Embedding:
+    vector: np.ndarray
+
+
+def embeddings(output, numbers):
+    rows = output[: len(numbers)]
+    rows[:] = np.array(numbers)[:, None]
+    return [DeniedError({"values": row}) if row[0] % 5 == 0 else Embedding(row) for row in rows]
+
+
+@pytest.mark.parametrize("middleware", [[], [waiting]], ids=["bare", "middleware"])
+@pytest.mark.parametrize("method", ["plain", "in_trio", "in_asyncio"])
+def test_each_call_of_a_batch_gets_its_own_row(method, middleware):
+    output = np.zeros((4, 8))
+
+    @rpcnet.service
+    class Model:
+        @rpcnet.rpc(raises=[DeniedError])
+        @rpcnet.batched(max_size=4)
+        def plain(self, number: list[int]) -> list[Embedding]:
+            return embeddings(output, number)
+
+        @rpcnet.rpc(raises=[DeniedError])
+        @rpcnet.batched(max_size=4)
+        async def in_trio(self, number: list[int]) -> list[Embedding]:
+            return embeddings(output, number)
+
+        @rpcnet.rpc(raises=[DeniedError], asyncio=True)
+        @rpcnet.batched(max_size=4)
+        async def in_asyncio(self, number: list[int]) -> list[Embedding]:
+            return embeddings(output, number)
+
+    async def main():
+        async with (
+            rpcnet.ext.asyncio.Server([Model()], middleware=middleware) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+        ):
+            found = await asyncio.gather(*map(getattr(connection.stub(Model), method), USERS), return_exceptions=True)
+        rows = [each.record["values"] if isinstance(each, DeniedError) else each.vector for each in found]
+        assert [set(row) for row in rows] == [{user} for user in USERS]
+
+    run_in("asyncio", main)
