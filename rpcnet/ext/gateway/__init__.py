@@ -19,5 +19,6 @@ from __future__ import annotations
 
 from ._app import Gateway
 from ._limits import GatewayLimits
+from ._statistics import GatewayStatistics
 
-__all__ = ["Gateway", "GatewayLimits"]
+__all__ = ["Gateway", "GatewayLimits", "GatewayStatistics"]

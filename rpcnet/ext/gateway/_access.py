@@ -14,13 +14,13 @@ The rules of this file:
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import hmac
 import ipaddress
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-from starlette.datastructures import Headers, MutableHeaders
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -37,12 +37,13 @@ _NAME = r"[a-z0-9_.-]+"
 _HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
 _ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{_HOST.pattern}")
 _PROTOCOL_HEADERS = ("authorization", "content-encoding", "connect-protocol-version", "connect-timeout-ms")
-_PROXY_HEADER = re.compile(r"forwarded|via|x-real-ip|x-forwarded-.*")
-_RESPONSE_HEADERS = {
-    "cache-control": "no-store",
-    "content-security-policy": "default-src 'none'; frame-ancestors 'none'; sandbox",
-    "x-content-type-options": "nosniff",
-}
+_PROXY_HEADER = re.compile(rb"forwarded|via|x-real-ip|x-forwarded-.*", re.IGNORECASE)
+_RESPONSE_HEADERS = (
+    (b"cache-control", b"no-store"),
+    (b"content-security-policy", b"default-src 'none'; frame-ancestors 'none'; sandbox"),
+    (b"x-content-type-options", b"nosniff"),
+)
+"""Added to every response that has no such header of its own."""
 
 
 def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: str) -> tuple[str, ...]:
@@ -60,8 +61,13 @@ def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: 
     return tuple(value.lower() for value in found)
 
 
+def header_values(scope: Scope, name: bytes) -> list[str]:
+    """Return the values of all headers of a request that have this name."""
+    return [value.decode("latin-1") for found, value in scope["headers"] if found == name]
+
+
 class Guard:
-    """Passes the permitted requests on to an application. The arguments are those of ``Gateway``."""
+    """Passes the permitted requests on to an application. Most arguments are those of ``Gateway``."""
 
     def __init__(
         self,
@@ -72,6 +78,7 @@ class Guard:
         origins: Iterable[str],
         hosts: Iterable[str],
         headers: Sequence[str],
+        on_refusal: Callable[[Status], None],
     ) -> None:
         if token is not None and not (isinstance(token, str) and _TOKEN.fullmatch(token)):  # type: ignore[redundant-expr]
             raise ConfigError("the token must have at least 16 printable ASCII characters, and no spaces")
@@ -82,6 +89,7 @@ class Guard:
         if token is not None and "authorization" in headers:
             raise ConfigError("header 'authorization': it contains the gateway's token, which services must not get")
         self._app = app
+        self._on_refusal = on_refusal
         self._digest = None if token is None else _digest(token)
         self._is_open = no_token
         self._origins = listed("origin", origins, _ORIGIN, "write it as browsers do, such as https://app.example.com")
@@ -95,27 +103,31 @@ class Guard:
         """Answer an HTTP request."""
         has_deadline = False
 
-        async def send_with_headers(message: Message) -> None:
+        def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
             if message["type"] == "http.response.start":
-                MutableHeaders(scope=message).update(_RESPONSE_HEADERS)
+                own = dict(message["headers"])
+                message["headers"] = [*message["headers"], *[one for one in _RESPONSE_HEADERS if one[0] not in own]]
                 has_deadline = scope["method"] == "POST" and message["status"] == 200  # the result of a call
-            await (send(message) if has_deadline else send_in_time(send, message))
+            return send(message) if has_deadline else send_in_time(send, message)
 
         error = self._check_source(scope)
-        await (self._next if error is None else error.response())(scope, receive, send_with_headers)
+        await (self._next if error is None else self._refusal(error))(scope, receive, send_with_headers)
+
+    def _refusal(self, error: HttpError) -> ASGIApp:
+        self._on_refusal(error.status)
+        return error.response()
 
     def _check_source(self, scope: Scope) -> HttpError | None:
-        headers = Headers(scope=scope)
-        host = ",".join(headers.getlist("host")).lower()
+        host = ",".join(header_values(scope, b"host")).lower()
         if self._digest is None:
-            if not self._is_open and not _is_local(scope.get("client")):
+            if not self._is_open and not _is_local((scope.get("client") or ("",))[0]):
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
-            if not self._is_open and any(_PROXY_HEADER.fullmatch(name.lower()) for name in headers):
+            if not self._is_open and any(map(_PROXY_HEADER.fullmatch, dict(scope["headers"]))):
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway serves no clients of a proxy")
             if not self._is_own_name(host):
                 return HttpError(Status.PERMISSION_DENIED, "the Host header names a host that is not listed")
-        for origin in headers.getlist("origin"):
+        for origin in header_values(scope, b"origin"):
             if origin not in self._origins and origin not in (f"http://{host}", f"https://{host}"):
                 return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
         return None
@@ -127,11 +139,11 @@ class Guard:
 
     async def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> None:
         if self._digest is not None:
-            scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+            scheme, _, token = (header_values(scope, b"authorization") or [""])[0].partition(" ")
             if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
                 challenge = {"www-authenticate": "Bearer"}
                 error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
-                await error.response()(scope, receive, send)
+                await self._refusal(error)(scope, receive, send)
                 return
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()
@@ -143,9 +155,10 @@ def _digest(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-def _is_local(client: Sequence[str] | None) -> bool:
+@functools.lru_cache(maxsize=256)
+def _is_local(client: str) -> bool:
     try:
-        address = ipaddress.ip_address(client[0] if client else "")
+        address = ipaddress.ip_address(client)
     except ValueError:
         return False
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback

@@ -14,6 +14,7 @@ import asyncio
 import base64
 import json
 import logging
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -21,7 +22,7 @@ from starlette.responses import Response
 from starlette.types import Message, Send
 
 from rpcnet._json.invalid import InvalidInput
-from rpcnet.errors import NodeCrashed, NoWorkers, RpcNetError, Status, StatusError
+from rpcnet.errors import NodeCrashed, NoWorkers, ResourceExhausted, RpcNetError, Status, StatusError
 
 log = logging.getLogger("rpcnet.gateway")
 
@@ -57,6 +58,7 @@ _TEXTS = {
 }
 _MAX_MESSAGE_CHARS = 2000
 WRITE_TIMEOUT = 10.0
+_RESULT = re.compile(r"\bresult (has|of)\b|\bin the result\b")
 
 
 class ResponseAborted(Exception):
@@ -109,6 +111,7 @@ class HttpError(Exception):
         details: Sequence[Mapping[str, Any]] = (),
     ) -> None:
         super().__init__(message)
+        self.status = status
         self._http_status = http_status or HTTP_STATUS[status]
         self._headers = headers
         data = {"code": code_of(status), "message": message[:_MAX_MESSAGE_CHARS]}
@@ -117,6 +120,16 @@ class HttpError(Exception):
     def response(self) -> Response:
         """Return the error as a response."""
         return Response(self.body, self._http_status, self._headers, "application/json")
+
+
+def not_found() -> HttpError:
+    """Return the error for a method that does not exist or is not exposed."""
+    return HttpError(Status.UNIMPLEMENTED, "there is no such method; /openapi.json lists the methods", 404)
+
+
+def overloaded(message: str) -> HttpError:
+    """Return the error for a request that the gateway has no room for."""
+    return HttpError(Status.RESOURCE_EXHAUSTED, message, headers={"retry-after": "1"})
 
 
 def declared_error(error: StatusError, service: str, fields: Mapping[str, Any]) -> HttpError:
@@ -136,6 +149,8 @@ def public_error(error: Exception, path: str) -> HttpError:
             return HttpError(Status.INVALID_ARGUMENT, str(error))
         case NoWorkers() | NodeCrashed():
             status = Status.UNAVAILABLE
+        case ResourceExhausted() if len(error.hops) <= 1 and not error.is_passed_on and _is_about_size(error):
+            return _too_large(error, path)
         case StatusError():
             status = error.status
             if status in _PUBLIC and len(error.hops) <= 1 and not error.is_passed_on:
@@ -148,3 +163,15 @@ def public_error(error: Exception, path: str) -> HttpError:
     text = _TEXTS.get(status, status.name.lower().replace("_", " "))
     call_id = error.call_id if isinstance(error, StatusError) else None
     return HttpError(status, f"{text} [call {call_id}]" if call_id else text)
+
+
+def _is_about_size(error: ResourceExhausted) -> bool:
+    """Return whether a message was too large. Only the text tells that from an overload, which has the same status."""
+    return "max_message_bytes" in error.message
+
+
+def _too_large(error: ResourceExhausted, path: str) -> HttpError:
+    """Return an error without 429, which would ask the client to try again."""
+    log.warning("%r failed with %s: %r", path, type(error).__name__, str(error))
+    what, http_status = ("result", 500) if _RESULT.search(error.message) else ("request", 413)
+    return HttpError(error.status, f"the {what} is larger than the service's limit max_message_bytes", http_status)

@@ -12,14 +12,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import re
 import zlib
-from collections.abc import AsyncGenerator, Callable
-from typing import Any, TypeVar
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from typing import Any, Self
 
-from starlette.datastructures import Headers
-from starlette.types import Receive, Scope
+from starlette.types import Message, Receive, Scope
 
+from rpcnet._asyncio.guest import bridge_here
+from rpcnet._asyncio.host import HostIterator
+from rpcnet._asyncio.views import View
 from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import Status
@@ -28,12 +32,15 @@ from ._errors import HttpError
 from ._limits import GatewayLimits
 from ._methods import Method
 
-T = TypeVar("T")
-
 JSON, JSON_LINES, BYTES = "application/json", "application/x-ndjson", "application/octet-stream"
 _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
-_TIMEOUT = re.compile(r"[0-9]{1,10}")
+_LINES_AT_ONCE = 256
+WATCH_AFTER = 0.05
+"""Seconds after which a task watches for a disconnect. Most calls end sooner, and a task is expensive."""
+_TIMEOUT = re.compile(rb"[0-9]{1,10}")
+_CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
+"""UTF-8, and ASCII as its subset."""
 
 
 def request_type(method: MethodDescription) -> str:
@@ -43,33 +50,78 @@ def request_type(method: MethodDescription) -> str:
     return BYTES if method.requests.type == "bytes" else JSON_LINES
 
 
-def requested_timeout(headers: Headers) -> float:
-    """Return the seconds that the client allows; infinity if it does not say.
-
-    Raises:
-        InvalidInput: the header is malformed.
-    """
-    text = headers.get("connect-timeout-ms")
-    if text is not None and not _TIMEOUT.fullmatch(text):
-        raise InvalidInput("Connect-Timeout-Ms: must be a number of up to 10 digits")
-    return float("inf") if text is None else int(text) / 1000
-
-
 class IncomingRequest:
-    """One request. :meth:`receive_all` must run while the others are used."""
+    """One request. Its body can be read between :meth:`start_watching` and :meth:`stop_watching`."""
+
+    _on_disconnect: Callable[[], None]
+    _timer: asyncio.TimerHandle
+    _messages: asyncio.Queue[Message]
 
     def __init__(self, scope: Scope, receive: Receive, limits: GatewayLimits) -> None:
-        self.headers = Headers(scope=scope)
+        self._headers: dict[bytes, bytes] = dict(reversed(list(scope["headers"])))  # the first of each name counts
         self._query: bytes = scope.get("query_string", b"")
         self._receive = receive
         self._limits = limits
-        self._chunks: asyncio.Queue[tuple[bytes, bool]] = asyncio.Queue(1)
+        self._watcher: asyncio.Task[None] | None = None
+        self._is_receiving = False
         self._body: bytes | None = None
+        self.is_stream_taken = False
+        """Whether a call has begun to read the stream of requests, so that no other call can."""
 
-    async def receive_all(self) -> None:
-        """Receive the body as fast as it is used, and return when the client has disconnected."""
-        while (message := await self._receive())["type"] != "http.disconnect":
-            await self._chunks.put((message.get("body", b""), message.get("more_body", False)))
+    def timeout(self) -> float:
+        """Return the seconds that the client allows; infinity if it does not say.
+
+        Raises:
+            InvalidInput: the header is malformed.
+        """
+        text = self._headers.get(b"connect-timeout-ms")
+        if text is not None and not _TIMEOUT.fullmatch(text):
+            raise InvalidInput("Connect-Timeout-Ms: must be a number of up to 10 digits")
+        return math.inf if text is None else int(text) / 1000
+
+    # --- messages of the server
+
+    def start_watching(self, on_disconnect: Callable[[], None]) -> None:
+        """Call a function when the client disconnects. It must cancel whatever reads the request."""
+        self._on_disconnect = on_disconnect
+        self._timer = asyncio.get_running_loop().call_later(WATCH_AFTER, self._start_watcher)
+
+    def stop_watching(self) -> None:
+        """Stop receiving."""
+        self._timer.cancel()
+        if self._watcher is not None:
+            self._watcher.cancel()
+        del self._on_disconnect  # a reference cycle
+
+    def _start_watcher(self) -> None:
+        if self._is_receiving:  # only one may receive at a time, and that one sees a disconnect itself
+            self.start_watching(self._on_disconnect)
+        elif self._watcher is None:
+            self._messages = asyncio.Queue(1)
+            self._watcher = asyncio.create_task(self._watch(self._on_disconnect))
+
+    async def _watch(self, on_disconnect: Callable[[], None]) -> None:
+        """Receive the body as fast as it is used, and then the disconnect."""
+        try:
+            while (message := await self._receive())["type"] != "http.disconnect":
+                await self._messages.put(message)
+        finally:
+            on_disconnect()
+
+    async def _next_block(self) -> tuple[bytes, bool]:
+        """Return a part of the body, and whether more follows."""
+        if self._watcher is not None:
+            message = await self._messages.get()
+        else:
+            self._is_receiving = True
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                self._on_disconnect()
+                await asyncio.Event().wait()
+            self._is_receiving = False
+        return message.get("body", b""), message.get("more_body", False)
+
+    # --- arguments
 
     async def arguments(self, method: Method) -> list[Any]:
         """Return the arguments for one version of a method, with its stream of requests if it takes one.
@@ -78,85 +130,126 @@ class IncomingRequest:
             InvalidInput: they do not match the method.
             HttpError: the request has the wrong content type, or exceeds a limit.
         """
-        description = method.description
-        self._check_headers(request_type(description))
-        if description.requests is not None:
+        description, max_depth = method.description, self._limits.max_depth
+        content_type = request_type(description)
+        self._check_headers(content_type)
+        if content_type != JSON:
             self._check_length(self._limits.max_upload_bytes)
-            args = method.arguments_from_query(self._query, self._limits.max_depth)
-            is_bytes = request_type(description) == BYTES
-            stream = self._blocks(self._limits.max_upload_bytes) if is_bytes else self._items(method)
+            args = method.arguments_from_query(self._query, max_depth)
+            self._start_watcher()
+            stream = self._blocks() if content_type == BYTES else _flattened(self._items(method))
             args.insert(description.requests_index or 0, stream)
             return args
         if self._query:
             raise InvalidInput("the arguments of this method belong in the body, not in the query")
         if self._body is None:
             self._body = await self._read_body()
-        return await _convert(method.arguments_from_body, self._body, self._limits.max_depth)
+        if len(self._body) < _THREAD_BYTES:
+            return method.arguments_from_body(self._body, max_depth)
+        return await asyncio.to_thread(method.arguments_from_body, self._body, max_depth)
 
     def _check_headers(self, expected: str) -> None:
-        media_type, *parameters = self.headers.get("content-type", "").lower().replace(" ", "").split(";")
-        if media_type != expected or not {"", "charset=utf-8", 'charset="utf-8"'}.issuperset(parameters):
-            raise HttpError(
-                Status.INVALID_ARGUMENT, f"Content-Type: must be {expected}", 415, {"accept-post": expected}
-            )
+        media_type, *parameters = self._headers.get(b"content-type", b"").lower().replace(b" ", b"").split(b";")
+        if media_type != expected.encode() or not all(map(_CHARSET.fullmatch, parameters)):
+            message = f"Content-Type: must be {expected}" + (" in UTF-8" if media_type == expected.encode() else "")
+            raise HttpError(Status.INVALID_ARGUMENT, message, 415, {"accept-post": expected})
         encodings = ("gzip", "identity") if expected == JSON else ("identity",)
-        if self.headers.get("content-encoding", "identity").lower() not in encodings:
+        if self._encoding() not in encodings:
             message, accepted = f"Content-Encoding: must be {' or '.join(encodings)}", ", ".join(encodings)
             raise HttpError(Status.UNIMPLEMENTED, message, 415, {"accept-encoding": accepted})
-        if self.headers.get("connect-protocol-version", "1") != "1":
+        if self._headers.get(b"connect-protocol-version", b"1") != b"1":
             raise InvalidInput("Connect-Protocol-Version: must be 1")
 
-    def _check_length(self, limit: int) -> None:
-        with contextlib.suppress(ValueError):  # the bytes are counted in any case
-            _check_size("the body", int(self.headers.get("content-length", "0")), limit)
+    def _encoding(self) -> str:
+        return self._headers.get(b"content-encoding", b"identity").decode("latin-1").lower()
 
-    async def _blocks(self, limit: int) -> AsyncGenerator[bytes, None]:
+    def _check_length(self, limit: int) -> None:
+        try:
+            length = int(self._headers.get(b"content-length", b"0"))
+        except ValueError:
+            return  # the bytes are counted in any case
+        _check_size("the body", length, limit)
+
+    async def _read_body(self) -> bytes:
+        limit, body, has_more = self._limits.max_body_bytes, bytearray(), True
+        self._check_length(limit)
+        while has_more:
+            block, has_more = await self._next_block()
+            _check_size("the body", len(body) + len(block), limit)
+            body += block
+        return _decompress(body, limit) if body and self._encoding() == "gzip" else bytes(body)
+
+    # --- streams
+
+    async def _blocks(self) -> AsyncGenerator[bytes, None]:
+        self.is_stream_taken = True
         size, has_more = 0, True
         while has_more:
-            block, has_more = await self._chunks.get()
+            block, has_more = await self._next_block()
             size += len(block)
-            _check_size("the body", size, limit)
+            _check_size("the body", size, self._limits.max_upload_bytes)
             if block:
                 yield block
 
-    async def _read_body(self) -> bytes:
-        limit, body = self._limits.max_body_bytes, bytearray()
-        self._check_length(limit)
-        async for block in self._blocks(limit):
-            body += block
-        is_compressed = self.headers.get("content-encoding", "").lower() == "gzip"
-        return _decompress(body, limit) if is_compressed and body else bytes(body)
-
-    async def _lines(self) -> AsyncGenerator[bytes, None]:
-        limit, line = self._limits.max_body_bytes, bytearray()
-        async with contextlib.aclosing(self._blocks(self._limits.max_upload_bytes)) as blocks:
+    async def _lines(self) -> AsyncGenerator[list[bytes], None]:
+        """Yield the lines that have arrived, a few at a time."""
+        unfinished = bytearray()
+        async with contextlib.aclosing(self._blocks()) as blocks:
             async for block in blocks:
-                *ends, rest = block.split(b"\n")
-                for end in ends:
-                    _check_size("a line", len(line) + len(end), limit)
-                    yield bytes(line) + end
-                    line.clear()
-                line += rest
-                _check_size("a line", len(line), limit)
-        yield bytes(line)
+                *lines, rest = block.split(b"\n")
+                if lines:
+                    lines[0] = bytes(unfinished) + lines[0]
+                    unfinished.clear()
+                for start in range(0, len(lines), _LINES_AT_ONCE):
+                    yield lines[start : start + _LINES_AT_ONCE]
+                unfinished += rest
+                _check_size("a line", len(unfinished), self._limits.max_body_bytes)
+        yield [bytes(unfinished)]
 
-    async def _items(self, method: Method) -> AsyncGenerator[Any, None]:
-        def convert(line: bytes, number: int) -> Any:
-            try:
-                return method.item_from_line(line, self._limits.max_depth)
-            except InvalidInput as invalid:
-                raise InvalidInput(f"line {number}: {invalid}") from None
+    async def _items(self, method: Method) -> AsyncGenerator[list[Any], None]:
+        """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
+        number, convert, max_depth = 0, method.item_from_line, self._limits.max_depth
+        async with contextlib.aclosing(self._lines()) as groups:
+            async for lines in groups:
+                items: list[Any] = []
+                try:
+                    for line in lines:
+                        number += 1
+                        _check_size("a line", len(line), self._limits.max_body_bytes)
+                        if not line.strip():
+                            continue
+                        is_short = len(line) < _THREAD_BYTES
+                        items.append(
+                            convert(line, max_depth) if is_short else await asyncio.to_thread(convert, line, max_depth)
+                        )
+                except (InvalidInput, HttpError) as error:
+                    yield items
+                    raise (error if isinstance(error, HttpError) else InvalidInput(f"line {number}: {error}")) from None
+                yield items
 
-        number = 0
-        async with contextlib.aclosing(self._lines()) as lines:
-            async for line in lines:
-                number += 1
-                if line.strip():
-                    yield await _convert(convert, line, number)
+
+def _flattened(groups: AsyncIterable[list[Any]]) -> View:
+    """Return a stream of the items in all groups, for a stub, which passes the target of a view on to Trio."""
+    return View(_Items(HostIterator(asyncio.get_running_loop(), groups)), bridge_here())
 
 
-async def _convert(function: Callable[[bytes, Any], T], data: bytes, argument: Any) -> T:
-    return function(data, argument) if len(data) < _THREAD_BYTES else await asyncio.to_thread(function, data, argument)
+class _Items:
+    """Iterates in Trio over groups from asyncio. To cross between the two costs more than to convert a line."""
+
+    def __init__(self, groups: HostIterator[list[Any]]) -> None:
+        self._groups = groups
+        self._left: deque[Any] = deque()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        while not self._left:
+            self._left.extend(await anext(self._groups))
+        return self._left.popleft()
+
+    async def aclose(self) -> None:
+        await self._groups.aclose()
 
 
 def _check_size(what: str, size: int, limit: int) -> None:

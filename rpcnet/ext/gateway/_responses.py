@@ -6,7 +6,8 @@ The rules of this file:
 * The response to a stream starts with its first value, so that an early error gets its own HTTP status. Events start
   after ``HEAD_AFTER`` seconds at the latest, because a subscription may have nothing to say for hours.
 * A client can tell a complete stream from a broken one. The last event is ``end`` or ``error``. A stream of bytes that
-  fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks, so it gets the bytes from a spool.
+  fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks: if the server cannot reset the
+  connection instead, the bytes come from a spool, with their length.
 * The next value is only taken when the server has accepted the previous one.
 """
 
@@ -23,7 +24,7 @@ from rpcnet._core.contracts.schema import MethodDescription
 from rpcnet.errors import Internal
 from rpcnet.service import Shape
 
-from ._errors import HttpError, ResponseAborted, send_in_time
+from ._errors import HttpError, ResponseAborted, log, send_in_time
 from ._methods import Method
 from ._requests import BYTES, JSON
 from ._spool import Spools
@@ -32,6 +33,8 @@ EVENTS = "text/event-stream"
 HEAD_AFTER = 2.0
 KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
+RESETS = "rpcnet.resets"
+"""A key in the state of a request, if its server resets the connection of a body without a length that fails."""
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 """Tells nginx to pass a stream on as it arrives."""
 _UNCOMPRESSED = (b"content-encoding", b"identity")
@@ -71,7 +74,7 @@ class OutgoingResponse:
         self._spools = spools
         self.content_type: str | None = None
         """The type of the response, once it has started."""
-        self._is_complete = False
+        self.is_complete = False
 
     async def send_json(self, body: bytes) -> None:
         """Send a whole response."""
@@ -95,9 +98,10 @@ class OutgoingResponse:
         Raises:
             ResponseAborted: the response has no place for an error, or the client does not read it.
         """
-        if self._is_complete:
+        if self.is_complete:
             return  # the deadline passed while the call was being closed
         if self.content_type != EVENTS:
+            log.warning("%r: the response was cut off: %r", self._scope["path"], str(error))
             if self._is_in_starlette:
                 body = _Unsendable(str(error))
                 await send_in_time(self._send, {"type": "http.response.body", "body": body, "more_body": True})
@@ -113,7 +117,7 @@ class OutgoingResponse:
     async def _send_bytes(self, method: Method, results: AsyncIterator[Any]) -> None:
         headers = (_UNCOMPRESSED,) if self._is_in_starlette else ()
         async with contextlib.aclosing(_blocks(method, results)) as blocks:
-            if self._scope.get("http_version") == "1.0":
+            if self._scope.get("http_version") == "1.0" and RESETS not in self._scope.get("state", ()):
                 await self._send_spooled(blocks, *headers)
             else:
                 async for block in blocks:
@@ -167,7 +171,7 @@ class OutgoingResponse:
 
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
-        self._is_complete = is_last
+        self.is_complete = is_last
 
 
 async def _blocks(method: Method, results: AsyncIterator[Any]) -> AsyncGenerator[bytes, None]:

@@ -9,5 +9,6 @@ For example::
 from __future__ import annotations
 
 from ._exporter import ClientCalls, Exporter, serve_metrics
+from ._gateway import GatewayExporter
 
-__all__ = ["ClientCalls", "Exporter", "serve_metrics"]
+__all__ = ["ClientCalls", "Exporter", "GatewayExporter", "serve_metrics"]

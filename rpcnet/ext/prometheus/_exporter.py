@@ -143,7 +143,7 @@ async def serve_at(
     """
     registry = CollectorRegistry() if registry is None else registry
     probes = probe_routes(node.health, lambda: entered is None or entered.is_set())
-    app = Starlette(routes=[Route("/metrics", _MetricsPage(registry)), *probes])
+    app = Starlette(routes=[Route("/metrics", MetricsPage(registry)), *probes])
     if entered is None:
         with _exporting(registry, node, client):
             task_status.started(f"{listener.url}metrics")
@@ -169,7 +169,7 @@ def _exporting(
         registry.unregister(exporter)
 
 
-class _MetricsPage:
+class MetricsPage:
     """Wraps prometheus-client's ASGI app: in older versions a function, which Starlette would call with a request."""
 
     def __init__(self, registry: CollectorRegistry) -> None:

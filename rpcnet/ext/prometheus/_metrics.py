@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import attrs
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -28,6 +28,9 @@ from rpcnet.processes import PROCESS_STATES
 from rpcnet.server import ServerStatistics
 from rpcnet.statistics import NodeStatistics
 from rpcnet.views import ClusterHealth
+
+if TYPE_CHECKING:
+    from rpcnet.ext.gateway import GatewayStatistics
 
 S = TypeVar("S")
 S_contra = TypeVar("S_contra", contravariant=True)
@@ -377,3 +380,32 @@ NODE: tuple[Metric[NodeSeen], ...] = (
     ),
 )
 """The metrics that only nodes have."""
+
+
+# --- gateways
+
+GATEWAY: tuple[Metric[GatewayStatistics], ...] = (
+    Metric(
+        "rpcnet_gateway_requests_total",
+        "Completed HTTP requests, by method and status.",
+        lambda s: _ended(s.requests),
+        ("service", "method", "status"),
+    ),
+    Metric(
+        "rpcnet_gateway_request_duration_seconds",
+        "Time from the head of a request to the end of its response.",
+        lambda s: _taken(s.requests),
+        ("service", "method"),
+        DURATIONS,
+    ),
+    Metric("rpcnet_gateway_requests_in_flight", "Requests that are waiting or running.", _one(lambda s: s.running)),
+    Metric("rpcnet_gateway_requests_shed_total", "Requests that the gateway refused with 429.", _one(lambda s: s.shed)),
+    Metric("rpcnet_gateway_workers", "Nodes that offer an exposed service.", _each(lambda s: s.workers), ("service",)),
+    Metric(  # the same name as for a node, so that one query finds all demand for a service
+        "rpcnet_client_calls_waiting",
+        "Requests that wait for a worker to appear.",
+        _each(lambda s: s.waiting),
+        ("service",),
+    ),
+)
+"""The metrics of an HTTP gateway."""

@@ -1,0 +1,54 @@
+"""Reads the rest of a request that was answered early, before its connection is closed.
+
+If a socket is closed while data arrives, the client gets a reset. A client that sends its whole body before it reads,
+as urllib does, then never sees the answer. nginx calls this a lingering close, and has the same time limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from ._errors import send_in_time
+
+LINGER_TIMEOUT = 30.0
+_SILENCE_TIMEOUT = 5.0
+
+
+def closes_after_a_body(scope: Scope) -> bool:
+    """Return whether a request has a body, and is the last one on its connection."""
+    is_last, has_body = scope.get("http_version") == "1.0", False
+    for name, value in scope["headers"]:
+        if name == b"connection":
+            is_last = is_last or b"close" in value.lower()
+        elif name in (b"content-length", b"transfer-encoding"):
+            has_body = True
+    return is_last and has_body
+
+
+async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Run an application. Its whole response is sent at once, but only ends when the request has ended."""
+    has_more, is_held = True, False
+
+    async def receive_and_note() -> Message:
+        nonlocal has_more
+        message = await receive()
+        has_more = message.get("more_body", False)
+        return message
+
+    async def send_and_hold(message: Message) -> None:
+        nonlocal is_held
+        if has_more and message["type"] == "http.response.body" and not message.get("more_body", False):
+            message, is_held = {**message, "more_body": True}, True
+        await send(message)
+
+    await app(scope, receive_and_note, send_and_hold)
+    if is_held:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LINGER_TIMEOUT):
+                while has_more:
+                    async with asyncio.timeout(_SILENCE_TIMEOUT):
+                        await receive_and_note()
+        await send_in_time(send, {"type": "http.response.body", "body": b""})

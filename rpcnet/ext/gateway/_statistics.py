@@ -1,0 +1,25 @@
+"""The counters of a gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+
+from rpcnet._core.calls.call_meter import MethodCalls
+
+
+@attrs.frozen(kw_only=True)
+class GatewayStatistics:
+    """What a gateway has done, and what it is doing."""
+
+    requests: Mapping[str, MethodCalls] = attrs.field(hash=False)
+    """The finished requests, by ``"Service.method"``. Those that reached no method count as ``"other"``."""
+    running: int
+    """The requests in progress, including those that wait."""
+    waiting: Mapping[str, int] = attrs.field(hash=False)
+    """The requests that wait for a worker, for each exposed service."""
+    shed: int
+    """How many requests were refused because of ``max_requests``, or because their clients would have given up."""
+    workers: Mapping[str, int] = attrs.field(hash=False)
+    """How many nodes offer each exposed service."""

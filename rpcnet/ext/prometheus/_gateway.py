@@ -1,0 +1,68 @@
+"""The metrics of an HTTP gateway."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING
+
+import trio
+from prometheus_client import CollectorRegistry
+from prometheus_client.metrics_core import Metric as Family
+from prometheus_client.registry import Collector
+from starlette.applications import Starlette
+from starlette.routing import Route
+
+from rpcnet._net.http import HttpListener
+
+from ._exporter import MetricsPage
+from ._metrics import GATEWAY
+
+if TYPE_CHECKING:
+    from rpcnet.ext.gateway import Gateway
+
+
+class GatewayExporter(Collector):
+    """The metrics of a mounted gateway, for your own registry: ``registry.register(GatewayExporter(gateway))``.
+
+    Serve the registry in the event loop of the gateway, for example with ``prometheus_client.make_asgi_app``.
+    """
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    def describe(self) -> Iterator[Family]:
+        """Return the metrics without values."""
+        return (metric.family() for metric in GATEWAY)
+
+    def collect(self) -> Iterator[Family]:
+        """Read the metrics."""
+        statistics = self._gateway.statistics()
+        return (metric.family(statistics) for metric in GATEWAY)
+
+
+def serving_metrics(gateway: Gateway, setting: str, bind: str) -> AbstractAsyncContextManager[str]:
+    """Return a block for asyncio that serves the metrics of a gateway, and yields their URL.
+
+    Entering it raises ``ConfigError`` if the address is invalid, or cannot be bound.
+    """
+    from rpcnet._asyncio.managers import HostedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
+
+    return HostedBlock(lambda: _serving_in_trio(gateway, setting, bind), None, lambda url, _: url)
+
+
+@asynccontextmanager
+async def _serving_in_trio(gateway: Gateway, setting: str, bind: str) -> AsyncGenerator[str, None]:
+    registry = CollectorRegistry()
+    registry.register(GatewayExporter(gateway))
+    listener = await HttpListener.open(setting, bind)
+    failure: Exception | None = None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(listener.serve, Starlette(routes=[Route("/metrics", MetricsPage(registry))]))
+        try:
+            yield f"{listener.url}metrics"
+        except Exception as error:  # noqa: BLE001 - raised again below, outside the nursery and its group
+            failure = error
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
