@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 import rpcnet
+
+
+@contextmanager
+def needing_prometheus(setting: str) -> Iterator[None]:
+    """Turn a failed import into a ``ConfigError`` that says what to install."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        text = f"{setting} needs {error.name}: pip install prometheus-client h11 starlette"
+        raise rpcnet.ConfigError(text) from None
 
 
 @asynccontextmanager
@@ -22,11 +32,8 @@ async def metrics_endpoint(setting: str, bind: str) -> AsyncGenerator[Callable[.
     Raises:
         ConfigError: the address is invalid or cannot be bound, or the extra is missing.
     """
-    try:
+    with needing_prometheus(setting):
         from rpcnet.ext.prometheus._exporter import HttpListener, serve_at  # noqa: PLC0415 - an extra
-    except ModuleNotFoundError as error:
-        text = f"{setting} needs {error.name}: pip install prometheus-client h11 starlette"
-        raise rpcnet.ConfigError(text) from None
     listener = await HttpListener.open(setting, bind)
     try:
         yield functools.partial(serve_at, listener)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import functools
 import logging
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import attrs
 import typer
@@ -15,6 +17,7 @@ from rpcnet._core.addresses import check_setting, is_loopback, parse_address
 from rpcnet._json.styles import Style
 from rpcnet._net.variables import read_variable
 
+from ._metrics import needing_prometheus
 from ._options import (
     LOCAL,
     SEED_VARIABLES,
@@ -26,6 +29,9 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import printable, report_error
+
+if TYPE_CHECKING:
+    from rpcnet.ext.gateway import Gateway
 
 __all__ = ["gateway"]
 
@@ -76,6 +82,19 @@ class _Options:
     drain_timeout: Annotated[
         int, typer.Option(metavar="SECONDS", min=1, help="The time that running requests get after SIGTERM.")
     ] = 10
+    keep_alive: Annotated[
+        int, typer.Option(metavar="SECONDS", min=1, help="How long a connection stays open between two requests.")
+    ] = 75  # as in nginx. A load balancer must close first, and most do after 60 seconds
+    wait_for_worker: Annotated[
+        float, typer.Option(metavar="SECONDS", help="How long a request waits if its service has no worker.")
+    ] = 0.0
+    metrics: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
+        ),
+    ] = None
     ca: AuthorityOption = None
     cert: CertificateOption = None
     key: KeyOption = None
@@ -104,7 +123,7 @@ def gateway(
         from rpcnet.ext.gateway import Gateway, GatewayLimits  # noqa: PLC0415 - an extra
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
     except ModuleNotFoundError as error:
-        raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette uvicorn") from None
+        raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette uvicorn httptools") from None
     application = Gateway(
         expose,
         token=_token(options),
@@ -114,6 +133,7 @@ def gateway(
         headers=options.headers or (),
         json_style=options.json_style.value,
         limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
+        wait_for_worker=options.wait_for_worker,
     )
     server = GatewayServer(
         application,
@@ -121,18 +141,33 @@ def gateway(
         _tls(options),
         drain_timeout=options.drain_timeout,
         max_connections=options.max_connections,
+        keep_alive=options.keep_alive,
+        needs_worker=not options.wait_for_worker,
     )
     security = security_of(options.ca, options.cert, options.key)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         code = server.run(
             functools.partial(connect_cluster, split_seeds(options.seeds) or (LOCAL,), security=security),
+            beside=_metrics(application, options.metrics),
             started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
             waiting=lambda line: typer.echo(printable(line), err=True),
         )
     except rpcnet.RpcNetError as error:
         code = report_error(error, as_json=False)
     raise typer.Exit(code)
+
+
+@asynccontextmanager
+async def _metrics(application: Gateway, bind: str | None) -> AsyncGenerator[None, None]:
+    if bind is None:
+        yield
+        return
+    with needing_prometheus("--metrics"):
+        from rpcnet.ext.prometheus._gateway import serving_metrics  # noqa: PLC0415 - an extra
+    async with serving_metrics(application, "--metrics", bind) as url:
+        typer.echo(f"metrics at {url}", err=True)
+        yield
 
 
 def _token(options: _Options) -> str | None:

@@ -414,15 +414,15 @@ def test_invalid_requests_do_not_fill_the_log(node):
 
 @slow
 @needs_program("openssl")
-def test_https_goes_on_after_a_connection_that_uvicorn_closes_twice(node, https):
+@pytest.mark.parametrize("prelude", ["", "import sys; sys.modules['uvloop'] = None"], ids=["default", "asyncio"])
+def test_https_goes_on_after_a_connection_that_is_closed_twice(node, https, prelude):
     options, trusted = https
-    prelude = "from rpcnet.ext.gateway._connections import _Connection; del _Connection.send_400_response"
     with (
         gateway(node, *options, "--max-connections", "1", prelude=prelude) as (_, url),
         client_of(url, verify=trusted) as http,
         trusted.wrap_socket(connect(url), server_hostname="127.0.0.1") as invalid,
     ):
-        # With its own send_400_response, uvicorn closes for the invalid body, and again when the application answers.
+        # It is closed for the invalid body, and again when the application ends without a response.
         invalid.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nnot a chunk\r\n")
         assert invalid.recv(12) == b"HTTP/1.1 400"
         while not is_closed(invalid):

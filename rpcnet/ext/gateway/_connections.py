@@ -7,29 +7,30 @@ The rules of this file:
 * At the limit, a new connection replaces the oldest idle one, as in nginx. So connections that send nothing, which need
   no token, cannot lock clients out. If none is idle, the new one is closed.
 * A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
-* A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token.
+* A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token. Only
+  after a response that it has read may it be silent for longer: for the keep-alive timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import socket
+from collections.abc import Callable
 
-import h11
 import uvicorn
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from ._access import PERMITTED
 from ._errors import log
+from ._protocol import HttpProtocol
+from ._responses import RESETS
 
 IDLE_TIMEOUT = 30.0
 _ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
 
-class _Connection(H11Protocol):
+class _Connection(HttpProtocol):
     """Closes itself if the client sends its headers too slowly or stops reading; uvicorn has no limit for either."""
 
     _is_made = False
@@ -49,11 +50,9 @@ class _Connection(H11Protocol):
     def is_idle(self) -> bool:
         """Whether it has neither a request in progress nor a response to send, or has never passed the guard."""
         is_permitted = self._is_made and self.app_state[PERMITTED].is_set()
-        return not is_permitted or not (self._is_running() or self.transport.get_write_buffer_size())
+        return not is_permitted or not (self.is_running or self.transport.get_write_buffer_size())
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        # uvicorn sometimes closes twice, after which a TLS transport can neither be aborted nor report its buffer.
-        vars(transport)["close"] = functools.cache(transport.close)
         super().connection_made(transport)
         self._is_made = True
         self._check_progress(None)
@@ -63,34 +62,29 @@ class _Connection(H11Protocol):
         if self._is_made:
             self._is_made = False
             self._timer.cancel()
-            del vars(self.transport)["close"]  # a reference cycle
             super().connection_lost(exc)
 
-    def send_400_response(self, msg: str) -> None:
-        """Refuse invalid HTTP. uvicorn would log a traceback if the application answers the same request."""
-        if self._is_running():
-            self.cycle.disconnected = True
-        try:
-            super().send_400_response(msg)
-        except h11.LocalProtocolError:  # the answer has begun, or must have no body
-            self.transport.abort()
-
-    def _is_running(self) -> bool:
-        cycle = getattr(self, "cycle", None)
-        return cycle is not None and not cycle.response_complete and not self.transport.is_closing()
-
     def _check_progress(self, before: object) -> None:
-        state = None if self._is_running() else (self.cycle, self.transport.get_write_buffer_size())
+        unsent = self.transport.get_write_buffer_size()
+        is_kept_alive = self.timeout_keep_alive_task is not None and not unsent and not self.transport.is_closing()
+        state = None if self.is_running or is_kept_alive else (self.cycle, unsent)
         self._timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
         if state is not None and state == before:
             self.transport.abort()
 
 
 class LimitedServer(uvicorn.Server):
-    """A uvicorn server with a limit on its connections."""
+    """A uvicorn server with a limit on its connections.
 
-    def __init__(self, config: uvicorn.Config, max_connections: int) -> None:
+    Args:
+        config: the settings of uvicorn.
+        max_connections: how many connections may be open.
+        on_shutdown: called when it has stopped accepting connections.
+    """
+
+    def __init__(self, config: uvicorn.Config, max_connections: int, on_shutdown: Callable[[], object]) -> None:
         super().__init__(config)
+        self._on_shutdown = on_shutdown
         self._max_connections = max_connections
         self._open: dict[_Connection, asyncio.Task[None]] = {}
         """The oldest first."""
@@ -112,6 +106,7 @@ class LimitedServer(uvicorn.Server):
         """Refuse new connections, and let the running requests end."""
         self._accepting.cancel()
         await asyncio.wait([self._accepting])
+        self._on_shutdown()
         await super().shutdown(sockets)
 
     async def _accept(self, listener: socket.socket) -> None:
@@ -131,7 +126,7 @@ class LimitedServer(uvicorn.Server):
         if len(self._open) >= self._max_connections and not self._close_idle():
             client.close()
             return
-        state = {PERMITTED: asyncio.Event()}
+        state = {PERMITTED: asyncio.Event(), RESETS: True}
         connection = _Connection(config=self.config, server_state=self.server_state, app_state=state)
         task = self._open[connection] = asyncio.create_task(connection.run(client))
         task.add_done_callback(lambda _: self._open.pop(connection, None))

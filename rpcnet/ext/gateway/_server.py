@@ -7,8 +7,8 @@ The rules of this file:
   model for minutes.
 * The probes ``/livez`` and ``/readyz`` pass no checks, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
-* Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
-* SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds.
+* SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds. Then they get
+  an error, and a moment to read it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -32,16 +31,13 @@ from rpcnet._core.addresses import format_address, parse_address
 
 from ._app import Gateway
 from ._connections import LimitedServer
-from ._errors import ResponseAborted, send_in_time
+from ._errors import send_in_time
 
 _RETRY_INTERVAL = 1.0
+_ERROR_TIMEOUT = 2
+"""Seconds after the drain in which clients may read their errors."""
 
 Connect = Callable[[], AbstractAsyncContextManager[rpcnet.ClusterClient]]
-
-
-def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """Return False for uvicorn's warnings about a request that is invalid or asks for another protocol."""
-    return record.levelno != logging.WARNING or record.module != "h11_impl"
 
 
 class GatewayServer:
@@ -53,28 +49,41 @@ class GatewayServer:
         tls: the files of the certificate and of its key; None for plain HTTP.
         drain_timeout: seconds that running requests get after a signal.
         max_connections: how many connections may be open.
+        keep_alive: seconds that a connection stays open between two requests.
+        needs_worker: whether it is only ready with a worker. Requests that wait for one must reach it before.
 
     Raises:
         ConfigError: the files cannot be used.
     """
 
     def __init__(
-        self, gateway: Gateway, bind: str, tls: tuple[Path, Path] | None, *, drain_timeout: int, max_connections: int
+        self,
+        gateway: Gateway,
+        bind: str,
+        tls: tuple[Path, Path] | None,
+        *,
+        drain_timeout: int,
+        max_connections: int,
+        keep_alive: int,
+        needs_worker: bool,
     ) -> None:
         self._gateway = gateway
         self._bind = bind
+        self._drain_timeout = drain_timeout
+        self._needs_worker = needs_worker
         self._exit_code = 0
         self._config = uvicorn.Config(
             self._answer,
             interface="asgi3",
-            http="h11",
+            http="httptools",
             ws="none",
             lifespan="off",
             log_config=None,
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            timeout_graceful_shutdown=drain_timeout,
+            timeout_graceful_shutdown=drain_timeout + _ERROR_TIMEOUT,
+            timeout_keep_alive=keep_alive,
             ssl_certfile=None if tls is None else str(tls[0]),
             ssl_keyfile=None if tls is None else str(tls[1]),
         )
@@ -82,13 +91,21 @@ class GatewayServer:
             self._config.load()
         except OSError as error:
             raise rpcnet.ConfigError(f"the certificate or the key for HTTPS cannot be used: {error}") from None
-        self._server = LimitedServer(self._config, max_connections)
+        self._server = LimitedServer(self._config, max_connections, self._begin_drain)
 
-    def run(self, connect: Connect, *, started: Callable[[str], None], waiting: Callable[[str], None]) -> int:
+    def run(
+        self,
+        connect: Connect,
+        *,
+        beside: AbstractAsyncContextManager[object],
+        started: Callable[[str], None],
+        waiting: Callable[[str], None],
+    ) -> int:
         """Serve until a signal arrives, and return the exit code.
 
         Args:
             connect: makes one attempt to open a client of the cluster.
+            beside: a block that is open for as long as the gateway serves.
             started: gets the URL when the cluster has answered.
             waiting: gets a line about what is still missing.
 
@@ -120,10 +137,21 @@ class GatewayServer:
                     with contextlib.suppress(asyncio.CancelledError):
                         await following
 
-        logging.getLogger("uvicorn.error").addFilter(_is_worth_logging)
-        with self._listen() as listener:
-            asyncio.run(serve())
+        async def main() -> None:
+            async with beside:
+                await serve()
+
+        with self._listen() as listener, asyncio.Runner(loop_factory=self._config.get_loop_factory()) as runner:
+            runner.run(main())
         return self._exit_code
+
+    def _begin_drain(self) -> None:
+        asyncio.get_running_loop().call_later(self._drain_timeout, self._end_drain)
+
+    def _end_drain(self) -> None:
+        if self._gateway.statistics().running:
+            self._exit_code = 1
+            self._gateway.cancel_requests()
 
     def _listen(self) -> socket.socket:
         host, port = parse_address(self._bind)
@@ -157,15 +185,13 @@ class GatewayServer:
                 await self._probe(scope["path"])(scope, receive, functools.partial(send_in_time, send))
             else:
                 await self._gateway(scope, receive, send)
-        except ResponseAborted:
-            pass  # uvicorn closes the connection, and needs no traceback for that
         except asyncio.CancelledError:
-            self._exit_code = 1  # at the end of the drain timeout; the task ends here
+            self._exit_code = 1  # the drain is over; the task ends here
 
     def _probe(self, path: str) -> PlainTextResponse:
         if path == "/livez":
             return PlainTextResponse("live\n")
-        if any(self._gateway.workers().values()):
+        if not self._needs_worker or any(self._gateway.workers().values()):
             return PlainTextResponse("ready\n")
         return PlainTextResponse("waiting for a worker\n", 503)
 
