@@ -22,10 +22,10 @@ from rpcnet._core.bulky import BULKY_ELEMENTS, Bulky, paced
 from rpcnet._core.ownership import ownership
 from rpcnet._services.annotations import COLLECTIONS
 from rpcnet._services.arrays import is_array
-from rpcnet._services.custom_types import custom_type_of
+from rpcnet._services.custom_types import CustomType, custom_type_of
 from rpcnet._services.models import is_model
 
-from .copies import IMMUTABLE, are_immutable, layout_of
+from .copies import IMMUTABLE, are_immutable, difference, layout_of
 
 _CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
 _FEW_ELEMENTS = 1000
@@ -39,12 +39,12 @@ def _is_buffer(value: object) -> bool:
 
 
 def _copy_or_keep(copy_of: Callable[[Any], Any], value: Any) -> Any:
-    """Return the copy of a value, or the value if it cannot be copied. It cannot be sent either, then."""
+    """Return the copy of a value, or the value if it cannot be copied."""
     try:
         return copy_of(value)
     except (Bulky, _LongBuffer):
         raise
-    except Exception:  # noqa: BLE001 - it nests too deep, or the conversion of a registered class has failed
+    except Exception:  # noqa: BLE001 - it nests too deep, or its class refuses
         return value
 
 
@@ -108,13 +108,26 @@ class _DeepCopy:
 
     def _without_fields(self, value: Any) -> Any:
         if type(value) not in _CONTAINERS and (custom := custom_type_of(value)) is not None:
-            outer, self._copy_buffer = self._copy_buffer, own_copy  # `decode` may write to them
-            sent = self.of(custom.encode(value))
-            self._copy_buffer = outer
-            return custom.decode(sent)
+            return self._registered(value, custom)
         if isinstance(value, (list, dict, tuple, set, deque, Mapping)):
             return self._container(value)
         return self._copy_buffer(value) if _is_buffer(value) else value
+
+    def _registered(self, value: Any, custom: CustomType) -> Any:
+        """Copy an object through what it is sent as, if possible: ``deepcopy`` takes all of a tensor's storage."""
+        outer, self._copy_buffer = self._copy_buffer, own_copy  # `decode` may write to them
+        try:
+            sent = custom.encode(value)
+            made = custom.decode(self.of(sent))
+            if type(made) is type(value) and difference(custom.encode(made), sent) is None:
+                return made
+        except Bulky:
+            raise
+        except Exception:  # noqa: BLE001, S110 - a program that only sends the class needs no working `decode`
+            pass
+        finally:
+            self._copy_buffer = outer
+        return _copy_or_keep(copy.deepcopy, value)
 
     def _container(self, value: Any) -> Any:
         self._elements -= len(value)

@@ -7,6 +7,7 @@ import collections
 import dataclasses
 import enum
 import mmap
+import threading
 import types
 from typing import Any, NamedTuple
 
@@ -85,6 +86,17 @@ def test_sets_mappings_and_registered_classes_are_copied(copy_of):
 
 
 @copies
+def test_an_object_that_its_conversion_does_not_restore_is_copied_as_it_is(copy_of):
+    class Sorted(Wrapped):
+        pass
+
+    value = Sorted([2, 1])
+    made = copy_of(value)
+    value.numbers.clear()
+    assert (type(made), made.numbers) == (Sorted, [2, 1])
+
+
+@copies
 def test_a_model_keeps_which_fields_are_unset(copy_of):
     assert copy_of(Model(numbers=[1])).model_dump(exclude_unset=True) == {"numbers": [1]}
 
@@ -104,7 +116,7 @@ def test_what_cannot_be_copied_stays_as_it_is(copy_of):
 
     circle, invalid = [], Wrapped([])
     circle.append(circle)
-    invalid.numbers.append(None)
+    invalid.numbers += [None, threading.Lock()]
     for value in (Temporary([]), enum.Enum("Color", "RED").RED, object(), circle, invalid, memoryview(b"")):
         assert copy_of(value) is value
 
@@ -157,6 +169,8 @@ def test_the_objects_of_a_tree_count_as_elements(monkeypatch):
     monkeypatch.setattr(private_copies, "BULKY_ELEMENTS", 2)
     with pytest.raises(Bulky):
         copy_of_result([Box(Box(Box(None)))], may_block=False)
+    with pytest.raises(Bulky):
+        copy_of_result([Wrapped([1, 2, 3])], may_block=False)
 
 
 def test_calls_share_the_copy_of_a_long_array_until_it_changes():
