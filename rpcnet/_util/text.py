@@ -10,8 +10,10 @@ The rules of this file:
 from __future__ import annotations
 
 import codecs
+import io
 import re
-from typing import Literal
+from collections.abc import Iterator
+from typing import Literal, cast
 
 _MARKS = {  # longer marks first: the mark of UTF-32 begins with that of UTF-16
     codecs.BOM_UTF32_LE: "utf-32",
@@ -20,6 +22,15 @@ _MARKS = {  # longer marks first: the mark of UTF-32 begins with that of UTF-16
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+_NOT_TEXT = "is not text, or is UTF-16 without a byte-order mark; it must be saved as UTF-8"
+
+_INVALID, _AS_SURROGATE = "\ud800", "rpcnet.invalid"
+"""Stands for invalid bytes, which no valid text can contain, and the name of the error handler that inserts it."""
+codecs.register_error(_AS_SURROGATE, lambda error: (_INVALID, cast("UnicodeDecodeError", error).end))
+
+
+def _encoding_of(data: bytes) -> str:
+    return next((name for mark, name in _MARKS.items() if data.startswith(mark)), "utf-8")
 
 
 def has_bom(data: bytes) -> bool:
@@ -40,7 +51,7 @@ def decode_text(data: bytes, *, errors: Literal["strict", "replace"] = "strict",
         ValueError: the content is not valid UTF-8, or not valid in the encoding of its mark. The message says where and
             how to fix it, and reads well after the file's name and a colon.
     """
-    encoding = next((name for mark, name in _MARKS.items() if data.startswith(mark)), "utf-8")
+    encoding = _encoding_of(data)
     try:
         text = codecs.getincrementaldecoder(encoding)(errors).decode(data, final=not is_cut)
     except UnicodeDecodeError as error:
@@ -50,9 +61,49 @@ def decode_text(data: bytes, *, errors: Literal["strict", "replace"] = "strict",
         found = f"line {line}: has the byte 0x{error.object[error.start]:02x}, which is not UTF-8"
         raise ValueError(f"{found}; the file must be saved as UTF-8") from None
     if "\0" in text:
-        raise ValueError("is not text, or is UTF-16 without a byte-order mark; it must be saved as UTF-8")
+        raise ValueError(_NOT_TEXT)
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     return text.rpartition("\n")[0] if is_cut else text
+
+
+class LineDecoder:
+    """Decodes text that arrives in blocks, as :func:`decode_text` does a whole file."""
+
+    def __init__(self) -> None:
+        self._start = b""
+        self._encoding = ""
+        self._decoder: io.IncrementalNewlineDecoder | None = None
+        self._unfinished: list[str] = []
+
+    def feed(self, block: bytes) -> Iterator[str]:
+        """Yield the lines that a block completes, without their ends. An empty block ends the text.
+
+        Raises:
+            ValueError: the next line is not valid in the encoding; the message reads well after its number and a colon.
+        """
+        is_last = not block
+        if self._decoder is None:
+            block = self._start = self._start + block
+            if not is_last and any(mark.startswith(block) and mark != block for mark in _MARKS):
+                return
+            self._encoding = _encoding_of(block)
+            decoder = codecs.getincrementaldecoder(self._encoding)(_AS_SURROGATE)
+            self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
+        *ends, rest = self._decoder.decode(block, final=is_last).split("\n")
+        for end in ends:
+            yield self._line(end)
+        self._unfinished.append(rest)
+        if is_last and any(self._unfinished):
+            yield self._line("")
+
+    def _line(self, end: str) -> str:
+        line, self._unfinished = "".join((*self._unfinished, end)), []
+        if "\0" in line:
+            raise ValueError(_NOT_TEXT)
+        if _INVALID in line:
+            encoding = self._encoding.removesuffix("-sig").upper()
+            raise ValueError(f"is not {encoding}; the file must be saved as UTF-8")
+        return line.removeprefix("\ufeff")  # of a file that was appended to another
 
 
 def unquoted(text: str) -> str:

@@ -19,7 +19,7 @@ import os
 import select
 import stat
 import sys
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing
 from typing import Any, Self
 
@@ -27,6 +27,7 @@ import attrs
 import trio
 
 from rpcnet._builtin.event_forms import plain
+from rpcnet._util.text import LineDecoder
 
 from ._outcomes import printable, to_line
 
@@ -159,28 +160,28 @@ async def wait_reader_gone(output: int = 1) -> None:
 
 
 class InputLines:
-    """An async iterator over the lines of standard input."""
+    """An async iterator over the lines of standard input, as text."""
 
     def __init__(self) -> None:
-        self._lines: list[bytes] = []
-        self._rest = b""
+        self._decoder = LineDecoder()
+        self._lines: Iterator[str] = iter(())
         self._has_ended = False
 
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> bytes:
-        """Return the next line. A checkpoint if it has to wait."""
-        while not self._lines:
+    async def __anext__(self) -> str:
+        """Return the next line. A checkpoint if it has to wait.
+
+        Raises:
+            ValueError: the line is not valid text.
+        """
+        while (line := next(self._lines, None)) is None:
             if self._has_ended:
                 raise StopAsyncIteration
-            chunk = await trio.to_thread.run_sync(_read, abandon_on_cancel=True)
-            *lines, self._rest = (self._rest + chunk).split(b"\n")
-            self._has_ended = not chunk
-            if self._has_ended and self._rest:
-                lines.append(self._rest)
-            self._lines = lines[::-1]
-        return self._lines.pop()
+            block = await trio.to_thread.run_sync(_read, abandon_on_cancel=True)
+            self._lines, self._has_ended = self._decoder.feed(block), not block
+        return line
 
 
 async def input_blocks() -> AsyncGenerator[bytes, None]:

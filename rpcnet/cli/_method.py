@@ -163,21 +163,14 @@ class DescribedMethod:
         return partial(self.function, *arguments(self.method, self.values, words, data))
 
     async def _requests(self, kind: TypeDescription) -> AsyncGenerator[Any, None]:
-        number = 0
-        async for line in InputLines():
-            number += 1
-            if line.strip():
-                yield self._request(line, number, kind)
-
-    def _request(self, line: bytes, number: int, kind: TypeDescription) -> Any:
+        number = 1
         try:
-            text = decode_text(line) if number == 1 else line.decode()  # a file may begin with a byte-order mark
-            return self.values.from_json(read_json(text), kind)
-        except ValueError:
-            problem = "is not UTF-8"
-        except InvalidInput as invalid:
-            problem = str(invalid)
-        raise InvalidInput(f"{self.method.full_name}: line {number} of standard input: {problem}")
+            async for line in InputLines():
+                if line.strip():
+                    yield self.values.from_json(read_json(line), kind)
+                number += 1
+        except (ValueError, InvalidInput) as problem:
+            raise InvalidInput(f"{self.method.full_name}: line {number} of standard input: {problem}") from None
 
     async def _print(self, result: object) -> None:
         await print_json(self.values.to_json(result, self.method.result))
