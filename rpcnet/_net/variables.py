@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 
-from rpcnet._util.text import unquoted
+from rpcnet._util.text import mistake_in_secret, unquoted
 
 log = logging.getLogger("rpcnet.security")
 SECRET_VARIABLE = "RPCNET_SECRET"  # noqa: S105 - the name of the variable
@@ -53,11 +53,20 @@ def secret_from_environment() -> str:
     if not secret:
         for problem in ignored_variables(meant=SECRET_VARIABLE):
             log.warning("%s", problem)
-    elif secret != unquoted(secret) and SECRET_VARIABLE not in _told:
+    elif (mistake := mistake_in_variable()) and SECRET_VARIABLE not in _told:
         _told.add(SECRET_VARIABLE)
-        what = "quotes" if secret.strip() != unquoted(secret) else "spaces or a line end"
-        log.warning("%s has %s around it, which count as part of the secret", SECRET_VARIABLE, what)
+        log.warning("%s", mistake)
     return secret
+
+
+def mistake_in_variable() -> str:
+    """Return a sentence about stray characters in the secret from the environment; empty if it has none."""
+    secret = os.environ.get(SECRET_VARIABLE, "")
+    if found := mistake_in_secret(os.fsencode(secret), SECRET_VARIABLE):
+        return found
+    what = "quotes" if secret.strip() != unquoted(secret) else "spaces or a line end"
+    sentence = f"{SECRET_VARIABLE} has {what} around it, which count as part of the secret"
+    return sentence if secret != unquoted(secret) else ""
 
 
 def ignored_variables(*, meant: str = "") -> Iterator[str]:

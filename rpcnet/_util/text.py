@@ -27,6 +27,12 @@ _NOT_TEXT = "is not text, or is UTF-16 without a byte-order mark; it must be sav
 _INVALID, _AS_SURROGATE = "\ud800", "rpcnet.invalid"
 """Stands for invalid bytes, which no valid text can contain, and the name of the error handler that inserts it."""
 codecs.register_error(_AS_SURROGATE, lambda error: (_INVALID, cast("UnicodeDecodeError", error).end))
+_TEXT = re.compile(rb"[\s -~]*")
+_WIDE_TEXT = re.compile(rb"(?:\xff\xfe|\xfe\xff)?\0*(?:[\s -~]\0+){8,}[\s -~]*")
+_MARKED_TEXT = re.compile(
+    rb"""(?s)["']?(?:(?:\xef\xbb\xbf|\xc3\xaf\xc2\xbb\xc2\xbf).*|(?:\xff\xfe|\xfe\xff)[\s -~]*)"""
+)
+"""With the mark of UTF-8, also after a code page has misread it, or with that of UTF-16, whose zeros a shell drops."""
 
 
 def _encoding_of(data: bytes) -> str:
@@ -112,6 +118,17 @@ def unquoted(text: str) -> str:
     mark = text[:1]
     is_quoted = len(text) > 1 and mark in "\"'" and text.find(mark, 1) == len(text) - 1
     return text[1:-1].strip() if is_quoted else text
+
+
+def mistake_in_secret(secret: bytes, what: str) -> str:
+    """Return a sentence about what saving has added to a secret of text; empty if nothing, as for random bytes."""
+    if _WIDE_TEXT.fullmatch(secret):
+        return f"{what} is in UTF-16, which makes it another secret than the same text in UTF-8"
+    if _MARKED_TEXT.fullmatch(secret):
+        return f"{what} begins with a byte-order mark, which counts as part of the secret"
+    if b"\r" in secret and _TEXT.fullmatch(secret):
+        return f"{what} has a carriage return, which counts as part of the secret"
+    return ""
 
 
 def split_words(text: str) -> list[str]:

@@ -24,6 +24,7 @@ import typer
 import rpcnet
 from rpcnet._json.descriptions import Unreadable
 from rpcnet._json.invalid import InvalidInput
+from rpcnet._net.security.secrets_file import mistake_in_default_secret
 from rpcnet.selectors import Selector
 
 from ._lines import print_json, print_text, wait_reader_gone
@@ -252,6 +253,8 @@ def _hints() -> Iterator[None]:
         yield
     except (rpcnet.Unauthenticated, rpcnet.SecurityError) as error:
         error.add_note("both sides need the same RPCNET_SECRET, or certificates of the same authority")
+        if isinstance(error, rpcnet.Unauthenticated) and (mistake := mistake_in_default_secret()):
+            error.add_note(mistake)  # the log is not shown
         raise
     except (rpcnet.Unavailable, rpcnet.JoinError) as error:
         error.add_note(NO_NODE_HINT)

@@ -233,6 +233,19 @@ def test_a_caller_with_another_secret_is_rejected(
     assert (failed.code, json.loads(failed.complained)["status"]) == (80, "UNAUTHENTICATED")
 
 
+def test_a_refused_command_names_what_saving_has_added_to_its_secret(
+    printer: Server, run: Runner, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("RPCNET_SECRET", f"{SECRET}\r")
+    assert "RPCNET_SECRET has a carriage return" in run("schema", "--node", printer.address).complained
+    monkeypatch.delenv("RPCNET_SECRET")
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    (tmp_path / "rpcnet").mkdir()
+    (tmp_path / "rpcnet" / "secret").touch(mode=0o600)
+    (tmp_path / "rpcnet" / "secret").write_text(SECRET, "utf-16-le")
+    assert "secret is in UTF-16" in run("schema", "--node", printer.address).complained
+
+
 @pytest.mark.slow
 def test_ctrl_c_cancels_the_handler_on_the_node(printer: Server) -> None:
     with process("call", "--node", printer.address, "Printing.wait") as call:

@@ -45,7 +45,7 @@ from .certificates import (
     issue_leaf,
 )
 from .sealing import GossipKey
-from .secrets_file import check_strength, derive_key, read_or_create_secret
+from .secrets_file import check_strength, checked_secret, derive_key, read_or_create_secret
 
 __all__ = ["Credentials", "Security", "export_security", "import_security"]
 
@@ -105,7 +105,7 @@ class Security(ABC):
             SecurityError: the secret is too weak.
             ConfigError: the cluster's name contains invalid characters.
         """
-        return _SharedSecret(check_strength(secret, "the shared secret"), cluster, loopback_only=False)
+        return _SharedSecret(checked_secret(secret, "the shared secret"), cluster, loopback_only=False)
 
     @staticmethod
     def files(

@@ -12,11 +12,13 @@ The rules of this file:
   reach processes that do not run as root. The same rule applies to private keys and gossip keys.
 * Windows has no modes, and its access control lists are not checked. There, the user's file is in ``%LOCALAPPDATA%``,
   which other users cannot read.
-* A byte-order mark, which some editors add, is not part of the secret.
+* A byte-order mark, which some editors add, is not part of the secret in a file. Whatever else saving adds is
+  reported but kept, because the nodes of a running cluster have derived their keys from it.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import secrets
@@ -29,8 +31,11 @@ from pathlib import Path
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from rpcnet._util.text import decode_text, has_bom, unquoted
+from rpcnet._net.variables import SECRET_VARIABLE, mistake_in_variable
+from rpcnet._util.text import decode_text, has_bom, mistake_in_secret, unquoted
 from rpcnet.errors import SecurityError
+
+log = logging.getLogger("rpcnet.security")
 
 MAX_FILE_BYTES = 1 << 20
 """The read limit of files with keys or certificates."""
@@ -54,15 +59,36 @@ def check_strength(secret: str | bytes, what: str) -> bytes:
         what: its description in errors, which never show the secret.
 
     Raises:
-        SecurityError: its estimated entropy is below 16 bytes.
+        SecurityError: its estimated entropy is below 16 bytes, or it is not valid text.
     """
     if not isinstance(secret, (str, bytes)):
         raise SecurityError(f"{what} must be str or bytes, not {type(secret).__name__}")
-    material = secret.encode() if isinstance(secret, str) else bytes(secret)
+    try:
+        material = secret.encode() if isinstance(secret, str) else bytes(secret)
+    except UnicodeEncodeError:
+        raise SecurityError(f"{what} is not UTF-8; if it comes from a file in UTF-16, save that as UTF-8") from None
     once = _without_repetition(material)
     if len(set(once)) < _NEEDED_KINDS or _bits(once) < _NEEDED_BITS:
         raise SecurityError(f"{what} is too weak: it must have at least 16 bytes of entropy; {_ADVICE}")
     return material
+
+
+def checked_secret(secret: str | bytes, what: str) -> bytes:
+    """Do what :func:`check_strength` does, and log what saving has probably added to the secret."""
+    material = check_strength(secret, what)
+    if mistake := mistake_in_secret(material, what):
+        log.warning("%s", mistake)
+    return material
+
+
+def mistake_in_default_secret() -> str:
+    """Return a sentence about stray characters in the variable's or the user's secret; empty if it has none."""
+    if os.environ.get(SECRET_VARIABLE):
+        return mistake_in_variable()
+    try:
+        return mistake_in_secret(_read(secret_path()), f"the secret in {secret_path()}")
+    except (OSError, SecurityError):
+        return ""
 
 
 def derive_key(material: bytes, cluster: str, purpose: str, size: int) -> bytes:
@@ -116,7 +142,7 @@ def read_or_create_secret(path: Path | None = None) -> bytes:
     try:
         if not os.path.lexists(location):
             _create(location)
-        return check_strength(_read(location), f"the secret in {location}")
+        return checked_secret(_read(location), f"the secret in {location}")
     except OSError as error:
         raise SecurityError(f"secret file {location}: {error.strerror or error}") from error
 
