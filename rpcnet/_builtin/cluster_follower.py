@@ -7,7 +7,7 @@ The rules of this file:
 * The known state is kept until another node has sent its own, so calls continue in the meantime.
 * Connections to a node that is reported as failed, left or restarted are closed, as a member would do.
 * Once a node was followed, the client never gives up. If no node could be followed in a round, or only briefly, there
-  is a pause.
+  is a pause, and the sources of the seeds are queried at once. Seeds that are new come first in the next round.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ _ROUNDS: DialKey = ("", None)
 _NONE_FOLLOWED = Unavailable("no node could be followed")
 _ASK_INTERVAL = 30.0
 """Seconds between two queries of the seed sources, plus or minus a fifth."""
+_ANSWER_TIMEOUT = 1.0
+"""Seconds that a round waits for the seed sources after its pause. A later answer counts for the next one."""
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -56,7 +58,7 @@ class ClusterFollower(ClientPorts):
     """The ports of a client, and the tasks that keep its registry up to date."""
 
     book: SeedBook
-    """The sources of the seeds, which are queried again periodically."""
+    """The sources of the seeds, which are queried again periodically, and after each failed round."""
     seeds: Sequence[Route]
     answers: dict[str, str]
     """The answer of each seed that could not be followed."""
@@ -67,6 +69,8 @@ class ClusterFollower(ClientPorts):
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
     _rounds: Redialling = attrs.field(init=False)
     _has_result: trio.Event = attrs.field(factory=trio.Event)
+    _needs_seeds: trio.Event = attrs.field(factory=trio.Event)
+    _has_seeds: trio.Event = attrs.field(factory=trio.Event)
     _has_begun: bool = False
     _begun_at: float = 0.0
 
@@ -99,17 +103,32 @@ class ClusterFollower(ClientPorts):
 
     async def _query_sources(self) -> None:
         while True:
-            await trio.sleep(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2))
+            with trio.move_on_after(_ASK_INTERVAL * self.rng.uniform(0.8, 1.2)):
+                await self._needs_seeds.wait()
+            self._needs_seeds, has_seeds = trio.Event(), self._has_seeds
             routes = [Route(self.endpoint, address) for address in await self.book.addresses()]
             if routes and len(self.endpoints) == 1:
                 self.seeds = routes
+            has_seeds.set()
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait between two rounds, and let the sources of the seeds be queried meanwhile."""
+        self._has_seeds = trio.Event()
+        self._needs_seeds.set()
+        await trio.sleep(seconds)
+        if not self.book.is_static:
+            with trio.move_on_after(_ANSWER_TIMEOUT):
+                await self._has_seeds.wait()
 
     # --- following
 
     @enable_ki_protection
     async def _keep_following(self) -> None:
+        new: list[Route] = []
         while True:
-            has_followed = await self._round(self._routes())
+            seeds = {seed.address for seed in self.seeds}
+            has_followed = await self._round(self._routes(first=new))
+            new = []
             if not self._has_begun:
                 self._has_result.set()
                 return
@@ -118,16 +137,18 @@ class ClusterFollower(ClientPorts):
                 self._rounds.succeeded(_ROUNDS)
             else:
                 self._rounds.failed(_ROUNDS, _NONE_FOLLOWED, now)
-                await trio.sleep(self._rounds.pause(_ROUNDS, now))
+                await self._pause(self._rounds.pause(_ROUNDS, now))
+                new = [seed for seed in self.seeds if seed.address not in seeds]
 
-    def _routes(self) -> list[Route]:
+    def _routes(self, *, first: Sequence[Route]) -> list[Route]:
         """Return the nodes to follow next, the best first.
 
         The address of a seed may belong to a new node by now, so it is also tried without the name of the old one.
         """
         nodes = list(self._followed.snapshot().alive())
         self.rng.shuffle(nodes)
-        return [*[Route(self.endpoint, node.address, node.name) for node in nodes], *self.seeds]
+        known = [Route(self.endpoint, node.address, node.name) for node in nodes]
+        return [*first, *known, *[seed for seed in self.seeds if seed not in first]]
 
     async def _round(self, routes: Sequence[Route]) -> bool:
         """Follow the first available node until that ends; return whether there was one."""

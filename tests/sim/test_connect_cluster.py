@@ -257,6 +257,36 @@ def test_a_call_that_waits_for_a_connection_goes_elsewhere_when_the_node_has_fai
     run(scenario)
 
 
+class ChangingSeeds:
+    def __init__(self, address: str, seconds: float) -> None:
+        self.address, self.seconds, self.queries = address, seconds, 0
+
+    async def addresses(self) -> list[str]:
+        self.queries += 1
+        await trio.sleep(self.seconds)
+        return [self.address]
+
+
+@pytest.mark.parametrize("seconds", [0.0, 0.5])
+def test_a_client_asks_its_sources_as_soon_as_no_node_answers(seconds: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        old = await cluster.start(3)
+        source = ChangingSeeds(old[0].address, seconds)
+        async with (
+            rpcnet.Node("moved", security=cluster.security) as moved,
+            rpcnet.connect_cluster([source], security=cluster.security) as client,
+        ):
+            for node in old:
+                await cluster.crash(node)
+            source.address = moved.address
+            await until(lambda: source.queries == 2, within=20)  # the periodic query comes after 24 s or more
+            await until(lambda: names(client) == ["moved"], within=seconds + 0.3)
+            await trio.sleep(10)
+            assert source.queries == 2
+
+    run(scenario)
+
+
 def test_a_follower_that_fell_behind_gets_the_complete_state_again() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
