@@ -245,7 +245,7 @@ async def test_an_impostor_at_the_address_of_a_node_is_not_called(impostor: rpcn
                     await client.stub(Counter, node="server").ask()
             # a ping may have detected earlier that the address belongs to another node, or at the same time
             gone = "cannot call Counter.ask on node 'server': its state is failed"
-            going = "connection with the peer ended: server was declared failed"
+            going = f"connection with server at {address} ended: server was declared failed"
             refused = f"what answers at {address} is not server: {why.format(address=address)}"
             assert str(caught.value) in (refused, gone, going)
     assert counter.count == 0

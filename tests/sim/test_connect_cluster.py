@@ -257,6 +257,31 @@ def test_a_call_that_waits_for_a_connection_goes_elsewhere_when_the_node_has_fai
     run(scenario)
 
 
+def test_while_all_nodes_are_down_every_error_names_the_node_and_the_cause() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (node,) = await World(cluster).start(1)
+        messages: list[str] = []
+
+        async def call() -> None:
+            with pytest.raises(rpcnet.Unavailable) as caught:
+                await client.stub(Work).who()
+            messages.append(str(caught.value))
+
+        async with follow(cluster, node) as client, trio.open_nursery() as nursery:
+            await cluster.crash(node)
+            await trio.sleep(20)
+            for _ in range(40):  # most wait for a handshake that another call has begun
+                nursery.start_soon(call)
+                await trio.sleep(0.4)
+        assert len(messages) == 40
+        for message in messages:
+            assert "n0" in message
+            assert node.address in message
+            assert "nobody answered" in message or "no handshake" in message
+
+    run(scenario)
+
+
 class ChangingSeeds:
     def __init__(self, address: str, seconds: float) -> None:
         self.address, self.seconds, self.queries = address, seconds, 0

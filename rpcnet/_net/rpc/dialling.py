@@ -34,14 +34,14 @@ from rpcnet._core.calls.framing import FrameKind, encode_frame
 from rpcnet._net.addresses import Address, is_literal, parse_address
 from rpcnet._net.ports import Environment
 from rpcnet._net.pump import PortPump
-from rpcnet._net.quic.endpoint import CloseKind, QuicEndpoint
+from rpcnet._net.quic.endpoint import CLOSE_HANDSHAKE_TIMEOUT, CloseKind, LinkClosed, QuicEndpoint
 from rpcnet._net.udp.host_names import HostNames
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 
-from .client_session import UDP_HINT, ClientSession
+from .client_session import UDP_HINT, ClientSession, error_of_end
 from .early import EarlyClientSession
 from .server_session import ReverseClientSession, ServerSession
 from .session import CLOSE_PEER_FAILED, Session
@@ -52,6 +52,19 @@ _NO_ANSWER = f"nobody answered {UDP_HINT}"
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
 _MAX_ROUTES = 1024
+
+
+def _is_unanswered(reason: LinkClosed) -> bool:
+    return reason.code == CLOSE_HANDSHAKE_TIMEOUT and reason.kind is CloseKind.HANDSHAKE_FAILED and not reason.by_peer
+
+
+def _whom(key: DialKey) -> str:
+    address, name = key
+    return f"{name} at {address}" if name else address
+
+
+def _no_connection(key: DialKey, config: RpcConfig, why: object) -> str:
+    return f"no connection with {_whom(key)} within {config.connect_timeout:g} s: {why}"
 
 
 class Pause(enum.Enum):
@@ -88,6 +101,7 @@ class DialledSession(EarlyClientSession):
         """When it was dialled, in Trio time."""
         self.has_failed = False
         """Whether the dial has already been reported as failed."""
+        self._has_expired = False
         self.is_to_member = False
         """Whether the address and the name come from membership."""
 
@@ -96,7 +110,19 @@ class DialledSession(EarlyClientSession):
         if self.is_to_member and reason is not None and reason.kind is CloseKind.UNAUTHENTICATED and not reason.by_peer:
             address, name = self.key
             return Unavailable(f"what answers at {address} is not {name}: {reason.message}", never_ran=True)
-        return super()._why_closed(never_ran=never_ran)
+        if self._has_expired:
+            return Unavailable(_no_connection(self.key, self._config, _NO_ANSWER), never_ran=never_ran)
+        error = error_of_end(reason, self.failure, self.peer_name or _whom(self.key), never_ran=never_ran)
+        if self.key[1] and reason is not None and _is_unanswered(reason):
+            return Unavailable(
+                f"{self.key[1]} does not answer: {error}", never_ran=never_ran
+            )  # it has only the address
+        return error
+
+    def expire(self) -> None:
+        """Give up a connection that has not opened in time, and tell the calls that still wait for it why."""
+        self.has_failed = self._has_expired = True
+        self.shut()
 
     def allow_calls_back(self, hello: Hello) -> None:
         """Allow the server to call on this connection as well, if it is another node."""
@@ -322,17 +348,13 @@ class Dialler:
 
     def _timeout_error(self, key: DialKey) -> RpcNetError:
         """Return the error of a caller that has timed out, with the result of the last dial."""
-        address, name = key
         error = self.redialling.error(key)
         if isinstance(error, VersionMismatch):
             return VersionMismatch(str(error))
         if isinstance(error, Unauthenticated):
             return Unauthenticated(error.message, never_ran=True)
-        whom = f"{name} at {address}" if name else address
         kind = ResourceExhausted if isinstance(error, ResourceExhausted) else Unavailable
-        why = error or _NO_ANSWER
-        timeout = self._config.connect_timeout
-        return kind(f"no connection with {whom} within {timeout:g} s: {why}", never_ran=True)
+        return kind(_no_connection(key, self._config, error or _NO_ANSWER), never_ran=True)
 
     async def _try(self, key: DialKey, pause: Pause, *, even_draining: bool, is_early: bool) -> ClientSession:
         """Return the connection, after one dial if there is none."""
@@ -451,10 +473,9 @@ class Dialler:
         if not isinstance(session, DialledSession) or session.was_open:
             return
         if trio.current_time() >= session.dialled_at + self._config.connect_timeout:
-            session.has_failed = True
             del self._current[key]
             self.redialling.failed(key, Unavailable(_NO_ANSWER, never_ran=True), trio.current_time())
-            session.shut()
+            session.expire()
 
     def forget(self, name: str, message: str) -> None:
         """Forget the state of a node that is gone, and close a pending dial to it."""
