@@ -1,0 +1,57 @@
+"""Chooses the cases: few that have every pair of values between them, and a random sample."""
+
+import itertools
+from random import Random
+
+from .table import Case, exists
+
+_COSTS = {("place", "worker"): 0.5}
+"""Where it makes no difference, the pairs avoid a value that takes long to start."""
+
+
+def pairs_of(values):
+    """Return the pairs in a choice of values by dimension."""
+    return set(itertools.combinations(sorted(values.items()), 2))
+
+
+def covering_all_pairs(dimensions, given=()):
+    """Return the given cases, and as many more as it takes. Each starts from a missing pair, and is filled greedily."""
+    rng, cases = Random(0), list(given)
+    by_size = sorted(dimensions, key=lambda name: -len(dimensions[name]))
+    covered = set().union(*(pairs_of(case._asdict()) for case in cases))
+
+    def gain(values, item):
+        new = sum((min(item, other), max(item, other)) not in covered for other in values.items())
+        return new - _COSTS.get(item, 0) + rng.random() / 4
+
+    def completed(values):
+        if not exists(values):
+            return None
+        name = next((name for name in by_size if name not in values), None)
+        if name is None:
+            return values
+        best_first = sorted(dimensions[name], key=lambda value: -gain(values, (name, value)))
+        return next(filter(None, (completed(values | {name: value}) for value in best_first)), None)
+
+    for names in itertools.combinations(by_size, 2):
+        for pair in itertools.product(*(dimensions[name] for name in names)):
+            start = dict(zip(names, pair, strict=True))
+            if not pairs_of(start) <= covered and _can_be_completed(start, dimensions):
+                values = completed(start)
+                covered |= pairs_of(values)
+                cases.append(Case(**values))
+    return cases
+
+
+def _can_be_completed(values, dimensions):
+    return all(any(exists({name: value} | values) for value in dimensions[name]) for name in dimensions)
+
+
+def sample(dimensions, seed, size):
+    """Return random cases."""
+    rng, cases = Random(seed), {}
+    while len(cases) < size:
+        values = {name: rng.choice(choices) for name, choices in dimensions.items()}
+        if exists(values):
+            cases[Case(**values)] = None
+    return list(cases)

@@ -1,0 +1,236 @@
+"""The ways in which a call ends. Each function directs the calls of a case, and checks their statuses.
+
+``rules.py`` checks the rest afterwards. The functions wait for events, so their outcome does not depend on timing.
+"""
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable
+
+from .node_process import LIMIT
+from .scene import Scene
+from .stage import paused
+from .values import VALUES
+
+
+def result(scene):
+    is_light = not (VALUES[scene.case.value].is_heavy or scene.stage.setup.has_method_limits)
+    scene.expect(scene.start(16 if is_light else scene.crowd + 1), "OK")
+    scene.wait_until_idle()
+    scene.finish(scene.start(scene.crowd, stops_at=0))  # handlers that have waited take another way
+
+
+def _fail_beside_others(scene, status, **fields):
+    """Let calls fail while others run, and return the plan of the failed ones."""
+    others = scene.start(LIMIT - scene.crowd, stops_at=0)
+    if not scene.handler.is_batched:
+        scene.wait_until_stopped(others)
+    failing = scene.start(scene.crowd, **fields)
+    if scene.handler.is_batched:  # one batch runs at a time
+        scene.release(others)
+    scene.expect(failing, status)
+    scene.finish(others)
+    return failing
+
+
+def declared_error(scene):
+    _fail_beside_others(scene, "FAILED_PRECONDITION", raises="declared")
+
+
+def other_error(scene):
+    _fail_beside_others(scene, "INTERNAL", raises="other")
+    if scene.stage.setup.has_tracebacks:
+        scene.wait_until_idle()
+        scene.connect(wants_tracebacks=False)
+        scene.expect(scene.start(raises="other"), "INTERNAL")
+
+
+def nested_error(scene):
+    _fail_beside_others(scene, "NOT_FOUND", raises="nested")
+
+
+def bad_arguments(scene):
+    scene.expect_refusal(_fail_beside_others(scene, "INVALID_ARGUMENT", has_trap=True), "INVALID_ARGUMENT")
+
+
+def broken_requests(scene):
+    _fail_beside_others(scene, "INVALID_ARGUMENT", breaks_requests=True)
+
+
+def denied(scene):
+    others = scene.hold_probes(1)
+    scene.expect_refusal(scene.start(scene.crowd), "PERMISSION_DENIED")
+    scene.finish(others)
+
+
+def cancelled_at_once(scene):
+    """The caller gives up as soon as it has begun."""
+    others = scene.hold_probes(1)
+    for _ in range(scene.crowd):
+        scene.expect(scene.start(stops_at=0, interrupted_by="caller", is_interrupted=True), "GAVE_UP")
+    scene.finish(others)
+
+
+def cancelled_on_arrival(scene):
+    """The node finds the cancellation together with the call, or with the acceptance by its worker process."""
+    stage = scene.stage
+    for _ in range(scene.crowd):
+        with contextlib.ExitStack() as pauses:
+            if scene.case.place == "worker":
+                with paused(stage.worker()):
+                    plan = scene.start(stops_at=0, interrupted_by="caller")
+                    scene.wait_for("the node has passed the call on", lambda: stage.report().forwarded)
+                    pauses.enter_context(paused(stage.pid))
+            else:
+                pauses.enter_context(paused(stage.pid))
+                plan = scene.start(stops_at=0, interrupted_by="caller")
+            time.sleep(0.05)  # nothing tells that a datagram has arrived; if it is late, the case is only an easier one
+            scene.interrupt(plan)
+            scene.expect(plan, "GAVE_UP")
+            time.sleep(0.02)
+        scene.wait_until_idle()
+
+
+def _interrupt_beside_others(scene, by, stops_at):
+    plan = scene.hold(stops_at=stops_at, interrupted_by=by)
+    others = scene.hold_bystanders()
+    scene.interrupt(plan)
+    scene.expect(plan, "GAVE_UP" if by == "caller" else "ABORTED")
+    scene.wait_until_ended(plan)
+    scene.finish(others)
+
+
+def cancelled_in_handler(scene):
+    _interrupt_beside_others(scene, "caller", stops_at=0)
+
+
+def cancelled_in_stream(scene):
+    _interrupt_beside_others(scene, "caller", stops_at=1)
+
+
+def cancelled_at_answer(scene):
+    """The cancellation and the answer cross."""
+    for _ in range(scene.crowd):
+        plan = scene.hold(interrupted_by="caller")
+        scene.release(plan)
+        scene.interrupt(plan)
+        scene.expect(plan, "OK", "GAVE_UP")
+        scene.wait_until_ended(plan)
+
+
+def deadline(scene):
+    """The deadline passes in the handler. If it passes earlier, the next call gets more time."""
+    others = scene.hold_probes(1)
+    for timeout in (0.15 * 2**doublings for doublings in range(9)):
+        plan = scene.start(stops_at=scene.middle, timeout=timeout)
+        [answer] = scene.expect(plan, "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
+        scene.wait_until_ended(plan)
+        if scene.ledger.find("stopped", plan.group):
+            assert answer.status == "DEADLINE_EXCEEDED"
+            scene.finish(others)
+            return
+    raise AssertionError("no call has reached its handler in time")
+
+
+def over_limit(scene):
+    """`method_limits` is reached, and stays so while a handler goes on whose call has ended."""
+    by = next(iter(scene.case.sides_that_time_out), "caller")
+    stubborn = scene.hold(is_stubborn=True, interrupted_by=by)
+    others = scene.hold_probes(LIMIT - 1)
+    scene.expect_refusal(scene.start(), "RESOURCE_EXHAUSTED")
+    scene.interrupt(stubborn)
+    event = "answer" if by == "caller" else "timed_out"
+    scene.wait_for("the call is interrupted", lambda: scene.ledger.find(event, stubborn.group))
+    for _ in range(2):
+        scene.expect_refusal(scene.probe(), "RESOURCE_EXHAUSTED")
+    scene.release(stubborn)
+    scene.expect(stubborn, *(["GAVE_UP"] if by == "caller" else ["ABORTED", "OK"]))
+    scene.finish(others)
+
+
+def queue_timeout(scene):
+    """A call waits too long for a batch, for a thread, or for a handler to end."""
+    running = [scene.hold()]
+    if not scene.handler.is_batched and scene.handler.runtime != "thread":
+        running.append(scene.hold_probes(LIMIT - 1))
+    scene.expect_refusal(scene.start(), "RESOURCE_EXHAUSTED")
+    scene.finish(*running)
+
+
+def drain(scene):
+    """Running calls finish, even if they still call their own node, and new ones are refused."""
+    nesting = scene.hold(raises="nested")
+    others = scene.hold_bystanders()
+    scene.stage.drain()
+    refusals = ("UNAVAILABLE", "RESOURCE_EXHAUSTED")  # the limit may be reached before the drain begins
+    scene.wait_for("the node drains", lambda: scene.expect(scene.probe(), "OK", *refusals)[0].status == refusals[0])
+    scene.expect_refusal(scene.start(), "UNAVAILABLE")
+    assert not scene.ledger.find("drained"), "the drain has ended before the running calls"
+    scene.release(nesting)
+    scene.expect(nesting, "NOT_FOUND")
+    scene.finish(others)
+    scene.wait_for("the drain ends", lambda: scene.ledger.find("drained"))
+
+
+def killed_worker(scene):
+    plans = [scene.hold(stops_at=scene.middle), scene.hold_bystanders()]
+    killed = scene.stage.kill_worker()
+    scene.watchers += 1  # the node counts that of the killed process until its connection has timed out
+    scene.wait_for("another worker process is ready", lambda: scene.stage.worker() != killed)
+    scene.release(*plans)
+    for plan in plans:
+        scene.expect(plan, "UNAVAILABLE")
+    scene.wait_for("the caller knows of the worker", lambda: scene.answers(scene.probe())[0].status == "OK", 0.05)
+
+
+@dataclasses.dataclass(frozen=True)
+class Ending:
+    play: Callable[[Scene], None]
+    needs: dict = dataclasses.field(default_factory=dict)
+    """Fields of the node's `Setup`."""
+
+
+ENDINGS = {
+    each.play.__name__: each
+    for each in [
+        Ending(result),
+        Ending(declared_error),
+        Ending(other_error),
+        Ending(nested_error),
+        Ending(bad_arguments),
+        Ending(broken_requests),
+        Ending(denied, {"allow": "role=admin"}),
+        Ending(cancelled_at_once),
+        Ending(cancelled_on_arrival),
+        Ending(cancelled_in_handler),
+        Ending(cancelled_in_stream),
+        Ending(cancelled_at_answer),
+        Ending(deadline),
+        Ending(over_limit),
+        Ending(queue_timeout, {"has_short_queues": True}),
+        Ending(drain),
+        Ending(killed_worker),
+    ]
+}
+
+
+def play(scene):
+    """Play a case: the timeouts of its middleware, its ending, and calls that show that the node is as before."""
+    scene.begin()
+    for side in scene.case.sides_that_time_out:
+        if scene.case.ending == "denied":
+            plan = scene.hold_probes(1, interrupted_by=side)
+        else:
+            plan = scene.hold(stops_at=scene.middle, interrupted_by=side)
+        scene.interrupt(plan)
+        scene.expect(plan, "ABORTED")
+        scene.wait_until_ended(plan)
+        scene.wait_until_idle()
+    ENDINGS[scene.case.ending].play(scene)
+    scene.wait_until_idle()
+    setup = scene.stage.setup
+    if not scene.stage.is_drained:
+        scene.finish(scene.hold_probes(LIMIT if setup.has_method_limits and not setup.has_short_queues else 1))
+        scene.wait_until_idle()
+    scene.disconnect()

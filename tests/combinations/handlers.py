@@ -1,0 +1,219 @@
+"""The services: one for each kind of handler and of value, with a method for each shape.
+
+The annotations are evaluated when a method is defined, so this file must not import ``annotations`` from the future.
+"""
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import AsyncIterator, Iterator, Sequence
+
+import rpcnet
+
+from .plans import ITEMS
+from .runtimes import RUNTIMES, Thread
+from .values import VALUES, Trap
+from .work import Work
+
+BATCH_SIZE = 3
+NUMBER = VALUES["number"]
+Traps = frozenset[Trap]
+NONE = frozenset()
+
+
+@dataclasses.dataclass(frozen=True)
+class Handler:
+    runtime: str
+    is_batched: bool = False
+
+
+HANDLERS = {
+    "trio": Handler("trio"),
+    "asyncio": Handler("asyncio"),
+    "def": Handler("thread"),
+    "batched_trio": Handler("trio", is_batched=True),
+    "batched_asyncio": Handler("asyncio", is_batched=True),
+    "batched_def": Handler("thread", is_batched=True),
+}
+
+
+@rpcnet.service
+class Inner:
+    """What handlers call. It runs in the node, and only admits callers with the node's own tags."""
+
+    @rpcnet.rpc(allow="role=server")
+    async def find(self, call: int) -> int:
+        raise rpcnet.NotFound(f"there is no {call}")
+
+
+def async_methods(runtime, kind, declared):
+    value_type = kind.annotation
+
+    async def fail(work):
+        if work.plan.raises == "nested":
+            await runtime.node().stub(Inner).find(work.call)
+        if work.plan.raises:
+            raise work.error(declared)
+
+    async def probe(self, value: int) -> int:
+        with Work(runtime, NUMBER, value) as work:
+            self.node = runtime.node()  # for batches, which have no current call
+            await work.step()
+            return work.result()
+
+    async def unary(self, value: value_type, traps: Traps = NONE) -> value_type:
+        with Work(runtime, kind, value) as work:
+            await work.step()
+            await fail(work)
+            return work.result()
+
+    async def download(self, value: value_type, traps: Traps = NONE) -> AsyncIterator[value_type]:
+        with Work(runtime, kind, value) as work:
+            await work.step()
+            for index in range(ITEMS):
+                yield work.result(index)
+                await work.step()
+                await fail(work)
+
+    async def upload(self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE) -> value_type:
+        with Work(runtime, NUMBER, value) as work:
+            await work.step()
+            async for request in requests:
+                work.take(request)
+                await work.step()
+                await fail(work)
+            work.end_requests()
+            return work.result()
+
+    async def chat(
+        self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE
+    ) -> AsyncIterator[value_type]:
+        with Work(runtime, NUMBER, value) as work:
+            await work.step()
+            indexes = iter(range(ITEMS))
+            async for request in requests:
+                work.take(request)
+                yield work.result(next(indexes))
+                await work.step()
+                await fail(work)
+            work.end_requests()
+
+    return [probe, unary, download, upload, chat]
+
+
+def plain_methods(runtime, kind, declared):
+    value_type = kind.annotation
+
+    def fail(work):
+        if work.plan.raises == "nested":
+            runtime.node().stub(Inner).find(work.call)
+        if work.plan.raises:
+            raise work.error(declared)
+
+    def probe(self, value: int) -> int:
+        with Work(runtime, NUMBER, value) as work:
+            self.node = runtime.node()
+            work.step()
+            return work.result()
+
+    def unary(self, value: value_type, traps: Traps = NONE) -> value_type:
+        with Work(runtime, kind, value) as work:
+            work.step()
+            fail(work)
+            return work.result()
+
+    def download(self, value: value_type, traps: Traps = NONE) -> Iterator[value_type]:
+        with Work(runtime, kind, value) as work:
+            work.step()
+            for index in range(ITEMS):
+                yield work.result(index)
+                work.step()
+                fail(work)
+
+    def upload(self, value: int, requests: Iterator[value_type], traps: Traps = NONE) -> value_type:
+        with Work(runtime, NUMBER, value) as work:
+            work.step()
+            for request in requests:
+                work.take(request)
+                work.step()
+                fail(work)
+            work.end_requests()
+            return work.result()
+
+    def chat(self, value: int, requests: Iterator[value_type], traps: Traps = NONE) -> Iterator[value_type]:
+        with Work(runtime, NUMBER, value) as work:
+            work.step()
+            for index, request in enumerate(requests):
+                work.take(request)
+                yield work.result(index)
+                work.step()
+                fail(work)
+            work.end_requests()
+
+    return [probe, unary, download, upload, chat]
+
+
+def batched_method(runtime, kind, declared):
+    """Return a method that answers each call of its batch with a result or an error of its own."""
+    values, results = list[kind.annotation], list[kind.annotation | Exception]
+
+    async def in_task(self, value: values, traps: Sequence[Traps] = (NONE,)) -> results:
+        with _batch_of(runtime, kind, value) as works:
+            errors = {}
+            for work in works:
+                await work.step()
+                with _keeping_error(errors, work):
+                    if work.plan.raises == "nested":
+                        await self.node.stub(Inner).find(work.call)
+            return [errors.get(work) or _outcome(work, declared) for work in works]
+
+    def in_thread(self, value: values, traps: Sequence[Traps] = (NONE,)) -> results:
+        with _batch_of(runtime, kind, value) as works:
+            errors = {}
+            for work in works:
+                work.step()
+                with _keeping_error(errors, work):
+                    if work.plan.raises == "nested":
+                        self.node.stub(Inner).find(work.call)
+            return [errors.get(work) or _outcome(work, declared) for work in works]
+
+    method = in_thread if runtime is Thread else in_task
+    method.__name__ = "unary"
+    return rpcnet.batched(max_size=BATCH_SIZE)(method)
+
+
+@contextlib.contextmanager
+def _keeping_error(errors, work):
+    try:
+        yield
+    except rpcnet.NotFound as error:
+        errors[work] = error
+
+
+@contextlib.contextmanager
+def _batch_of(runtime, kind, values):
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(Work(runtime, kind, value, slot)) for slot, value in enumerate(values)]
+
+
+def _outcome(work, declared):
+    return work.error(declared) if work.plan.raises else work.result()
+
+
+def service_name(handler_name, value_name):
+    return f"{handler_name}_with_{value_name}"
+
+
+@functools.cache
+def service_class(name, allow=None):
+    """Return a service. `allow` applies to all methods but the probe."""
+    handler_name, value_name = name.split("_with_")
+    handler, kind = HANDLERS[handler_name], VALUES[value_name]
+    runtime = RUNTIMES[handler.runtime]
+    declared = type("Refused", (rpcnet.ApplicationError,), {"__annotations__": {"value": kind.annotation}})
+    probe, *methods = (plain_methods if runtime is Thread else async_methods)(runtime, kind, declared)
+    if handler.is_batched:
+        methods = [batched_method(runtime, kind, declared)]
+    members = {method.__name__: rpcnet.rpc(raises=[declared], allow=allow)(method) for method in methods}
+    members["probe"] = rpcnet.rpc(idempotent=True)(probe)
+    return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio")(type(name, (), members))

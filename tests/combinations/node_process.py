@@ -1,0 +1,121 @@
+"""The process of a node. It serves until it is killed, and obeys the orders in the ledger."""
+
+import asyncio
+import dataclasses
+import json
+import os
+
+import trio
+
+import rpcnet
+import rpcnet.ext.asyncio
+
+from .handlers import HANDLERS, Inner, service_class, service_name
+from .ledger import shared
+from .middleware import IN_SERVER
+from .values import VALUES
+
+LIMIT = 4
+"""The value of `method_limits` and of `max_running_handlers`, where they are set."""
+PATIENT = {"connect_timeout": 120, "silence_timeout": 300, "blocked_warning": 300}
+"""Settings for a loaded machine, and for processes that the test pauses."""
+_VARIABLE = "COMBINATIONS_SETUP"
+
+
+@dataclasses.dataclass(frozen=True, order=True)
+class Setup:
+    """All that distinguishes one node from another. Cases with the same setup share a node."""
+
+    place: str
+    engine: str
+    runtime: str
+    has_middleware: bool
+    has_method_limits: bool = False
+    has_tracebacks: bool = False
+    has_short_queues: bool = False
+    allow: str = ""
+
+    def services(self):
+        handlers = [name for name, handler in HANDLERS.items() if handler.runtime == self.runtime]
+        return [service_name(handler, value) for handler in handlers for value in VALUES]
+
+    def config(self):
+        settings = {**PATIENT, "tracebacks": self.has_tracebacks, "queue_timeout": 300}
+        if self.has_method_limits:
+            extra = self.has_short_queues  # so that a call reaches the queue
+            settings["method_limits"] = dict.fromkeys(self.services(), LIMIT + extra)
+        if self.has_short_queues:
+            settings |= {"queue_timeout": 0.05, "max_threads": 1, "max_running_handlers": LIMIT}
+        return rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(**settings))
+
+
+def application():
+    """Return the service objects, in the node or in a worker process."""
+    setup = Setup(**json.loads(os.environ[_VARIABLE]))
+    shared().note("loaded")
+    return [(service_class(name, setup.allow) if setup.allow else service_class(name))() for name in setup.services()]
+
+
+def _in_worker(setup):
+    middleware = "combinations.middleware:IN_SERVER" if setup.has_middleware else None
+    return [rpcnet.ProcessPool(f"{__name__}:application", workers=1, middleware=middleware, kill_after=300)]
+
+
+def _options(setup, services):
+    middleware = IN_SERVER if setup.has_middleware else []
+    services = [*services, Inner()]
+    return {"tags": {"role": "server"}, "services": services, "middleware": middleware, "config": setup.config()}
+
+
+async def _serve_in_trio(options):
+    async with rpcnet.Node("server", bind="127.0.0.1:0", **options) as node, trio.open_nursery() as nursery:
+        await _obey(node, trio.to_thread.run_sync, nursery.start_soon)
+
+
+async def _serve_in_asyncio(options):
+    async with rpcnet.ext.asyncio.Node("server", bind="127.0.0.1:0", **options) as node, asyncio.TaskGroup() as tasks:
+        await _obey(node, asyncio.to_thread, lambda function: tasks.create_task(function()))
+
+
+PLACES = {
+    "node": lambda setup: trio.run(_serve_in_trio, _options(setup, application())),
+    "asyncio_node": lambda setup: asyncio.run(_serve_in_asyncio(_options(setup, application()))),
+    "worker": lambda setup: trio.run(_serve_in_trio, _options(setup, _in_worker(setup))),
+}
+
+
+async def _obey(node, in_thread, start):
+    """Wait for orders in a thread, so that no timer hides a missed wake-up of the event loop."""
+
+    async def drain():
+        await node.drain()
+        shared().note("drained")
+
+    node.measure_calls()
+    shared().note("serving", address=node.address)
+    orders = shared().follow("order", to="node")
+    while True:
+        order = await in_thread(next, orders)
+        if order.verb == "drain":
+            start(drain)
+        else:
+            shared().note("report", ticket=order.ticket, **_report(node.statistics()))
+
+
+def _report(statistics):
+    return {
+        "active": statistics.active_calls,
+        "waiting": sum(statistics.waiting_calls.values()),
+        "forwarded": sum(worker.calls for worker in statistics.processes),
+        "workers": [worker.pid for worker in statistics.processes if worker.state == "ready"],
+        "restarts": sum(statistics.restarts.values()) + sum(worker.restarts for worker in statistics.processes),
+        "served": {
+            method: {status.name: count for status, count in calls.statuses.items()}
+            for method, calls in statistics.served.items()
+        },
+    }
+
+
+def main(setup):
+    os.environ[_VARIABLE] = json.dumps(setup)
+    PLACES[setup["place"]](Setup(**setup))

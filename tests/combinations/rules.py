@@ -1,0 +1,147 @@
+"""The rules that hold for every call, checked against the ledger when a case has ended."""
+
+import re
+from collections import Counter
+
+from .caller_process import CALLERS
+from .work import SECRET
+
+STATUS_OF = {"declared": "FAILED_PRECONDITION", "other": "INTERNAL", "nested": "NOT_FOUND"}
+"""What a caller gets for each value of `Plan.raises`."""
+
+
+class Record:
+    """What the ledger has about one call."""
+
+    def __init__(self, scene, plan, number):
+        self.plan, self.number = plan, number
+        self.caller = scene.plans[plan]
+        self.find = lambda event: scene.ledger.find(event, plan.group, call=number)
+        self.starts = self.find("start")
+        [self.answer] = self.find("answer")
+
+    @property
+    def knows_its_status(self):
+        """Whether the answer is the node's. A caller that has ended its call cannot tell how the node counts it."""
+        plan = self.plan
+        return not (plan.interrupted_by or plan.breaks_requests or self.answer.status == "DEADLINE_EXCEEDED")
+
+
+def values_arrive_as_they_were_handed_over(scene, call):
+    plan, answer = call.plan, call.answer
+    results, requests = plan.results(call.number), plan.requests(call.number)
+    assert answer.results == results[: len(answer.results)], "wrong results"
+    received = [entry.number for entry in call.find("request")]
+    assert received == requests[: len(received)], "wrong requests"
+    if answer.status == "FAILED_PRECONDITION":
+        assert answer.field == plan.field(call.number), "a wrong field in the declared error"
+    read = scene.ledger.find("read", plan.group)
+    assert {entry.call for entry in read} <= set(plan.calls), "middleware has read wrong arguments"
+    for side, name in (("client", plan.client_middleware), ("server", plan.server_middleware)):
+        if name == "reads" and call.starts:
+            assert any((each.side, each.call) == (side, call.number) for each in read), f"the {side} has read others"
+
+
+def every_handler_ends(scene, call):
+    if scene.case.ending != "killed_worker":
+        assert len(call.find("end")) == len(call.starts), "a handler still runs, but is not counted"
+
+
+def streams_end_only_if_their_sender_ends_them(scene, call):
+    plan, answer = call.plan, call.answer
+    for ended in call.find("requests_ended"):
+        assert any(sent.at < ended.at for sent in call.find("sent_all")), "unfinished requests have ended normally"
+        assert len(call.find("request")) == len(plan.requests(call.number)), "requests are missing"
+    if answer.status == "OK" or call.find("results_ended"):
+        assert answer.results == plan.results(call.number), "results are missing"
+        assert None in [end.error for end in call.find("end")], "the call has succeeded, but not its handler"
+    if answer.status == STATUS_OF.get(plan.raises) and plan.shape.streams_results:
+        assert len(answer.results) == 1, "an error has overtaken the result before it"
+
+
+def calls_run_at_most_once(scene, call):
+    if call.plan.method == "probe":  # which is idempotent
+        return
+    assert len(call.starts) <= 1, "the call has run twice"
+    assert not (call.answer.never_ran and call.starts), "the call has run despite never_ran"
+
+
+def context_is_the_same_everywhere(scene, call):
+    plan = call.plan
+    for start in call.starts:
+        passed = {entry.side for entry in scene.ledger.find("middleware", plan.group) if entry.at < start.at}
+        sides = {"client": plan.client_middleware, "server": plan.server_middleware}
+        assert passed == {side for side, name in sides.items() if name != "none"}, "middleware was skipped"
+        assert start.earlier_call is None, "the handler sees a context variable of another call"
+        if start.is_batched:
+            assert start.middleware is None, "a batch sees a context variable of one of its calls"
+            continue
+        assert start.middleware == (plan.group if "server" in passed else None), "a wrong variable of the middleware"
+        assert start.metadata == str(plan.group), "wrong metadata"
+        assert start.peer == call.caller, "a wrong peer"
+        assert start.has_deadline == (plan.timeout is not None or CALLERS[scene.case.caller].is_http), "wrong deadline"
+
+
+def errors_keep_their_cause_and_hide_their_traceback(scene, call):
+    plan, answer, is_http = call.plan, call.answer, CALLERS[scene.case.caller].is_http
+    may_see = scene.stage.setup.has_tracebacks and scene.wants_tracebacks[call.caller] and not is_http
+    if not may_see:
+        assert answer.traceback is None, "a traceback has reached a caller who may not see it"
+        assert not re.search(f'{SECRET}|Traceback|File \\\\?"', answer.text), "the message has parts of a traceback"
+    if plan.raises == "other":
+        assert is_http or "KeyError" in answer.text, "the error does not name its cause"
+        assert not may_see or SECRET in (answer.traceback or ""), "the traceback is missing"
+        [call_id] = re.findall(r"\[call (\w+)\]", answer.text)
+        records = scene.wait_for(
+            "it is logged", lambda: [one for one in scene.ledger.find("log") if call_id in one.text]
+        )
+        assert SECRET in records[0].text, "the log lacks the cause"
+    if plan.raises == "nested" and is_http:
+        assert "there is no" not in answer.text, "the message of a nested call has reached an HTTP client"
+    elif plan.raises == "nested":
+        assert f"there is no {call.number}" in answer.text, "the error does not name its cause"
+        assert answer.hops == [plan.full_name, "Inner.find"], "wrong hops"
+
+
+RULES_FOR_EACH_CALL = [
+    values_arrive_as_they_were_handed_over,
+    every_handler_ends,
+    streams_end_only_if_their_sender_ends_them,
+    calls_run_at_most_once,
+    context_is_the_same_everywhere,
+    errors_keep_their_cause_and_hide_their_traceback,
+]
+
+
+def nothing_else_has_failed(scene, report):
+    kills = scene.case.ending == "killed_worker"
+    assert report.restarts - scene.before.restarts == kills, "a task or a worker process was restarted"
+    for entry in scene.ledger.find("log"):
+        is_alarming = entry.level in ("ERROR", "CRITICAL") or entry.logger == "py.warnings"
+        is_planned = SECRET in entry.text or (kills and "SIGKILL" in entry.text)
+        assert entry.at < scene.before.at or is_planned or not is_alarming, f"{entry.logger} has logged: {entry.text}"
+
+
+def metrics_count_each_call(scene, report, calls):
+    """Compare the counters with the answers."""
+    for method in {plan.full_name for plan in scene.plans}:
+        counted = Counter(report.served.get(method)) - Counter(scene.before.served.get(method))
+        own = [call for call in calls if call.plan.full_name == method]
+        known = Counter(call.answer.status for call in own if call.knows_its_status)
+        for status in ("OK", "INVALID_ARGUMENT", "PERMISSION_DENIED", *STATUS_OF.values()):
+            assert 0 <= counted[status] - known[status] <= len(own) - known.total(), f"{method}: {counted}, not {known}"
+        assert counted.total() >= sum(len(call.starts) for call in own), f"{method}: {counted} lacks calls that ran"
+
+
+def check(scene):
+    report = scene.stage.report()
+    calls = [Record(scene, plan, number) for plan in scene.plans for number in plan.calls]
+    for call in calls:
+        for rule in RULES_FOR_EACH_CALL:
+            try:
+                rule(scene, call)
+            except AssertionError as error:
+                error.add_note(f"{call.plan}\n{call.answer}")
+                raise
+    nothing_else_has_failed(scene, report)
+    metrics_count_each_call(scene, report, calls)

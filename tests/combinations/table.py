@@ -1,0 +1,96 @@
+"""The table: its dimensions, the combinations that do not exist, and those that always run."""
+
+from typing import NamedTuple
+
+from .caller_process import CALLERS
+from .endings import ENDINGS
+from .handlers import HANDLERS
+from .middleware import MIDDLEWARE
+from .node_process import PLACES, Setup
+from .plans import SHAPES
+from .values import VALUES
+
+SETTINGS = {
+    "default": {},
+    "custom": {"has_method_limits": True, "has_tracebacks": True, "allow": "!banned"},
+}
+
+DIMENSIONS = {
+    "caller": list(CALLERS),
+    "client_middleware": list(MIDDLEWARE),
+    "server_middleware": list(MIDDLEWARE),
+    "handler": list(HANDLERS),
+    "place": list(PLACES),
+    "shape": list(SHAPES),
+    "value": list(VALUES),
+    "ending": list(ENDINGS),
+    "settings": list(SETTINGS),
+    "engine": ["native", "aioquic"],
+}
+
+_STREAMS = ["download", "upload", "chat"]
+
+UNSUPPORTED = {
+    "a batched method has no streams": {
+        "handler": [name for name, handler in HANDLERS.items() if handler.is_batched],
+        "shape": _STREAMS,
+    },
+    "scatter has no streams": {"caller": ["scatter", "blocking_scatter"], "shape": _STREAMS},
+}
+"""What rpcnet refuses. ``test_unsupported_combinations.py`` checks the error of each."""
+
+MEANINGLESS = {
+    "there is no worker process": {"ending": ["killed_worker"], "place": ["node", "asyncio_node"]},
+    "there is no stream": {"ending": ["cancelled_in_stream"], "shape": ["unary"]},
+    "there are no requests": {"ending": ["broken_requests"], "shape": ["unary", "download"]},
+    "there is no limit": {"ending": ["over_limit"], "settings": ["default"]},
+}
+"""What cannot happen."""
+
+ALWAYS = [
+    "gateway-none-none-trio-node-chat-number-broken_requests-default-native",
+    "fastapi_style-times_out-none-trio-node-download-number-result-default-native",
+]
+"""Faults that took more than two values to show."""
+
+
+class Case(NamedTuple):
+    caller: str
+    client_middleware: str
+    server_middleware: str
+    handler: str
+    place: str
+    shape: str
+    value: str
+    ending: str
+    settings: str
+    engine: str
+
+    @classmethod
+    def parse(cls, text):
+        case = cls(*text.split("-"))
+        for dimension, value in case._asdict().items():
+            if value not in DIMENSIONS[dimension]:
+                raise ValueError(f"{text}: the {dimension} {value!r} is not one of {DIMENSIONS[dimension]}")
+        return case
+
+    def __str__(self):
+        return "-".join(self)
+
+    @property
+    def sides_that_time_out(self):
+        sides = {"server": self.server_middleware, "client": self.client_middleware}
+        return [side for side, name in sides.items() if name == "times_out"]
+
+    @property
+    def setup(self):
+        more = SETTINGS[self.settings] | ENDINGS[self.ending].needs
+        return Setup(self.place, self.engine, HANDLERS[self.handler].runtime, self.server_middleware != "none", **more)
+
+
+def exists(values):
+    """Return whether nothing excludes a choice of values by dimension, which may be incomplete."""
+    return not any(
+        all(values.get(dimension) in excluded for dimension, excluded in rule.items())
+        for rule in (*UNSUPPORTED.values(), *MEANINGLESS.values())
+    )

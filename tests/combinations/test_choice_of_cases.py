@@ -1,0 +1,69 @@
+"""The short run has every pair of values that can occur."""
+
+import itertools
+
+import pytest
+
+from .choosing import covering_all_pairs, sample
+from .table import DIMENSIONS, MEANINGLESS, UNSUPPORTED, Case
+from .test_combinations import chosen_cases
+
+pytestmark = pytest.mark.untraced
+
+EXCLUSIONS = [*UNSUPPORTED.values(), *MEANINGLESS.values()]
+
+
+def is_excluded(values):
+    return any(all(values[name] in excluded for name, excluded in rule.items()) for rule in EXCLUSIONS)
+
+
+def pairs_in(choices):
+    return {frozenset(pair) for values in choices for pair in itertools.combinations(values.items(), 2)}
+
+
+def possible_pairs(dimensions):
+    """Return them by brute force, and without the code that chooses the cases."""
+    bound = {name: values for name, values in dimensions.items() if any(name in rule for rule in EXCLUSIONS)}
+    choices = (dict(zip(bound, values, strict=True)) for values in itertools.product(*bound.values()))
+    of_bound = pairs_in(values for values in choices if not is_excluded(values))
+    items = [(name, value) for name, values in dimensions.items() for value in values]
+    others = (pair for pair in itertools.combinations(items, 2) if pair[0][0] != pair[1][0])
+    return of_bound | {frozenset(pair) for pair in others if not {pair[0][0], pair[1][0]} <= bound.keys()}
+
+
+def check_all_pairs(cases, dimensions):
+    choices = [case._asdict() for case in cases]
+    assert not any(map(is_excluded, choices))
+    assert pairs_in(choices) == possible_pairs(dimensions)
+
+
+def test_the_short_run_has_every_possible_pair():
+    check_all_pairs(chosen_cases(has_native=True)[0], DIMENSIONS)
+
+
+def test_without_the_native_engine_aioquic_gets_every_possible_pair():
+    cases = [case for case in chosen_cases(has_native=False)[0] if case.engine != "native"]
+    check_all_pairs(cases, DIMENSIONS | {"engine": ["aioquic"]})
+
+
+def test_a_new_value_gets_its_pairs():
+    dimensions = DIMENSIONS | {"value": [*DIMENSIONS["value"], "new"]}
+    paired = {item for case in covering_all_pairs(dimensions) if case.value == "new" for item in case._asdict().items()}
+    assert paired - {("value", "new")} == {
+        (name, one) for name in DIMENSIONS if name != "value" for one in DIMENSIONS[name]
+    }
+
+
+def test_the_sample_depends_only_on_its_seed():
+    assert sample(DIMENSIONS, 1, 20) == sample(DIMENSIONS, 1, 20) != sample(DIMENSIONS, 2, 20)
+
+
+def test_exclusions_name_values_of_the_table():
+    for rule in EXCLUSIONS:
+        for name, values in rule.items():
+            assert set(values) < set(DIMENSIONS[name])
+
+
+def test_a_misspelt_case_is_explained():
+    with pytest.raises(ValueError, match="the handler 'deff' is not one of"):
+        Case.parse("trio-none-none-deff-node-unary-plain-result-default-native")

@@ -1,0 +1,74 @@
+"""The rules of calls hold for every combination of the table."""
+
+import contextlib
+import importlib.util
+import os
+
+import pytest
+
+from _trio_asyncio import needs_trio_asyncio
+
+from . import endings, rules
+from .choosing import covering_all_pairs, sample
+from .handlers import HANDLERS
+from .scene import Scene
+from .stage import Stages
+from .table import ALWAYS, DIMENSIONS, Case
+
+pytestmark = pytest.mark.untraced
+
+HAS_NATIVE = importlib.util.find_spec("rpcnet._net.quic._native") is not None
+SEED = int(os.environ.get("COMBINATIONS_SEED", "0"))
+SAMPLE_SIZE = int(os.environ.get("COMBINATIONS_SAMPLE", "200"))
+
+
+def chosen_cases(*, has_native):
+    """Return the cases of the short run, and the others. Without the native engine, aioquic gets all pairs."""
+    dimensions, always = DIMENSIONS, [Case.parse(text) for text in ALWAYS]
+    if not has_native:
+        dimensions = DIMENSIONS | {"engine": ["aioquic"]}
+        always += [case._replace(engine="aioquic") for case in always]
+    runnable = [case for case in always if case.engine in dimensions["engine"]]
+    short = {*always, *covering_all_pairs(dimensions, runnable)}
+    return short, set(sample(dimensions, SEED, SAMPLE_SIZE)) - short
+
+
+def open_fault(case):
+    """Return the fault for which a case fails until it is fixed."""
+    is_asyncio = case.caller in ("asyncio", "gateway", "fastapi_style") and case.shape in ("download", "chat")
+    if is_asyncio and (case.ending == "broken_requests" or case.client_middleware == "times_out"):
+        return "in asyncio, a stream that has failed on the caller's side ends normally"
+    if case.ending == "drain":
+        return "during a drain, a running call cannot reach its own node"
+    if case.ending == "queue_timeout" and HANDLERS[case.handler].is_batched:
+        return "calls wait for a batch without queue_timeout"
+    if (case.ending, case.place, case.server_middleware) == ("over_limit", "worker", "times_out"):
+        return "a middleware's timeout releases the limit while the handler still runs"
+    return None
+
+
+def parameters():
+    named = {Case.parse(text) for text in os.environ.get("COMBINATIONS", "").split()}
+    short, more = (named, []) if named else chosen_cases(has_native=HAS_NATIVE)
+    for case in sorted([*short, *more], key=lambda case: (case.setup, case.ending == "drain", case)):
+        marks = [] if case in short else [pytest.mark.slow]
+        if case.engine == "native" and not HAS_NATIVE:
+            marks.append(pytest.mark.skip(reason="the native engine is not built, which takes cargo"))
+        if case.place == "node" and HANDLERS[case.handler].runtime == "asyncio":
+            marks.append(needs_trio_asyncio)
+        if fault := open_fault(case):
+            marks.append(pytest.mark.xfail(reason=fault, run=bool(named), strict=False))
+        yield pytest.param(case, id=str(case), marks=marks)
+
+
+@pytest.fixture(scope="module")
+def stages(launcher, tmp_path_factory):
+    with contextlib.closing(Stages(launcher, tmp_path_factory.mktemp("combinations"))) as stages:
+        yield stages
+
+
+@pytest.mark.parametrize("case", list(parameters()))
+def test_the_rules_hold(stages, case):
+    with stages.use(case.setup) as stage, Scene(stage, case) as scene:
+        endings.play(scene)
+        rules.check(scene)

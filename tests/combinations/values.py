@@ -1,0 +1,125 @@
+"""The kinds of values. Each value is made from one number, so its receiver can tell whose it is, and if it is whole."""
+
+import dataclasses
+import os
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+import rpcnet
+
+JUNK = 7
+"""The number with which objects are overwritten."""
+MARKERS = "".join(f"<array {index}>" for index in range(25_000))
+"""Text that an encoder might take for its own placeholders."""
+
+
+@dataclasses.dataclass
+class Order:
+    number: int
+    parts: dict[str, int]
+
+
+@dataclasses.dataclass
+class Embedding:
+    vector: NDArray[np.int64]
+    label: str
+
+
+class Money:
+    def __init__(self, cents):
+        self.cents = cents
+
+
+rpcnet.register_type(Money, sent_as=int, encode=lambda money: money.cents, decode=Money)
+
+
+@dataclasses.dataclass(frozen=True)
+class Trap:
+    """An element of a set that only its sender can hash, so the set cannot be decoded."""
+
+    pid: int
+
+    def __hash__(self):
+        if self.pid != os.getpid():
+            raise ZeroDivisionError("a trap")
+        return self.pid
+
+
+@dataclasses.dataclass(frozen=True)
+class Value:
+    annotation: object
+    make: Callable[[int], object]
+    """Returns a new object, in which the first integer is the number."""
+    is_heavy: bool = False
+    """Whether it takes so long to send that cases make fewer calls."""
+
+    def data(self, number):
+        """Return the value as JSON has it."""
+        return as_data(self.make(number))
+
+    def read(self, value):
+        """Return the number of a value or of its data; None if it is damaged."""
+        number = data = as_data(value)
+        while isinstance(number, dict | list) and number:
+            number = next(iter(number.values() if isinstance(number, dict) else number))
+        return number if isinstance(number, int) and data == self.data(number) else None
+
+    def reused(self, number, slot=0):
+        """Return the value in an object that this thread uses again and again."""
+        objects = vars(_of_thread)
+        objects[self.make, slot] = _overwrite(objects.get((self.make, slot)), self.make(number))
+        return objects[self.make, slot]
+
+    def spoil(self, value):
+        """Overwrite an object, as its owner may."""
+        _overwrite(value, self.make(JUNK))
+
+
+def _array(size):
+    return lambda number: np.arange(number, number + size, dtype=np.int64)
+
+
+_small, _large = _array(5), _array(40_000)
+
+VALUES = {
+    "number": Value(int, lambda number: number),
+    "plain": Value(Order, lambda number: Order(number, {"next": number + 1})),
+    "any": Value(Any, lambda number: {"number": number, "more": [number + 0.5, str(number), None]}),
+    "small_array": Value(NDArray[np.int64], _small),
+    "large_array": Value(NDArray[np.int64], _large, is_heavy=True),
+    "small_in_object": Value(Embedding, lambda number: Embedding(_small(number), str(number))),
+    "large_in_object": Value(Embedding, lambda number: Embedding(_large(number), MARKERS), is_heavy=True),
+    "many_objects": Value(list[int], lambda number: list(range(number, number + 100_001)), is_heavy=True),
+    "registered": Value(Money, Money),
+}
+
+_of_thread = threading.local()
+
+
+def as_data(value):
+    if isinstance(value, np.ndarray):
+        return value.tolist()
+    if isinstance(value, Money):
+        return value.cents
+    if dataclasses.is_dataclass(value):
+        value = vars(value)
+    if isinstance(value, dict):
+        return {name: as_data(part) for name, part in value.items()}
+    return value
+
+
+def _overwrite(old, new):
+    """Return `old` with the content of `new`, or `new` if `old` cannot be changed."""
+    if isinstance(old, np.ndarray | list):
+        old[:] = new
+    elif isinstance(old, dict):
+        old.update({name: _overwrite(old[name], part) for name, part in new.items()})
+    elif hasattr(old, "__dict__"):
+        _overwrite(vars(old), vars(new))
+    else:
+        return new
+    return old

@@ -1,0 +1,82 @@
+"""One run of a handler for one call: it follows the plan, and notes what it sees."""
+
+import contextvars
+import math
+
+import rpcnet
+
+from .ledger import shared
+from .middleware import passed_through
+from .plans import ITEMS, METADATA, plan_of
+
+SECRET = "the text of an undeclared error"
+"""Only those who may see a traceback may see this."""
+_earlier_call = contextvars.ContextVar("earlier_call", default=None)
+
+
+class Work:
+    """A context manager around the body of a handler.
+
+    Args:
+        runtime: where the handler runs.
+        kind: the kind of the first argument.
+        argument: the first argument, which names the call.
+        slot: the position in its batch; None if the handler is not batched.
+    """
+
+    def __init__(self, runtime, kind, argument, slot=None):
+        self.call = kind.read(argument)
+        self.plan = plan_of(self.call // 1000) if self.call else None
+        if self.plan is None or self.call not in self.plan.calls:
+            shared().note("violation", text=f"a handler got an argument that nobody has passed: {self.call}")
+            raise rpcnet.DataLoss("a wrong argument")
+        kind.spoil(argument)
+        self._runtime, self._slot = runtime, slot
+        self._steps = 0
+
+    def __enter__(self):
+        is_first = not self._slot  # the calls of a batch share a context
+        context = {"earlier_call": _earlier_call.get() if is_first else None, "middleware": passed_through.get()}
+        if self._slot is None:
+            seen = rpcnet.current_call()
+            context |= {"metadata": seen.metadata.get(METADATA), "peer": seen.peer.name}
+            context |= {"has_deadline": seen.deadline < math.inf}
+        self._note("start", is_batched=self._slot is not None, **context)
+        _earlier_call.set(self.call)
+        return self
+
+    def __exit__(self, kind, error, traceback):
+        self._note("end", error=kind and kind.__name__)
+
+    def _note(self, event, **fields):
+        shared().note(event, self.plan.group, call=self.call, **fields)
+
+    def step(self):
+        """Wait if the plan says so. Called at the start, and after each item; an async handler awaits the result."""
+        plan, step = self.plan, self._steps
+        self._steps += 1
+        if step == plan.stops_at:
+            self._note("stopped")
+        waits = step == (ITEMS if plan.sender_stops else plan.stops_at)
+        return self._runtime.until(lambda: not waits or plan.is_released(), is_stubborn=plan.is_stubborn)
+
+    def take(self, request):
+        self._note("request", number=self.plan.value.read(request))
+        self.plan.value.spoil(request)
+
+    def end_requests(self):
+        self._note("requests_ended")
+
+    def result(self, index=0):
+        return self._hand_over(self.plan.results(self.call)[index])
+
+    def error(self, declared):
+        """Return the error of the plan, given the class of the declared one."""
+        if self.plan.raises == "declared":
+            return declared(self._hand_over(self.plan.field(self.call)))
+        return KeyError(SECRET)
+
+    def _hand_over(self, number):
+        value = self.plan.value.reused(number, self._slot or 0)
+        self._runtime.soon(self.plan.value.spoil, value)
+        return value
