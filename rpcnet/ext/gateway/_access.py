@@ -27,6 +27,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from rpcnet._core.addresses import is_literal
 from rpcnet.errors import ConfigError, Status
 
+from ._docs import PAGE, page
 from ._errors import HttpError, send_in_time
 
 PERMITTED = "rpcnet.permitted"
@@ -64,6 +65,12 @@ def listed(setting: str, values: Iterable[str], pattern: re.Pattern[str], rule: 
 def header_values(scope: Scope, name: bytes) -> list[str]:
     """Return the values of all headers of a request that have this name."""
     return [value.decode("latin-1") for found, value in scope["headers"] if found == name]
+
+
+def own_path(scope: Scope) -> str:
+    """Return the path of a request, without the place at which the gateway is mounted."""
+    root, path = scope.get("root_path", ""), str(scope["path"])
+    return path.removeprefix(root) if path.startswith(f"{root}/") else path
 
 
 class Guard:
@@ -143,7 +150,9 @@ class Guard:
             if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
                 challenge = {"www-authenticate": "Bearer"}
                 error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
-                await self._refusal(error)(scope, receive, send)
+                refusal = self._refusal(error)
+                is_page = scope["method"] == "GET" and own_path(scope) == PAGE
+                await (page(401, challenge) if is_page else refusal)(scope, receive, send)
                 return
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()

@@ -22,8 +22,9 @@ from rpcnet._core.calls.call_meter import OTHER, CallMeter
 from rpcnet._json.styles import Style
 from rpcnet.errors import Status
 
-from ._access import Guard, header_values, listed
+from ._access import Guard, header_values, listed, own_path
 from ._catalog import Catalog, Exposure
+from ._docs import PATHS, response_for
 from ._errors import HttpError, ResponseAborted, not_found, overloaded, public_error, to_json_bytes
 from ._exchange import Backend, Exchange
 from ._limits import GatewayLimits
@@ -173,9 +174,11 @@ class Gateway:
         if len(self._running) > (limit := self._backend.limits.max_requests):
             self._backend.shed += 1
             raise overloaded(f"the gateway is at its limit of {limit} requests in progress")
-        root = scope.get("root_path", "")
-        path = scope["path"].removeprefix(root) if scope["path"].startswith(f"{root}/") else scope["path"]
+        path = own_path(scope)
         service, _, name = path.removeprefix("/").partition("/")
+        if path in PATHS and scope["method"] == "GET":
+            await exchange.response.send_whole(await response_for(path))
+            return
         is_document = path == "/openapi.json"
         if not is_document and not (name.isidentifier() and self._exposure.includes(service, name)):
             raise not_found()
@@ -183,7 +186,7 @@ class Gateway:
         if scope["method"] != allowed:
             raise HttpError(Status.UNIMPLEMENTED, f"the HTTP method must be {allowed}", 405, {"allow": allowed})
         if is_document:
-            catalog = self._backend.require_catalog()
+            catalog, root = self._backend.require_catalog(), scope.get("root_path", "")
             document = openapi_document(await catalog.newest(), root, self._headers, has_token=self._has_token)
             await exchange.response.send_json(to_json_bytes(document))
             return

@@ -18,6 +18,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
+from starlette.responses import Response
 from starlette.types import Scope, Send
 
 from rpcnet._core.contracts.schema import MethodDescription
@@ -80,6 +81,12 @@ class OutgoingResponse:
         """Send a whole response."""
         await self._start(JSON, (b"content-length", b"%d" % len(body)))
         await self._write(body, is_last=True)
+
+    async def send_whole(self, response: Response) -> None:
+        """Send a whole response with headers of its own."""
+        headers = (one for one in response.raw_headers if one[0] != b"content-type")
+        await self._start(response.headers["content-type"], *headers)
+        await self._write(bytes(response.body), is_last=True)
 
     async def send_result(self, method: Method, result: object) -> None:
         """Send the result of a call."""

@@ -1,0 +1,98 @@
+"""The interactive page for the OpenAPI document: Swagger UI, from the package fastapi-swagger.
+
+The rules of this file:
+
+* The page loads nothing from other hosts, and may run no script but its own and Swagger UI.
+* A browser cannot send a token when it opens a page. So the page is also the body of the 401: it is short, and the same
+  for every gateway. It asks for the token, and fetches everything else with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import functools
+import hashlib
+import importlib.util
+from collections.abc import Mapping
+from pathlib import Path
+
+from starlette.responses import Response
+
+from rpcnet.errors import Status
+
+from ._errors import HttpError
+
+PAGE = "/docs"
+_TYPES = {"swagger-ui-bundle.js": "text/javascript", "swagger-ui.css": "text/css"}
+PATHS = frozenset({PAGE, *(f"{PAGE}/{name}" for name in _TYPES)})
+
+_SCRIPT = """
+const form = document.querySelector("form"), note = document.querySelector("p");
+
+async function load(token) {
+  const headers = token ? { authorization: `Bearer ${token}` } : {};
+  const paths = ["openapi.json", "docs/swagger-ui.css", "docs/swagger-ui-bundle.js"];
+  const responses = await Promise.all(paths.map((path) => fetch(path, { headers })));
+  const failed = responses.find((response) => !response.ok);
+  form.hidden = failed?.status !== 401;
+  note.textContent = failed && (token || form.hidden) ? (await failed.json()).message : "";
+  if (failed) return;
+  const [spec, style, script] = await Promise.all([responses[0].json(), responses[1].blob(), responses[2].blob()]);
+  const add = (name, attributes) => document.head.append(Object.assign(document.createElement(name), attributes));
+  add("link", { rel: "stylesheet", href: URL.createObjectURL(style) });
+  await new Promise((onload) => add("script", { src: URL.createObjectURL(script), onload }));
+  const ui = SwaggerUIBundle({
+    spec, dom_id: "main", validatorUrl: null, onComplete: () => token && ui.preauthorizeApiKey("token", token),
+  });
+}
+
+const start = (token) => load(token).catch((error) => { note.textContent = error.message; });
+form.onsubmit = (event) => { event.preventDefault(); start(form.token.value.trim()); };
+start("");
+"""
+_HTML = f"""<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<link rel="icon" href="data:,">
+<title>rpcnet gateway</title>
+<form hidden>
+  <label>Token <input name="token" autocomplete="off" style="-webkit-text-security: disc" required autofocus></label>
+  <button>Open</button>
+</form>
+<p role="alert"></p>
+<main></main>
+<script>{_SCRIPT}</script>
+</html>
+"""
+_POLICY = (
+    f"default-src 'none'; script-src 'sha256-{base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()}' "
+    "blob:; style-src blob: 'unsafe-inline'; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'"
+)
+
+
+def page(status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+    """Return the page."""
+    return Response(_HTML, status, {"content-security-policy": _POLICY, **(headers or {})}, "text/html")
+
+
+async def response_for(path: str) -> Response:
+    """Return the page or one of its files.
+
+    Raises:
+        HttpError: the package with the files is not installed.
+    """
+    if path == PAGE:
+        return page()
+    name = path.removeprefix(f"{PAGE}/")
+    return Response(await asyncio.to_thread(_read, name), media_type=_TYPES[name])
+
+
+@functools.cache
+def _read(name: str) -> bytes:
+    package = importlib.util.find_spec("fastapi_swagger")  # importing it would import FastAPI
+    if package is None or package.origin is None:
+        raise HttpError(Status.UNIMPLEMENTED, "this page needs a package: pip install fastapi-swagger")
+    return (Path(package.origin).parent / "resources" / name).read_bytes()
