@@ -31,6 +31,7 @@ nav:
       - asyncio.md
       - blocking.md
       - gateway.md
+      - gateway-json.md
       - testing.md
   - Clusters:
       - membership.md

@@ -204,7 +204,8 @@ class _Describer:
                 return choice_schema(map(sent_literal, described.arguments))
             case Form.UNION:
                 members, tags = union_members(kind), union_tags(described.arguments)
-                return union_schema(list(map(inner, members)), [tags.get(strip(one)) for one in members], self._style)
+                names = [tags.get(strip(one)) for one in members]
+                return union_schema(list(map(inner, members)), names, self._style, is_input=is_input)
             case Form.TUPLE:
                 return tuple_schema(list(map(inner, described.arguments)))
             case Form.DICT:
@@ -305,6 +306,10 @@ def _generator() -> type:
 
         def handle_invalid_for_json_schema(self, *_: Any) -> Schema:
             return {}
+
+        def enum_schema(self, schema: Mapping[str, Any]) -> Schema:
+            is_flag = issubclass(schema["cls"], enum.Flag)  # for which pydantic would allow no sums
+            return _enum(schema["cls"]) if is_flag else super().enum_schema(schema)
 
         def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
             found: Schema = self.generate_inner(schema["schema"])

@@ -66,7 +66,7 @@ class _Describer:
             case "dict":
                 return dict_schema(items[1], has_int_keys=kind.items[0].type == "int")
             case "union":
-                return union_schema(items, kind.tags or [None] * len(items), self._style)
+                return union_schema(items, kind.tags or [None] * len(items), self._style, is_input=is_input)
             case "literal":
                 return choice_schema(map(literal_value, kind.values))
             case "class" | "enum":

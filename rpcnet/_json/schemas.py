@@ -72,7 +72,7 @@ def choice_schema(values: Iterable[Any]) -> Schema:
     found = [value for _, value in dict.fromkeys((type(one), one) for one in map(plain, values))]
     types = {_TYPES[type(value)] for value in found}
     if len(types) == 1:
-        return {"type": types.pop(), **({"const": found[0]} if len(found) == 1 else {"enum": found})}
+        return {"type": types.pop(), "enum": found}  # not const, on which openapi-python-client fails in a union
     return {"anyOf": [choice_schema(one for one in found if _TYPES[type(one)] == kind) for kind in sorted(types)]}
 
 
@@ -94,10 +94,16 @@ def dict_schema(values: Schema, *, has_int_keys: bool) -> Schema:
     return {"type": "object", "additionalProperties": values or True, **keys}
 
 
-def union_schema(members: Sequence[Schema], tags: Sequence[str | None], style: Style) -> Schema:
+def union_schema(members: Sequence[Schema], tags: Sequence[str | None], style: Style, *, is_input: bool) -> Schema:
     """Return the schema of a union, given the name that each member is sent with, if any."""
-    pairs = zip(tags if style is Style.RPCNET else [None] * len(members), members, strict=True)
-    return {"anyOf": [tuple_schema([choice_schema([tag]), member]) if tag else member for tag, member in pairs]}
+    if style is Style.FASTAPI or not any(tags):
+        return {"anyOf": list(members)}
+    named = {tag: member for tag, member in zip(tags, members, strict=True) if tag}
+    others = [member for tag, member in zip(tags, members, strict=True) if not tag]
+    pairs = [tuple_schema([choice_schema([tag]), member]) for tag, member in named.items()]
+    if is_input:  # openapi-python-client would send every member of a union of arrays as the first
+        pairs = [tuple_schema([choice_schema(named), {"anyOf": list(named.values())}]) | {"allOf": [{"anyOf": pairs}]}]
+    return {"anyOf": [*pairs, *others]}
 
 
 def object_schema(properties: Mapping[str, Schema], required: Iterable[str], *, is_input: bool) -> Schema:

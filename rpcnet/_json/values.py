@@ -326,7 +326,7 @@ class Values:
         match value:
             case None if "" in kind.tags:
                 return None
-            case [str() as tag, inner] if tag in tagged:
+            case [str() as tag, inner] if tag in tagged and not self._is_own_array(value, tagged[tag]):
                 return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
         if len(fitting) > 1 and self._for_programs:
@@ -342,6 +342,12 @@ class Values:
                 f"the name being one of {', '.join(tagged)}"
             )
         return list(*fitting.items())
+
+    def _is_own_array(self, pair: list[Any], kind: TypeDescription) -> bool:
+        """Return whether what looks like ``[name, value]`` is the tag and the first field of a class."""
+        forms = self._classes.get(kind.name)
+        is_alike = forms is not None and forms.is_array and forms.tag is not None and forms.tag[1] == pair[0]
+        return is_alike and not (type(pair[1]) is dict and self._attempt(pair[1], kind))
 
     def _first_that_fits(self, value: Any, kind: TypeDescription) -> Any:
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):

@@ -177,14 +177,18 @@ class Program:
         if rng.random() < 0.25:
             lines.append("@computed_field\n    @property\n    def type_name(self) -> str: return type(self).__name__")
         if tag is None and rng.random() < 0.1:
-            lines.append("@model_serializer(mode='wrap')\n    def _wrap(self, inner) -> dict: return {'in': inner(self)}")
+            lines.append(
+                "@model_serializer(mode='wrap')\n    def _wrap(self, inner) -> dict: return {'in': inner(self)}"
+            )
         config = f"alias_generator={'to_camel' if is_camel else None}, extra='{rng.choice(['ignore', 'forbid'])}'"
         head = f"@pydantic.dataclasses.dataclass(kw_only=True, config=ConfigDict({config}))\nclass {name}"
         head = head if rng.random() < 0.15 else f"class {name}(BaseModel, {config})"
         self.source += f"\n{head}:\n" + "".join(f"    {line}\n" for line in lines)
 
         def make(rng):
-            given = {key: kind.make(rng) for key, (kind, may_lack) in keys.items() if not may_lack or rng.random() < 0.5}
+            given = {
+                key: kind.make(rng) for key, (kind, may_lack) in keys.items() if not may_lack or rng.random() < 0.5
+            }
             return given if tag is None else {"kind": tag, **given}
 
         return Type(name, make)
@@ -194,14 +198,20 @@ class Program:
         service = "\n@rpcnet.service\nclass Echo:\n"
         for number, kinds in enumerate(methods):
             defaults = [one.defaults[0] if at and one.defaults else "..." for at, one in enumerate(kinds)]
-            body = f"-> {kinds[0].source}: seen.append([{', '.join(f'p{at}' for at in range(len(kinds)))}]); return p0\n"
+            body = (
+                f"-> {kinds[0].source}: seen.append([{', '.join(f'p{at}' for at in range(len(kinds)))}]); return p0\n"
+            )
             pairs = list(enumerate(zip(kinds, defaults, strict=True)))
-            route = ", ".join(f"p{at}: Annotated[{one.source}, fastapi.Body(embed=True)] = {it}" for at, (one, it) in pairs)
+            route = ", ".join(
+                f"p{at}: Annotated[{one.source}, fastapi.Body(embed=True)] = {it}" for at, (one, it) in pairs
+            )
             method = ", ".join(f"p{at}: {one.source} = {it}" for at, (one, it) in pairs)
-            self.source += f"\n@app.post('/Echo/m{number}')\nasync def m{number}(*, {route.replace(' = ...', '')}) {body}"
+            self.source += (
+                f"\n@app.post('/Echo/m{number}')\nasync def m{number}(*, {route.replace(' = ...', '')}) {body}"
+            )
             service += f"    @rpcnet.rpc\n    async def m{number}(self, *, {method.replace(' = ...', '')}) {body}"
         module = sys.modules["_generated"] = types.ModuleType("_generated")
-        exec(compile(self.source + service, "generated", "exec", dont_inherit=True), vars(module))  # noqa: S102
+        exec(compile(self.source + service, "generated", "exec", dont_inherit=True), vars(module))
         return module
 
 
@@ -243,7 +253,11 @@ async def compare(module, methods, rng, *, mutates):
         for number, kinds in enumerate(methods):
             path = f"/Echo/m{number}"
             for attempt in range(12 if mutates else 4):
-                given = {f"p{at}": one.make(rng) for at, one in enumerate(kinds) if not (at and one.defaults) or rng.random() < 0.5}
+                given = {
+                    f"p{at}": one.make(rng)
+                    for at, one in enumerate(kinds)
+                    if not (at and one.defaults) or rng.random() < 0.5
+                }
                 if attempt >= 4:
                     given["p0"] = mutated(given["p0"], rng)
                 if None in given.values():

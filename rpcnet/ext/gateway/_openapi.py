@@ -6,6 +6,8 @@ The rules of this file:
 * A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
   several versions, which get numbers.
 * Generators name types by their titles, so no two schemas have the same one.
+* OpenAPI 3.1 has no word for the items of a stream, so the schema of its content type is that of one item. A generator
+  that knows no streams would read the whole body as one item, so the body is also described as text or bytes.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from ._requests import BYTES, JSON, JSON_LINES, request_type
 from ._responses import EVENTS, response_type
 
 _BINARY: Schema = {BYTES: {"schema": {"type": "string", "format": "binary"}}}
+_TEXT: Schema = {"text/*": {"schema": {"type": "string"}}}
 _TIMEOUT: Schema = {
     "name": "Connect-Timeout-Ms",
     "in": "header",
@@ -130,7 +133,8 @@ class _Operation:
             return {"required": True, "content": {JSON: {"schema": self._arguments()}}}
         if request_type(self._description) == BYTES:
             return {"content": _BINARY}
-        return {"description": "One JSON value per line.", "content": {JSON_LINES: self._items(self._json.requests)}}
+        content = {JSON_LINES: self._items(self._json.requests), **_BINARY}
+        return {"description": "One JSON value per line, with either content type.", "content": content}
 
     def _response(self) -> Schema:
         content_type = response_type(self._description)
@@ -139,10 +143,10 @@ class _Operation:
         if content_type == JSON:
             return {"description": "The result.", "content": {JSON: {"schema": self._adopted(self._json.result)}}}
         text = "One server-sent event per result, with JSON as its data. The last event is called end or error."
-        return {"description": text, "content": {EVENTS: self._items(self._json.result)}}
+        return {"description": text, "content": {**_TEXT, EVENTS: self._items(self._json.result)}}
 
     def _items(self, item: Schema) -> Schema:
-        """Describe a stream. OpenAPI 3.1 has no word for its items."""
+        """Describe a stream."""
         schema = self._adopted(item)
         return {"schema": schema, "x-itemSchema": schema}
 

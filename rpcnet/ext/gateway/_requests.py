@@ -150,6 +150,8 @@ class IncomingRequest:
 
     def _check_headers(self, expected: str) -> None:
         media_type, *parameters = self._headers.get(b"content-type", b"").lower().replace(b" ", b"").split(b";")
+        if media_type == BYTES.encode() and expected == JSON_LINES:  # all that some generated clients can send
+            media_type = expected.encode()
         if media_type != expected.encode() or not all(map(_CHARSET.fullmatch, parameters)):
             message = f"Content-Type: must be {expected}" + (" in UTF-8" if media_type == expected.encode() else "")
             raise HttpError(Status.INVALID_ARGUMENT, message, 415, {"accept-post": expected})
