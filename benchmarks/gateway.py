@@ -1,60 +1,137 @@
-"""Requests per second of ``rpcnet gateway``, next to the hand-written ``examples/fastapi_gateway``.
+"""Requests per second of ``rpcnet gateway`` and a node, next to the same handler in FastAPI alone.
 
-Run it with ``python benchmarks/gateway.py``. Both gateways run on uvicorn with h11, and call the same worker, which
-factors a small number. They take turns. Every response is checked. The table has medians over the rounds, and the
-processor time that a gateway's process spends on a request, which needs Linux.
+Run it with ``python benchmarks/gateway.py``; it takes two minutes, and needs Linux and wrk. FastAPI runs on uvicorn
+with uvloop and httptools, without an access log. The two take turns, and wrk checks every response. The table has
+medians over the rounds. The processor time of rpcnet is that of the gateway plus that of the node.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
+import json
 import os
 import re
 import secrets
+import shutil
+import socket
 import statistics
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+import tempfile
+import urllib.request
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Annotated, NamedTuple
+
+import fastapi
+import pydantic
+
+import rpcnet
 
 ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "RPCNET_GATEWAY_TOKEN"}
 ENVIRONMENT["RPCNET_SECRET"] = secrets.token_urlsafe(32)
-POST = (
-    b"POST /Numbers/factor HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 14\r\n\r\n"
-    b'{"number": 12}'
-)
-GET = b"GET /factors/12 HTTP/1.1\r\nHost: localhost\r\n\r\n"
+ITEM, PRICED = '{"sku":"tea","pieces":3,"price":1.25}', '{"sku":"tea","pieces":3,"price":2.5}'
+SCRIPT = f"""
+wrk.method, wrk.body, wrk.headers["Content-Type"] = "POST", '{{"item":{ITEM}}}', "application/json"
+right, wrong = 0, 0
+function setup(thread) only = thread end
+function response(status, headers, body)
+  if status == 200 and body == '{PRICED}' then right = right + 1 else wrong = wrong + 1 end
+end
+function done(summary)
+  local e = summary.errors
+  print(only:get("right"), only:get("wrong") + e.connect + e.read + e.write + e.timeout, summary.duration)
+end
+"""
+LINES = 50_000
+
+
+class Item(pydantic.BaseModel):
+    """The argument and the result."""
+
+    sku: str
+    pieces: int
+    price: float
+
+
+@rpcnet.service(asyncio=True)
+class Shop:
+    """The handlers behind the gateway."""
+
+    @rpcnet.rpc
+    async def price(self, item: Item) -> Item:
+        return Item(sku=item.sku, pieces=item.pieces, price=item.price * 2)
+
+    @rpcnet.rpc
+    async def count(self, items: AsyncIterator[Item]) -> int:
+        return sum([item.pieces async for item in items])
+
+    @rpcnet.rpc
+    async def repeat(self, item: Item, times: int) -> AsyncIterator[Item]:
+        for _ in range(times):
+            yield item
+
+
+web = fastapi.FastAPI()
+
+
+@web.post("/Shop/price")
+async def price(item: Annotated[Item, fastapi.Body(embed=True)]) -> Item:
+    return Item(sku=item.sku, pieces=item.pieces, price=item.price * 2)
+
+
+class Server(NamedTuple):
+    """A candidate, and its processes."""
+
+    url: str
+    pids: Sequence[int]
 
 
 @contextmanager
-def started(*arguments: str) -> Iterator[tuple[int, int]]:
-    """Run a module, and yield its process id and the port in its first line."""
+def running(*arguments: str, pass_fds: Sequence[int] = ()) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-m", *arguments]
-    with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, pass_fds=pass_fds
+    ) as process:
         try:
-            line = process.stdout.readline() if process.stdout else ""
-            yield process.pid, int(re.findall(r"127\.0\.0\.1:(\d+)", line)[0])
+            yield process
         finally:
             process.terminate()
 
 
-async def request_until(port: int, request: bytes, end: float) -> int:
-    """Send one request after the other on one connection, and return their number."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    count = 0
-    while time.monotonic() < end:
-        writer.write(request)
-        head = await reader.readuntil(b"\r\n\r\n")
-        body = await reader.readexactly(int(re.findall(rb"content-length: (\d+)", head)[0]))
-        if b"[2,2,3]" not in body:
-            raise RuntimeError(f"wrong response: {head + body!r}")
-        count += 1
-    writer.close()
-    return count
+def address_of(process: subprocess.Popen[str]) -> str:
+    return str(re.findall(r"127\.0\.0\.1:\d+", process.stdout.readline() if process.stdout else "")[0])
+
+
+def start_rpcnet(stack: ExitStack) -> Server:
+    node = stack.enter_context(running("rpcnet", "run", "benchmarks.gateway:Shop", "--bind", "127.0.0.1:0"))
+    options = ("--expose", "Shop", "--seed", address_of(node), "--bind", "127.0.0.1:0")
+    gateway = stack.enter_context(running("rpcnet", "gateway", *options))
+    return Server(f"http://{address_of(gateway)}", (gateway.pid, node.pid))
+
+
+def start_fastapi(stack: ExitStack) -> Server:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    options = ("--port", str(port), "--loop", "uvloop", "--http", "httptools", "--no-access-log", "--log-level=error")
+    process = stack.enter_context(running("uvicorn", "benchmarks.gateway:web", *options))
+    while not is_listening(port):
+        with suppress(subprocess.TimeoutExpired):
+            sys.exit(f"uvicorn has ended with {process.wait(0.1)}")
+    return Server(f"http://127.0.0.1:{port}", (process.pid,))
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
+def post(url: str, body: str, content_type: str = "application/json") -> str:
+    request = urllib.request.Request(url, body.encode(), {"Content-Type": content_type})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
+        return str(response.read().decode())
 
 
 def processor_seconds(pid: int) -> float:
@@ -62,36 +139,70 @@ def processor_seconds(pid: int) -> float:
     return (int(user) + int(system)) / 100  # Linux counts in hundredths of a second
 
 
-async def measure(pid: int, port: int, request: bytes, connections: int, seconds: float) -> tuple[float, float]:
-    """Return the requests per second, and the microseconds of processor time for each."""
-    start, used = time.monotonic(), processor_seconds(pid)
-    count = sum(await asyncio.gather(*(request_until(port, request, start + seconds) for _ in range(connections))))
-    return count / (time.monotonic() - start), 1e6 * (processor_seconds(pid) - used) / count
+def measure(server: Server, script: str, connections: int, seconds: int) -> list[float]:
+    """Return the requests per second, and the microseconds of processor time for one request in each process."""
+    before = [processor_seconds(pid) for pid in server.pids]
+    command = [
+        "wrk",
+        "-t1",
+        f"-c{connections}",
+        f"-d{seconds}s",
+        "--timeout=9s",
+        "-s",
+        script,
+        f"{server.url}/Shop/price",
+    ]
+    report = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    right, wrong, microseconds = map(float, report.splitlines()[-1].split())
+    if wrong or not right:
+        sys.exit(f"{wrong:.0f} responses were wrong or missing:\n{report}")
+    used = [processor_seconds(pid) - start for pid, start in zip(server.pids, before, strict=True)]
+    return [1e6 * right / microseconds, *(1e6 * each / right for each in used)]
+
+
+def measure_streams(server: Server) -> list[float]:
+    """Return the microseconds of the gateway's processor time for a line of an upload, and for an event."""
+    start = processor_seconds(server.pids[0])
+    total = post(f"{server.url}/Shop/count", f"{ITEM}\n" * LINES, "application/x-ndjson")
+    middle = processor_seconds(server.pids[0])
+    events = post(f"{server.url}/Shop/repeat", f'{{"item":{ITEM},"times":{LINES}}}')
+    if json.loads(total) != 3 * LINES or events.count(f"data: {ITEM}\n\n") != LINES:
+        sys.exit("a stream was wrong")
+    return [1e6 * used / LINES for used in (middle - start, processor_seconds(server.pids[0]) - middle)]
+
+
+def medians(rounds: Sequence[Sequence[float]]) -> list[float]:
+    return [statistics.median(column) for column in zip(*rounds, strict=True)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3.0)
+    parser.add_argument("--seconds", type=int, default=4)
     options = parser.parse_args()
+    if shutil.which("wrk") is None:
+        sys.exit("wrk is not installed")
     with ExitStack() as stack:
-        worker = ("rpcnet", "run", "examples.fastapi_gateway.worker:Numbers", "--bind", "127.0.0.1:0")
-        seed = f"127.0.0.1:{stack.enter_context(started(*worker))[1]}"
-        command = ("rpcnet", "gateway", "--expose", "Numbers", "--seed", seed, "--bind", "127.0.0.1:0")
-        example = ("examples.fastapi_gateway.gateway", "--port", "0", "--seeds", seed)
-        gateways = {
-            "`rpcnet gateway`": (*stack.enter_context(started(*command)), POST),
-            "`examples/fastapi_gateway`": (*stack.enter_context(started(*example)), GET),
-        }
-        print("| gateway | connections | requests per second | µs of processor time |\n| --- | --- | --- | --- |")
+        script = stack.enter_context(tempfile.NamedTemporaryFile("w", suffix=".lua", buffering=1))
+        script.write(SCRIPT)
+        servers = start_rpcnet(stack), start_fastapi(stack)
+        for server in servers:  # warms it up
+            post(f"{server.url}/Shop/price", f'{{"item":{ITEM}}}')
+            measure(server, script.name, 32, 1)
+        print(
+            "| connections | `rpcnet gateway` and a node | FastAPI alone | ratio | µs: gateway + node | µs: FastAPI |"
+        )
+        print("| --- | --- | --- | --- | --- | --- |")
         for connections in (1, 32):
             rounds = [
-                {name: asyncio.run(measure(*one, connections, options.seconds)) for name, one in gateways.items()}
-                for _ in range(options.rounds + 1)
-            ][1:]  # the first one warms up
-            for name in gateways:
-                rate, cost = (statistics.median(found[name][index] for found in rounds) for index in (0, 1))
-                print(f"| {name} | {connections} | {rate:,.0f} | {cost:,.0f} |")
+                [value for server in servers for value in measure(server, script.name, connections, options.seconds)]
+                for _ in range(options.rounds)
+            ]
+            rate, gateway, node, other_rate, other = medians(rounds)
+            rates = f"{rate:,.0f} | {other_rate:,.0f} | {rate / other_rate:#.2g}"
+            print(f"| {connections} | {rates} | {gateway:.0f} + {node:.0f} | {other:.0f} |", flush=True)
+        line, event = medians([measure_streams(servers[0]) for _ in range(min(options.rounds, 3))])
+        print(f"\nThe gateway spends {line:.0f} µs on a line of an upload, and {event:.0f} µs on an event.")
 
 
 if __name__ == "__main__":
