@@ -22,6 +22,7 @@ import socket
 import struct
 import sys
 from collections import deque
+from collections.abc import Awaitable
 from typing import Any, cast
 
 import httptools
@@ -40,15 +41,28 @@ _RESET_ON_CLOSE, _FLUSH_ON_CLOSE = _LINGER.pack(1, 0), _LINGER.pack(0, 0)
 
 
 class _Transport:
-    """A transport that may be closed twice, as uvicorn does. asyncio's own for TLS could not be aborted after that."""
+    """A transport that sends the head of a response together with the start of its body, which saves a system call.
+
+    It may also be closed twice, as uvicorn does. asyncio's own for TLS could not be aborted after that.
+    """
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self.write, self.is_closing = transport.write, transport.is_closing
-        self.is_aborted = False
+        self._held = b""
+        self.is_closing = transport.is_closing
+        self.is_holding = self.is_aborted = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
+
+    def write(self, data: bytes) -> None:
+        if self.is_holding:
+            self._held += data
+        elif self._held:
+            held, self._held = self._held, b""
+            self._transport.writelines((held, data))
+        else:
+            self._transport.write(data)
 
     def close(self) -> None:
         if not self.is_closing():
@@ -172,10 +186,10 @@ class HttpProtocol(HttpToolsProtocol):
 
     # --- responses
 
-    async def _run_application(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _run_application(self, scope: Scope, receive: Receive, _: Send) -> None:
         cycle = self._unanswered[0]
         try:
-            await self._application(scope, receive, self._send_unchunked if scope["http_version"] == "1.0" else send)
+            await self._application(scope, receive, self._send)
         except ResponseAborted:
             pass
         finally:
@@ -183,16 +197,20 @@ class HttpProtocol(HttpToolsProtocol):
                 self._disconnect_requests()  # or uvicorn would log an error
                 (self.transport.close if self._resetting is None else self.transport.abort)()
 
-    async def _send_unchunked(self, message: Message) -> None:
-        cycle = self._unanswered[0]
-        if message["type"] == "http.response.start":
-            if b"content-length" not in dict(message["headers"]) and not cycle.disconnected:
-                self._resetting = self.transport.get_extra_info("socket").dup()
-                self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-                cycle.chunked_encoding = False
+    def _send(self, message: Message) -> Awaitable[None]:
+        cycle, is_head = self._unanswered[0], message["type"] == "http.response.start"
+        self._transport.is_holding = is_head and cycle.scope["method"] != "HEAD"  # the body always follows at once
+        if is_head and cycle.scope["http_version"] == "1.0" and b"content-length" not in dict(message["headers"]):
+            self._end_by_closing(cycle)
         elif self._resetting is not None:
             cycle.expected_content_length = len(message.get("body", b""))
-        await cycle.send(cast(Any, message))
+        return cycle.send(cast(Any, message))
+
+    def _end_by_closing(self, cycle: RequestResponseCycle) -> None:
+        if not cycle.disconnected:
+            self._resetting = self.transport.get_extra_info("socket").dup()
+            self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            cycle.chunked_encoding = False
 
     def on_response_complete(self) -> None:
         self._unanswered.popleft()
