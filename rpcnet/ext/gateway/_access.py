@@ -126,23 +126,26 @@ class Guard:
         return error.response()
 
     def _check_source(self, scope: Scope) -> HttpError | None:
-        host = ",".join(header_values(scope, b"host")).lower()
+        hosts, origins, is_forwarded = [], [], False
+        for name, value in scope["headers"]:
+            if name == b"host":
+                hosts.append(value)
+            elif name == b"origin":
+                origins.append(value.decode("latin-1"))
+            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):
+                is_forwarded = True
+        host = b",".join(hosts).decode("latin-1").lower()
         if self._digest is None:
             if not self._is_open and not _is_local((scope.get("client") or ("",))[0]):
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
-            if not self._is_open and any(map(_PROXY_HEADER.fullmatch, dict(scope["headers"]))):
+            if not self._is_open and is_forwarded:
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway serves no clients of a proxy")
-            if not self._is_own_name(host):
+            if not _is_own_name(host, self._hosts):
                 return HttpError(Status.PERMISSION_DENIED, "the Host header names a host that is not listed")
-        for origin in header_values(scope, b"origin"):
+        for origin in origins:
             if origin not in self._origins and origin not in (f"http://{host}", f"https://{host}"):
                 return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
         return None
-
-    def _is_own_name(self, host: str) -> bool:
-        found = _HOST.fullmatch(host)
-        name = "" if found is None else found[1] or found[2]
-        return name == "localhost" or name in self._hosts or is_literal(name)
 
     async def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> None:
         if self._digest is not None:
@@ -162,6 +165,13 @@ class Guard:
 def _digest(token: str) -> bytes:
     """Hash a token, so that the time of a comparison does not reveal its length."""
     return hashlib.sha256(token.encode()).digest()
+
+
+@functools.lru_cache(maxsize=16)
+def _is_own_name(host: str, listed_names: tuple[str, ...]) -> bool:
+    found = _HOST.fullmatch(host)
+    name = "" if found is None else found[1] or found[2]
+    return name == "localhost" or name in listed_names or is_literal(name)
 
 
 @functools.lru_cache(maxsize=256)

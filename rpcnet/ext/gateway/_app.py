@@ -82,7 +82,7 @@ class Gateway:
             raise rpcnet.ConfigError(f"json_style = {json_style!r}: must be 'rpcnet' or 'fastapi'")
         self._style = Style(json_style)
         self._headers = listed("header", headers, _HEADER, "must be the name of a header, such as X-Request-Id")
-        self._backend = Backend(limits or GatewayLimits(), WaitingRoom(self._exposure.services, wait_for_worker))
+        self._backend = Backend(limits or GatewayLimits(), WaitingRoom(wait_for_worker))
         self._meter = CallMeter([OTHER], room=_MAX_COUNTED_METHODS)
         self._has_token = token is not None
         self._guard = Guard(
@@ -126,10 +126,11 @@ class Gateway:
 
     def statistics(self) -> GatewayStatistics:
         """Return the counters of the gateway."""
+        waiting = Counter(exchange.awaited_service for exchange in self._running)
         return GatewayStatistics(
             requests=self._meter.calls(),
             running=len(self._running),
-            waiting=dict(self._backend.waiting.counts),
+            waiting={service: waiting[service] for service in sorted(self._exposure.services)},
             shed=self._backend.shed,
             workers=self.workers(),
         )

@@ -20,6 +20,7 @@ import attrs
 
 import rpcnet
 import rpcnet.ext.asyncio
+from rpcnet._asyncio.views import passed
 from rpcnet._json.descriptions import Unreadable, read_service
 from rpcnet._json.services import read_json_service
 from rpcnet._json.styles import Style
@@ -88,7 +89,7 @@ class Catalog:
         self._style = style
         self._has_warned = False
         self._cluster = cluster
-        self._registry = cluster.registry
+        self._registry: rpcnet.NodeRegistry = passed(cluster.registry)  # each request reads it, and a view is slow
         self._exposure = exposure
         self._nodes: tuple[rpcnet.NodeInfo, ...] = ()
         self._described: dict[_Worker, _Version] = {}
@@ -101,6 +102,11 @@ class Catalog:
         self._slots = asyncio.Semaphore(_AT_ONCE)
         self._appearances = itertools.count()
         self._is_closed = False
+
+    def known_versions(self, service: str, method: str) -> list[Method]:
+        """Return the versions of a method that running workers have described, the newest first."""
+        self._refresh()
+        return self._methods(service, method) if service in self._current else []
 
     async def versions(self, service: str, method: str, *, complete: bool = False) -> list[Method]:
         """Return the versions of a method, the newest first; none if it does not exist.
@@ -118,6 +124,9 @@ class Catalog:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if service not in self._versions:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
+        return self._methods(service, method)
+
+    def _methods(self, service: str, method: str) -> list[Method]:
         return [version.methods[method] for version in self._versions[service] if method in version.methods]
 
     async def newest(self) -> list[Method]:
@@ -154,8 +163,11 @@ class Catalog:
 
     def _refresh(self) -> None:
         """Forget the workers that are gone, and start asking the new ones."""
-        nodes, now = self._registry.nodes(), asyncio.get_running_loop().time()
-        if self._is_closed or (nodes is self._nodes and min(self._retry_at.values(), default=now + 1) > now):
+        nodes = self._registry.nodes()
+        if self._is_closed or (nodes is self._nodes and not self._retry_at):
+            return
+        now = asyncio.get_running_loop().time()
+        if nodes is self._nodes and min(self._retry_at.values()) > now:
             return
         self._nodes = nodes
         workers = self.workers()

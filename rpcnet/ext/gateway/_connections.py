@@ -66,7 +66,7 @@ class _Connection(HttpProtocol):
 
     def _check_progress(self, before: object) -> None:
         unsent = self.transport.get_write_buffer_size()
-        is_kept_alive = self.timeout_keep_alive_task is not None and not unsent and not self.transport.is_closing()
+        is_kept_alive = self.idle_since is not None and not unsent and not self.transport.is_closing()
         state = None if self.is_running or is_kept_alive else (self.cycle, unsent)
         self._timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
         if state is not None and state == before:

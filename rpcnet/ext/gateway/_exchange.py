@@ -14,10 +14,8 @@ import asyncio
 import math
 import time
 from collections import defaultdict
-from collections.abc import Mapping
-from typing import Any
-
-import attrs
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, cast
 
 import rpcnet
 import rpcnet.ext.asyncio
@@ -35,22 +33,26 @@ from ._responses import OutgoingResponse
 from ._shedding import Shedder
 from ._waiting import WaitingRoom
 
+WATCH_AFTER = 0.05
+"""Seconds after which a task watches for a disconnect. Most calls end sooner, and a task is expensive."""
 _UNARY = Shape.UNARY  # looking up the member of an enum is slow
 _CLOCK_TOLERANCE = 0.1
 """Seconds by which a node may notice a deadline before the gateway does."""
 
 
-@attrs.define(eq=False)
 class Backend:
     """What all exchanges of a gateway share."""
 
-    limits: GatewayLimits
-    waiting: WaitingRoom
-    catalog: Catalog | None = None
-    """None while the gateway has no cluster."""
-    shedders: defaultdict[str, Shedder] = attrs.field(factory=lambda: defaultdict(Shedder))
-    """By the name of a method that exists."""
-    shed: int = 0
+    def __init__(self, limits: GatewayLimits, waiting: WaitingRoom) -> None:
+        self.limits = limits
+        self.waiting = waiting
+        self.catalog: Catalog | None = None
+        """None while the gateway has no cluster."""
+        self.shedders = defaultdict[str, Shedder](Shedder)
+        """By the name of a method that exists."""
+        self.shed = 0
+        self.unwatched: set[Exchange] = set()
+        self._timer_loop: asyncio.AbstractEventLoop | None = None
 
     def require_catalog(self) -> Catalog:
         """Return the catalog, or raise ``Unavailable``."""
@@ -59,66 +61,96 @@ class Backend:
             raise rpcnet.Unavailable(message, never_ran=True)
         return self.catalog
 
+    def watch_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Start the one timer that all unwatched exchanges share, unless it runs."""
+        if self._timer_loop is not loop:
+            self._timer_loop = loop
+            loop.call_later(WATCH_AFTER, self._watch, loop)
+
+    def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._timer_loop, before = None, time.monotonic() - WATCH_AFTER
+        self.unwatched -= {one for one in self.unwatched if one.started_at <= before and one.request.start_watching()}
+        if self.unwatched:
+            self.watch_soon(loop)
+
 
 class Exchange:
     """One request and its response."""
+
+    method_name = OTHER
+    """The full name of the method, once it is known to exist."""
+    has_disconnected = False
+    _task: asyncio.Task[Any] | None = None
+    """The task that makes the call, for as long as it can be interrupted."""
+    _is_interrupted = False
+    _reason: HttpError | None = None
+    _allowed = math.inf
+    """The seconds that the client allows."""
+    _has_streams = False
+    _awaited: str | None = None
 
     def __init__(self, backend: Backend, request: IncomingRequest, response: OutgoingResponse) -> None:
         self._backend = backend
         self.request = request
         self.response = response
         self.started_at = time.monotonic()
-        self.method_name = OTHER
-        """The full name of the method, once it is known to exist."""
-        self.has_disconnected = False
-        self._interruption: asyncio.Timeout | None = None
-        self._reason: HttpError | None = None
-        self._allowed = math.inf
-        """The seconds that the client allows."""
-        self._limit = "timeout"
-        """The field of ``GatewayLimits`` that applies."""
+
+    @property
+    def awaited_service(self) -> str | None:
+        """The service for whose worker the request waits, if any."""
+        return self._awaited if self._is_untouched else None
+
+    @property
+    def _is_untouched(self) -> bool:
+        return not self.request.is_stream_taken and self.response.content_type is None
 
     async def call(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
         """Answer the request with a call, unless the client disconnects first."""
         self._allowed = self.request.timeout()
+        task = self._task = cast("asyncio.Task[Any]", asyncio.current_task())
+        cancelling = task.cancelling()
+        self.request.on_disconnect = self._on_disconnect
+        self._backend.unwatched.add(self)
+        self._backend.watch_soon(task.get_loop())
         try:
-            async with asyncio.timeout(None) as interruption:
-                self._interruption = interruption
-                self.request.start_watching(self._on_disconnect)
-                try:
-                    await self._wait_for_worker(service, name, metadata)
-                finally:
-                    self._interruption = None
-                    self.request.stop_watching()
-        except TimeoutError:
+            await self._wait_for_worker(service, name, metadata)
+        except asyncio.CancelledError:
+            if not self._is_interrupted or task.cancelling() > cancelling + 1:
+                raise  # it is not, or not only, an interruption
             if self._reason is not None:
                 raise self._reason from None
-            if not interruption.expired():
-                raise self._deadline_error() from None
-        except rpcnet.DeadlineExceeded:
-            if self._remaining() < _CLOCK_TOLERANCE:
+        except (TimeoutError, rpcnet.DeadlineExceeded) as error:
+            if isinstance(error, TimeoutError) or self._remaining() < _CLOCK_TOLERANCE:
                 raise self._deadline_error() from None
             raise
+        finally:
+            if self._is_interrupted:
+                task.uncancel()
+            self._task = None
+            self._backend.unwatched.discard(self)
+            self.request.stop_watching()
 
     def interrupt(self, reason: HttpError | None) -> None:
         """Cancel the call, if there is one, and answer with an error; None if nobody would read it."""
-        interruption, self._interruption = self._interruption, None
-        if interruption is not None:
-            self._reason = reason
-            interruption.reschedule(0)
+        task, self._task = self._task, None
+        if task is not None:
+            self._is_interrupted, self._reason = True, reason
+            task.cancel()
 
     def _on_disconnect(self) -> None:
-        if self._interruption is not None and not self.response.is_complete:
+        if self._task is not None and not self.response.is_complete:
             self.has_disconnected = True
             self.interrupt(None)
 
     def _remaining(self) -> float:
-        limit: float = getattr(self._backend.limits, self._limit)
+        limits = self._backend.limits
+        limit = limits.stream_timeout if self._has_streams else limits.timeout
         return self.started_at + min(self._allowed, limit) - time.monotonic()
 
     def _deadline_error(self) -> HttpError:
-        limit = getattr(self._backend.limits, self._limit)
-        cause = f": the gateway's {self._limit} is {limit:g} s" if limit < self._allowed else ""
+        name = "stream_timeout" if self._has_streams else "timeout"
+        limit = getattr(self._backend.limits, name)
+        cause = f": the gateway's {name} is {limit:g} s" if limit < self._allowed else ""
         return HttpError(Status.DEADLINE_EXCEEDED, f"the deadline has passed{cause}")
 
     async def _wait_for_worker(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
@@ -134,33 +166,34 @@ class Exchange:
                     raise
             else:
                 return
+            self._awaited = service
             async with asyncio.timeout(self._remaining()):
-                await waiting.wait(service, arrival, seconds)
+                await waiting.wait(arrival, seconds)
+            if arrival.is_set():  # otherwise it still waits, while it dials a node that is probably gone
+                self._awaited = None
 
     def _may_repeat(self, error: rpcnet.StatusError) -> bool:
-        return error.never_ran and not self.request.is_stream_taken and self.response.content_type is None
+        return error.never_ran and self._is_untouched
 
     async def _try_versions(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
         """Try the known versions, and then those of workers that have just joined."""
         catalog = self._backend.require_catalog()
-        tried: list[Method] = []
-        errors: list[Exception] = []
+        errors: dict[Method, Exception] = {}
         for complete in (False, True):
-            async with rpcnet.ext.asyncio.timeout(self._remaining()):
-                versions = await catalog.versions(service, name, complete=complete)
+            versions = [] if complete else catalog.known_versions(service, name)
+            if not versions:
+                async with asyncio.timeout(self._remaining()):
+                    versions = await catalog.versions(service, name, complete=complete)
             for method in versions:
-                if method in tried:
-                    continue
-                tried.append(method)
-                self.method_name = f"{service}.{name}"
-                self._limit = "timeout" if method.shape is _UNARY else "stream_timeout"
-                async with rpcnet.ext.asyncio.timeout(self._remaining()):
-                    error = await self._try(method, metadata)
-                if error is None:
-                    return
-                errors.append(error)
-        unavailable = (error for error in errors if isinstance(error, rpcnet.NoWorkers))
-        raise next(unavailable, errors[0] if errors else not_found())
+                if method not in errors:
+                    self.method_name, self._has_streams = f"{service}.{name}", method.shape is not _UNARY
+                    async with rpcnet.ext.asyncio.timeout(self._remaining()):
+                        error = await self._try(method, metadata)
+                    if error is None:
+                        return
+                    errors[method] = error
+        unavailable = [error for error in errors.values() if isinstance(error, rpcnet.NoWorkers)]
+        raise (*unavailable, *errors.values(), not_found())[0]
 
     async def _try(self, method: Method, metadata: Mapping[str, str]) -> Exception | None:
         """Call one version. If it has not run, so that another version may be tried, return the reason."""
@@ -170,7 +203,7 @@ class Exchange:
             return invalid
         function = method.function(metadata)
         try:
-            if method.shape is _UNARY:
+            if not self._has_streams:
                 await self.response.send_result(method, await self._call_unless_overloaded(function, args))
             elif method.shape.streams_results:
                 async with function(*args) as results:
@@ -187,7 +220,7 @@ class Exchange:
             return error
         return None
 
-    async def _call_unless_overloaded(self, function: Any, args: list[Any]) -> object:
+    async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
         shedder, begun = self._backend.shedders[self.method_name], time.monotonic()
         if self._allowed == math.inf and shedder.refuses(begun):  # with a deadline, the node decides
             self._backend.shed += 1

@@ -99,6 +99,9 @@ class HttpProtocol(HttpToolsProtocol):
         self._is_invalid = False
         self._resetting: socket.socket | None = None
         """A second handle of the socket while a body without a length is sent, so that it is closed here."""
+        self.idle_since: float | None = None
+        """When the last response ended, if nothing has arrived since."""
+        self._check_keep_alive()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._resetting is not None:
@@ -106,7 +109,7 @@ class HttpProtocol(HttpToolsProtocol):
                 if exc is None and not self._unanswered and not self._transport.is_aborted:
                     self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
         self._disconnect_requests()
-        self._unset_keepalive_if_required()
+        self._keep_alive_timer.cancel()
         super().connection_lost(exc)
         self.app = self._application  # a reference cycle
 
@@ -124,10 +127,10 @@ class HttpProtocol(HttpToolsProtocol):
     # --- requests
 
     def data_received(self, data: bytes) -> None:
-        self._unset_keepalive_if_required()
+        self.idle_since = None
         self._parse(self._unparsed + data)
         if not self._unanswered and not self._head_bytes and not self.cycle.more_body:  # it was answered early
-            self.timeout_keep_alive_task = self.loop.call_later(self.timeout_keep_alive, self.transport.close)
+            self.idle_since = self.loop.time()
 
     def _parse(self, data: bytes) -> None:
         start = 0
@@ -204,7 +207,7 @@ class HttpProtocol(HttpToolsProtocol):
             self._end_by_closing(cycle)
         elif self._resetting is not None:
             cycle.expected_content_length = len(message.get("body", b""))
-        return cycle.send(cast(Any, message))
+        return cycle.send(message)  # type: ignore[arg-type]  # Starlette's type is wider
 
     def _end_by_closing(self, cycle: RequestResponseCycle) -> None:
         if not cycle.disconnected:
@@ -214,11 +217,22 @@ class HttpProtocol(HttpToolsProtocol):
 
     def on_response_complete(self) -> None:
         self._unanswered.popleft()
-        self.flow.is_held = len(self.pipeline) > 1 or bool(self._unparsed)
-        super().on_response_complete()
-        if self._unparsed and not self.transport.is_closing():
-            self._parse(self._unparsed)
+        if self.pipeline:
+            super().on_response_complete()  # starts the next request
+            if not self.transport.is_closing():
+                self._parse(self._unparsed)
+        else:
+            self.idle_since = self.loop.time()
+        if not self.transport.is_closing():
             self.flow.resume_reading()
+
+    def _check_keep_alive(self) -> None:
+        """Close the connection if it has been idle for long. uvicorn would set a timer for each request."""
+        left = self.timeout_keep_alive - (0 if self.idle_since is None else self.loop.time() - self.idle_since)
+        if left > 0:
+            self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)
+        else:
+            self.transport.close()
 
 
 def _check_head(version: str, headers: list[tuple[bytes, bytes]]) -> None:

@@ -36,8 +36,6 @@ JSON, JSON_LINES, BYTES = "application/json", "application/x-ndjson", "applicati
 _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
-WATCH_AFTER = 0.05
-"""Seconds after which a task watches for a disconnect. Most calls end sooner, and a task is expensive."""
 _TIMEOUT = re.compile(rb"[0-9]{1,10}")
 _CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
 """UTF-8, and ASCII as its subset."""
@@ -51,22 +49,23 @@ def request_type(method: MethodDescription) -> str:
 
 
 class IncomingRequest:
-    """One request. Its body can be read between :meth:`start_watching` and :meth:`stop_watching`."""
+    """One request."""
 
-    _on_disconnect: Callable[[], None]
-    _timer: asyncio.TimerHandle
+    on_disconnect: Callable[[], None]
+    """Must be set before the body is read, and cancel whatever reads it."""
+    is_stream_taken = False
+    """Whether a call has begun to read the stream of requests, so that no other call can."""
+    _watcher: asyncio.Task[None] | None = None
     _messages: asyncio.Queue[Message]
+    _is_receiving = False
+    _body: bytes | None = None
 
     def __init__(self, scope: Scope, receive: Receive, limits: GatewayLimits) -> None:
-        self._headers: dict[bytes, bytes] = dict(reversed(list(scope["headers"])))  # the first of each name counts
+        self._headers: dict[bytes, bytes] = dict(reversed([*scope["headers"]]))  # the first of each name counts
+        self._encoding = self._headers.get(b"content-encoding", b"identity").decode("latin-1").lower()
         self._query: bytes = scope.get("query_string", b"")
         self._receive = receive
         self._limits = limits
-        self._watcher: asyncio.Task[None] | None = None
-        self._is_receiving = False
-        self._body: bytes | None = None
-        self.is_stream_taken = False
-        """Whether a call has begun to read the stream of requests, so that no other call can."""
 
     def timeout(self) -> float:
         """Return the seconds that the client allows; infinity if it does not say.
@@ -81,24 +80,18 @@ class IncomingRequest:
 
     # --- messages of the server
 
-    def start_watching(self, on_disconnect: Callable[[], None]) -> None:
-        """Call a function when the client disconnects. It must cancel whatever reads the request."""
-        self._on_disconnect = on_disconnect
-        self._timer = asyncio.get_running_loop().call_later(WATCH_AFTER, self._start_watcher)
+    def start_watching(self) -> bool:
+        """Start a task that notices a disconnect; return False if the body is just being read, which does so too."""
+        if self._watcher is None and not self._is_receiving:
+            self._messages = asyncio.Queue(1)
+            self._watcher = asyncio.create_task(self._watch(self.on_disconnect))
+        return self._watcher is not None
 
     def stop_watching(self) -> None:
         """Stop receiving."""
-        self._timer.cancel()
         if self._watcher is not None:
             self._watcher.cancel()
-        del self._on_disconnect  # a reference cycle
-
-    def _start_watcher(self) -> None:
-        if self._is_receiving:  # only one may receive at a time, and that one sees a disconnect itself
-            self.start_watching(self._on_disconnect)
-        elif self._watcher is None:
-            self._messages = asyncio.Queue(1)
-            self._watcher = asyncio.create_task(self._watch(self._on_disconnect))
+        del self.on_disconnect  # a reference cycle
 
     async def _watch(self, on_disconnect: Callable[[], None]) -> None:
         """Receive the body as fast as it is used, and then the disconnect."""
@@ -116,7 +109,7 @@ class IncomingRequest:
             self._is_receiving = True
             message = await self._receive()
             if message["type"] == "http.disconnect":
-                self._on_disconnect()
+                self.on_disconnect()
                 await asyncio.Event().wait()
             self._is_receiving = False
         return message.get("body", b""), message.get("more_body", False)
@@ -132,11 +125,13 @@ class IncomingRequest:
         """
         description, max_depth = method.description, self._limits.max_depth
         content_type = request_type(description)
+        if self._headers.get(b"content-type") != content_type.encode():
+            self._check_content_type(content_type)
         self._check_headers(content_type)
         if content_type != JSON:
             self._check_length(self._limits.max_upload_bytes)
             args = method.arguments_from_query(self._query, max_depth)
-            self._start_watcher()
+            self.start_watching()
             stream = self._blocks() if content_type == BYTES else _flattened(self._items(method))
             args.insert(description.requests_index or 0, stream)
             return args
@@ -148,22 +143,21 @@ class IncomingRequest:
             return method.arguments_from_body(self._body, max_depth)
         return await asyncio.to_thread(method.arguments_from_body, self._body, max_depth)
 
-    def _check_headers(self, expected: str) -> None:
+    def _check_content_type(self, expected: str) -> None:
         media_type, *parameters = self._headers.get(b"content-type", b"").lower().replace(b" ", b"").split(b";")
         if media_type == BYTES.encode() and expected == JSON_LINES:  # all that some generated clients can send
             media_type = expected.encode()
         if media_type != expected.encode() or not all(map(_CHARSET.fullmatch, parameters)):
             message = f"Content-Type: must be {expected}" + (" in UTF-8" if media_type == expected.encode() else "")
             raise HttpError(Status.INVALID_ARGUMENT, message, 415, {"accept-post": expected})
+
+    def _check_headers(self, expected: str) -> None:
         encodings = ("gzip", "identity") if expected == JSON else ("identity",)
-        if self._encoding() not in encodings:
+        if self._encoding not in encodings:
             message, accepted = f"Content-Encoding: must be {' or '.join(encodings)}", ", ".join(encodings)
             raise HttpError(Status.UNIMPLEMENTED, message, 415, {"accept-encoding": accepted})
         if self._headers.get(b"connect-protocol-version", b"1") != b"1":
             raise InvalidInput("Connect-Protocol-Version: must be 1")
-
-    def _encoding(self) -> str:
-        return self._headers.get(b"content-encoding", b"identity").decode("latin-1").lower()
 
     def _check_length(self, limit: int) -> None:
         try:
@@ -179,7 +173,7 @@ class IncomingRequest:
             block, has_more = await self._next_block()
             _check_size("the body", len(body) + len(block), limit)
             body += block
-        return _decompress(body, limit) if body and self._encoding() == "gzip" else bytes(body)
+        return _decompress(body, limit) if body and self._encoding == "gzip" else bytes(body)
 
     # --- streams
 

@@ -36,6 +36,7 @@ KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
 RESETS = "rpcnet.resets"
 """A key in the state of a request, if its server resets the connection of a body without a length that fails."""
+_JSON_TYPE = (b"content-type", JSON.encode())
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 """Tells nginx to pass a stream on as it arrives."""
 _UNCOMPRESSED = (b"content-encoding", b"identity")
@@ -79,8 +80,11 @@ class OutgoingResponse:
 
     async def send_json(self, body: bytes) -> None:
         """Send a whole response."""
-        await self._start(JSON, (b"content-length", b"%d" % len(body)))
-        await self._write(body, is_last=True)
+        headers = [_JSON_TYPE, (b"content-length", b"%d" % len(body))]
+        await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+        self.content_type = JSON
+        await self._send({"type": "http.response.body", "body": body})
+        self.is_complete = True
 
     async def send_whole(self, response: Response) -> None:
         """Send a whole response with headers of its own."""

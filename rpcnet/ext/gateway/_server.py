@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -121,6 +122,7 @@ class GatewayServer:
                     await stack.enter_async_context(self._gateway.serving(cluster))
                     if missing := [name for name, count in self._gateway.workers().items() if not count]:
                         waiting(f"{url} waits: no worker offers {', '.join(missing)}")
+                    gc.freeze()  # or each full collection would walk through all modules, while requests wait
                     started(url)
                     await asyncio.Event().wait()
             finally:

@@ -24,6 +24,8 @@ from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 _MIN_DISCONNECTS, _RECENT = 3, 16
 _FORGET_AFTER = 5.0
 _CLEARLY_LONGER = 1.2
+_SHORT, _ONE_IN = 0.05, 8
+"""Of the calls that take less than so many seconds, only some are recorded, because that takes time too."""
 
 
 class Shedder:
@@ -38,6 +40,7 @@ class Shedder:
         self._shortest_stay = math.inf
         self._patience = math.inf
         self._forget_at = -math.inf
+        self._short_calls = 0
 
     def refuses(self, now: float) -> bool:
         """Return whether a new request without a deadline would be answered too late."""
@@ -57,6 +60,10 @@ class Shedder:
 
     def on_answer(self, ahead: int, seconds: float, now: float) -> None:
         """Record a call that has ended with a result."""
+        if seconds < _SHORT:
+            self._short_calls += 1
+            if self._short_calls % _ONE_IN != 1:
+                return
         self._limit.record(ahead, seconds, now, work=seconds)
         self._answers.append(seconds)
         if seconds > self._shortest_stay and now <= self._forget_at:

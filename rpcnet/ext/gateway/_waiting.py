@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator
 
 import rpcnet
 
@@ -19,31 +19,24 @@ class WaitingRoom:
     """The requests that wait for a worker.
 
     Args:
-        services: the exposed services.
         seconds: how long a request may wait.
 
     Raises:
         ConfigError: that is not a duration.
     """
 
-    def __init__(self, services: Iterable[str], seconds: float) -> None:
+    def __init__(self, seconds: float) -> None:
         if type(seconds) not in (int, float) or not 0 <= seconds < math.inf:
             raise rpcnet.ConfigError(f"wait_for_worker = {seconds!r}: must be a finite number of seconds, at least 0")
         self.seconds = seconds
-        self.counts = dict.fromkeys(sorted(services), 0)
-        """The requests that wait, by service."""
         self.arrival = asyncio.Event()
         """Set and replaced when a worker or the cluster appears. Take it before an attempt, so that none is missed."""
 
-    async def wait(self, service: str, arrival: asyncio.Event, seconds: float) -> None:
+    async def wait(self, arrival: asyncio.Event, seconds: float) -> None:
         """Wait until another attempt is worthwhile, but at most for so many seconds."""
-        self.counts[service] += 1
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(seconds, _RETRY_INTERVAL)):
-                    await arrival.wait()
-        finally:
-            self.counts[service] -= 1
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(min(seconds, _RETRY_INTERVAL)):
+                await arrival.wait()
 
     @contextlib.asynccontextmanager
     async def following(self, cluster: rpcnet.ClusterClient, catalog: Catalog) -> AsyncGenerator[None, None]:
