@@ -197,6 +197,14 @@ class Store:
         return [name, str(day), digest.hexdigest()]
 
     @rpcnet.rpc
+    async def refuse(self, blocks: AsyncIterator[bytes]) -> None:
+        raise rpcnet.AlreadyExists("that file exists")
+
+    @rpcnet.rpc
+    async def echo(self, item: Item) -> Item:
+        return item
+
+    @rpcnet.rpc
     async def ignore(self, blocks: AsyncIterator[bytes]) -> None:
         await self.wait()
 

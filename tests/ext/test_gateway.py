@@ -26,7 +26,7 @@ import rpcnet
 import rpcnet.ext.asyncio
 from _calendars import BERLIN, Taken
 from _stepping import PATIENCE, run_program
-from rpcnet.ext.gateway import Gateway, GatewayLimits, _catalog, _errors, _responses
+from rpcnet.ext.gateway import Gateway, GatewayLimits, _catalog, _errors, _lingering, _responses
 
 TOKEN = "0123456789abcdef"
 URL = "http://127.0.0.1:8080"
@@ -302,6 +302,28 @@ async def test_a_bug_in_the_gateway_is_logged_but_not_shown(monkeypatch, caplog)
     assert "Traceback" in caplog.text
 
 
+@in_asyncio
+async def test_a_message_above_the_limit_of_the_nodes_is_no_overload(caplog):
+    config, gateway = rpcnet.RpcConfig(max_message_bytes=BLOCK // 2, lane_limit_bytes=1024), Gateway(["Store", "Types"])
+    async with (
+        rpcnet.ext.asyncio.Node(
+            bind="127.0.0.1:0", services=[store := Store()], config=rpcnet.NodeConfig(rpc=config)
+        ) as node,
+        rpcnet.ext.asyncio.connect_cluster([node.address]) as cluster,
+        gateway.serving(cluster),
+        client_of(gateway) as http,
+    ):
+        store.log.append("a" * BLOCK)
+        for path, arguments, status, what in [
+            ("/Store/history", {}, 500, "result"),
+            ("/Store/download", {"count": 1}, 500, "result"),
+            ("/Store/echo", {"item": {"name": "a" * BLOCK}}, 413, "request"),
+        ]:
+            message = f"the {what} is larger than the service's limit max_message_bytes"
+            assert error_of(await http.post(path, json=arguments)) == (status, "resource_exhausted", message)
+            assert f"{path!r} failed with ResourceExhausted" in caplog.text
+
+
 # --- access
 
 
@@ -437,8 +459,11 @@ async def test_no_content_type_of_a_form_is_accepted():
         for path in ("/Store/wait", "/Store/ignore", "/Store/totals"):
             for headers in ({}, *({"content-type": kind} for kind in kinds)):
                 assert (await at.http.post(path, content=b"{}", headers=headers)).status_code == 415
-        usual = {"content-type": "Application/JSON; charset=UTF-8"}
-        assert (await at.http.post("/Store/history", headers=usual)).json() == []
+        for charset in ("UTF-8", '"utf-8"', "utf8", "US-ASCII", "ascii"):
+            usual = {"content-type": f"Application/JSON; charset={charset}"}
+            assert (await at.http.post("/Store/history", headers=usual, content=b"\xef\xbb\xbf{}")).json() == []
+        latin = {"content-type": "application/json; charset=iso-8859-1"}
+        assert error_of(await at.http.post("/Store/history", headers=latin))[2].endswith("in UTF-8")
 
 
 @in_asyncio
@@ -467,6 +492,58 @@ async def test_a_client_can_shorten_the_deadline_but_not_extend_it():
             assert error_of(await post("/Store/wait", short))[:2] == (504, "deadline_exceeded")
         for invalid in ("-1", "1.5", "1" * 11, ""):
             assert "Connect-Timeout-Ms" in error_of(await post("/Store/about", invalid))[2]
+
+
+@in_asyncio
+async def test_a_deadline_that_the_gateway_has_set_names_its_limit():
+    async with site(limits=GatewayLimits(timeout=0.05, stream_timeout=0.25)) as at:
+        for path, arguments, milliseconds, cause in [
+            ("/Store/wait", {}, "9000", ": the gateway's timeout is 0.05 s"),
+            ("/Store/wait", {}, "10", ""),
+        ]:
+            response = await at.http.post(path, json=arguments, headers={"connect-timeout-ms": milliseconds})
+            assert error_of(response) == (504, "deadline_exceeded", f"the deadline has passed{cause}")
+        await at.http.get("/openapi.json")  # until a method is known to have streams, the shorter limit applies
+        response = await at.http.post("/Store/news", json={"count": 0, "then": "wait"})
+        assert error_of(response)[2] == "the deadline has passed: the gateway's stream_timeout is 0.25 s"
+
+
+@pytest.mark.parametrize("end", ["body", "disconnect", "LINGER_TIMEOUT", "_SILENCE_TIMEOUT"])
+@in_asyncio
+async def test_a_refusal_is_sent_at_once_but_ends_only_with_its_upload_or_a_time_limit(end, monkeypatch):
+    for name in ("LINGER_TIMEOUT", "_SILENCE_TIMEOUT"):
+        monkeypatch.setattr(_lingering, name, 0.05 if name == end else 3600)
+    async with site(limits=GatewayLimits(max_requests=1)) as at:
+        headers = {**BYTES, "connection": "close", "transfer-encoding": "chunked"}
+        connection = Connection(at.gateway, "/Store/refuse", headers, None)
+        assert await connection.status() == 409
+        assert (await connection.outgoing.get())["more_body"]
+        await at.call("/Store/history")  # it holds no place
+        if end == "body":
+            for more in (True, True, False):
+                await connection.write(b"a", more=more)
+        await (connection.disconnect() if end == "disconnect" else connection.task)
+        assert not (await connection.outgoing.get()).get("more_body")
+
+
+@in_asyncio
+async def test_a_client_that_disconnects_within_its_body_causes_no_call():
+    async with site(limits=GatewayLimits(timeout=3600)) as at:
+        await at.call("/Store/history")
+        connection = Connection(at.gateway, "/Store/wait", body=None)
+        await connection.write(b"{}")
+        await connection.disconnect()
+        assert (await at.call("/Store/history"), connection.task.cancelling()) == ([], 0)
+
+
+@in_asyncio
+async def test_the_end_of_a_drain_cancels_the_calls_and_tells_their_clients():
+    async with site(limits=GatewayLimits(timeout=3600)) as at:
+        call = asyncio.create_task(at.http.post("/Store/wait", json={}))
+        await until(lambda: at.store.log)
+        at.gateway.cancel_requests()
+        assert error_of(await call) == (503, "unavailable", "the gateway is shutting down")
+        await until(lambda: at.store.log == ["waiting", "cancelled"])
 
 
 @in_asyncio
@@ -578,6 +655,17 @@ async def test_other_requests_are_json_lines():
         assert error_of(await post(content=b'\n{"name": 1}'))[2] == "line 2: name: expected str, got 1"
         for blocks in ([b" " * 30, b" " * 30], [b" " * 41 + b"\n"]):
             assert error_of(await post(content=pieces(*blocks)))[2] == "a line is larger than the limit of 40 bytes"
+
+
+@in_asyncio
+async def test_many_lines_in_one_block_keep_their_order_and_their_numbers():
+    lines = b"".join(b'{"name": "a", "count": %d}\n' % number for number in range(600))
+    async with site() as at:
+        post = functools.partial(at.http.post, "/Store/totals", headers=LINES)
+        totals = "".join(f"data: {number * (number + 1) // 2}\n\n" for number in range(601))
+        long = b'{"name": "%b", "count": 600}' % (b"a" * 40_000)  # in a thread
+        assert (await post(content=lines + long)).text == f"{totals}event: end\ndata: {{}}\n\n"
+        assert "line 602: not valid JSON" in (await post(content=lines + b"\n{\n" + lines)).text
 
 
 async def settled(at: Site, count: Callable[[], int]) -> int:

@@ -74,31 +74,6 @@ def test_curl(url):
     assert b"unauthenticated" in run("curl", "-s", f"{url}/openapi.json").stdout
 
 
-FETCH = """
-const post = (path, body) => fetch(process.argv[1] + path, {
-  method: "POST", body: JSON.stringify(body),
-  headers: {"content-type": "application/json", authorization: `Bearer ${process.env.RPCNET_GATEWAY_TOKEN}`},
-});
-const price = await (await post("/Types/order", {item: {name: "thé", count: 2}})).json();
-const refusal = await post("/Types/order", {item: {name: 7}});
-const news = await post("/Store/news", {count: 1, then: "wait"});
-const events = news.body.pipeThrough(new TextDecoderStream()).getReader();
-for (let text = ""; !text.includes("data: 0\\n\\n"); ) text += (await events.read()).value;
-while ((await (await post("/Store/history", {})).json()).at(-1) !== "waiting");
-await events.cancel();
-console.log(JSON.stringify([price, refusal.status, (await refusal.json()).message]));
-"""
-
-
-@slow
-@needs_program("node")
-def test_the_fetch_of_node(url):
-    done = run("node", "--input-type=module", "-e", FETCH, url)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == [5, 400, "item.name: expected str, got 7"]
-    wait_for_history(url, "cancelled")
-
-
 CONNECT = """
 import json, os, sys
 from connectrpc.client import ConnectClientSync

@@ -123,6 +123,16 @@ def test_only_a_complete_download_looks_complete(url, way):
 
 @slow
 @posix
+def test_a_refused_upload_gets_its_answer_from_each_server(url):
+    head = f"POST /Store/refuse HTTP/1.1\r\nHost: a\r\n{AUTHORIZATION}\r\nConnection: close\r\n"
+    head += f"Content-Type: application/octet-stream\r\nContent-Length: {30 << 20}\r\n\r\n"
+    with connect(url) as client:
+        client.sendall(head.encode() + bytes(30 << 20))
+        assert client.recv(12) == b"HTTP/1.1 409"
+
+
+@slow
+@posix
 @pytest.mark.parametrize("way", WAYS[1:])
 @pytest.mark.parametrize(("kind", "end"), [("command", "terminate"), ("command", "kill"), ("middleware", "kill")])
 def test_a_download_fails_when_its_gateway_ends(way, kind, end):
