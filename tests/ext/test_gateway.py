@@ -665,7 +665,9 @@ async def test_many_lines_in_one_block_keep_their_order_and_their_numbers():
         totals = "".join(f"data: {number * (number + 1) // 2}\n\n" for number in range(601))
         long = b'{"name": "%b", "count": 600}' % (b"a" * 40_000)  # in a thread
         assert (await post(content=lines + long)).text == f"{totals}event: end\ndata: {{}}\n\n"
-        assert "line 602: not valid JSON" in (await post(content=lines + b"\n{\n" + lines)).text
+        for _ in range(8):  # the error races with the results, which must never end as if they were complete
+            text = (await post(content=lines + b"\n{\n" + lines)).text
+            assert ("line 602: not valid JSON" in text, "event: end" in text) == (True, False)
 
 
 async def settled(at: Site, count: Callable[[], int]) -> int:

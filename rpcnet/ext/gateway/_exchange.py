@@ -206,8 +206,7 @@ class Exchange:
             if not self._has_streams:
                 await self.response.send_result(method, await self._call_unless_overloaded(function, args))
             elif method.shape.streams_results:
-                async with function(*args) as results:
-                    await self.response.send_stream(method, results)
+                await self.response.send_stream(method, function(*args))
             else:
                 await self.response.send_result(method, await function(*args))
         except rpcnet.NoWorkers as error:

@@ -8,6 +8,8 @@ The rules of this file:
 * A client can tell a complete stream from a broken one. The last event is ``end`` or ``error``. A stream of bytes that
   fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks: if the server cannot reset the
   connection instead, the bytes come from a spool, with their length.
+* A stream is only complete when the block of its call has been left. If a stream of requests fails, the results may
+  simply stop, and the error is raised there.
 * The next value is only taken when the server has accepted the previous one.
 """
 
@@ -15,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 from starlette.responses import Response
@@ -29,6 +31,8 @@ from ._errors import HttpError, ResponseAborted, log, send_in_time
 from ._methods import Method
 from ._requests import BYTES, JSON
 from ._spool import Spools
+
+StreamCall = contextlib.AbstractAsyncContextManager[AsyncIterator[Any]]
 
 EVENTS = "text/event-stream"
 HEAD_AFTER = 2.0
@@ -96,12 +100,12 @@ class OutgoingResponse:
         """Send the result of a call."""
         await self.send_json(await _encode(method, result))
 
-    async def send_stream(self, method: Method, results: AsyncIterator[Any]) -> None:
-        """Send a stream of results."""
+    async def send_stream(self, method: Method, call: StreamCall) -> None:
+        """Make a call, and send its stream of results."""
         if response_type(method.description) == EVENTS:
-            await self._send_events(method, results)
+            await self._send_events(method, call)
         else:
-            await self._send_bytes(method, results)
+            await self._send_bytes(method, call)
 
     async def send_late_error(self, error: HttpError) -> None:
         """End a response that has started with an error.
@@ -125,28 +129,30 @@ class OutgoingResponse:
     def _is_in_starlette(self) -> bool:
         return "app" in self._scope
 
-    async def _send_bytes(self, method: Method, results: AsyncIterator[Any]) -> None:
+    async def _send_bytes(self, method: Method, call: StreamCall) -> None:
         headers = (_UNCOMPRESSED,) if self._is_in_starlette else ()
-        async with contextlib.aclosing(_blocks(method, results)) as blocks:
-            if self._scope.get("http_version") == "1.0" and RESETS not in self._scope.get("state", ()):
-                await self._send_spooled(blocks, *headers)
-            else:
-                async for block in blocks:
+        if self._scope.get("http_version") == "1.0" and RESETS not in self._scope.get("state", ()):
+            await self._send_spooled(method, call, *headers)
+        else:
+            async with call as results:
+                async for block in results:
+                    data = _checked(method, block)
                     await self._start(BYTES, _UNBUFFERED, *headers)
-                    await self._write(block)
-                await self._start(BYTES, *headers)
+                    await self._write(data)
+            await self._start(BYTES, *headers)
         await self._write(b"", is_last=True)
 
-    async def _send_spooled(self, blocks: AsyncIterator[bytes], *headers: tuple[bytes, bytes]) -> None:
+    async def _send_spooled(self, method: Method, call: StreamCall, *headers: tuple[bytes, bytes]) -> None:
         with self._spools.open() as spool:
-            async for block in blocks:
-                await spool.write(block)
+            async with call as results:
+                async for block in results:
+                    await spool.write(_checked(method, block))
             await spool.rewind()
             await self._start(BYTES, (b"content-length", b"%d" % spool.size), *headers)
-            while block := await spool.read():
-                await self._write(block)
+            while data := await spool.read():
+                await self._write(data)
 
-    async def _send_events(self, method: Method, results: AsyncIterator[Any]) -> None:
+    async def _send_events(self, method: Method, call: StreamCall) -> None:
         """Send events, and comments from another task: a timeout around ``anext`` could lose a value."""
         loop, writing = asyncio.get_running_loop(), asyncio.Lock()
         comment_at = loop.time() + HEAD_AFTER
@@ -165,12 +171,13 @@ class OutgoingResponse:
                     if loop.time() >= comment_at:
                         await write(b":\n\n")
 
-        comments = asyncio.create_task(keep_alive())
-        try:
-            async for value in results:
-                await write(b"data: %b\n\n" % await _encode(method, value))
-        finally:
-            comments.cancel()
+        async with call as results:
+            comments = asyncio.create_task(keep_alive())
+            try:
+                async for value in results:
+                    await write(b"data: %b\n\n" % await _encode(method, value))
+            finally:
+                comments.cancel()
         await write(b"event: end\ndata: {}\n\n", is_last=True)
 
     async def _start(self, content_type: str, *more: tuple[bytes, bytes]) -> None:
@@ -185,11 +192,10 @@ class OutgoingResponse:
         self.is_complete = is_last
 
 
-async def _blocks(method: Method, results: AsyncIterator[Any]) -> AsyncGenerator[bytes, None]:
-    async for block in results:
-        if not isinstance(block, bytes):
-            raise Internal(f"{method.description.full_name}: sent {type(block).__name__} in a stream of bytes")
-        yield block
+def _checked(method: Method, block: object) -> bytes:
+    if not isinstance(block, bytes):
+        raise Internal(f"{method.description.full_name}: sent {type(block).__name__} in a stream of bytes")
+    return block
 
 
 async def _encode(method: Method, value: object) -> bytes:
