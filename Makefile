@@ -13,7 +13,7 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
 .PHONY: help demo quick test test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
-	test-net test-aioquic test-newest test-lowest test-windows test-pythons clean prepare python
+	test-net test-aioquic test-newest test-lowest test-windows test-pythons clean prepare python cover-core cover-rest
 
 # --- Everyday targets
 
@@ -38,18 +38,24 @@ test: prepare ## Run all tests except the slow ones
 # Without the native engine, the file that uses it does not count.
 NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
+ALL := -m pytest -n 2 --dist worksteal --native-simulations
 test-all: prepare $(VENV)/.installed-interop ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase
-	$(BIN)/python -m coverage run -m pytest -n 2 --dist worksteal tests/core $(ARGS)
+	@$(MAKE) --no-print-directory --jobs 1 --keep-going cover-core cover-rest
+else
+	$(BIN)/python $(ALL) $(ARGS)
+endif
+
+cover-core:
+	$(BIN)/python -m coverage run $(ALL) tests/core $(ARGS)
 	$(BIN)/python -m coverage combine --quiet
 	$(BIN)/python -m coverage report --include='rpcnet/_core/*' --fail-under=100
-	$(BIN)/python -m coverage run --omit='*/rpcnet/_core/*' -m pytest -n 2 --dist worksteal --ignore=tests/core $(ARGS)
+
+cover-rest:
+	$(BIN)/python -m coverage run --omit='*/rpcnet/_core/*' $(ALL) --ignore=tests/core $(ARGS)
 	$(BIN)/python -m coverage combine --quiet --append
 	$(BIN)/python -m coverage report --omit="rpcnet/_core/*$$($(NATIVE) || echo ',$(NATIVE_FILE)')" --fail-under=95
-else
-	$(PYTEST) $(ARGS)
-endif
 
 # The build of torch on PyPI needs gigabytes of CUDA. The other packages come from .venv, so Python's version must match.
 test-torch: prepare ## Test tensors, with the CPU build of torch from conda-forge

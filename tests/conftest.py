@@ -7,7 +7,8 @@
 * all but the first ``SHORT_SEEDS`` values of a parameter named ``seed``;
 * all but the first ``SHORT_EXAMPLES`` examples of each Hypothesis test.
 
-``make test-all`` and CI run everything.
+``make test-all`` and CI run everything. They pass ``--native-simulations``, so that ``tests/sim`` runs on the engine
+that most users have; otherwise simulations use aioquic. ``RPCNET_ENGINE`` overrides both.
 
 A shell that starts the tests in the background makes them ignore Ctrl-C, and ``nohup`` a lost terminal; programs that
 tests start inherit that. Tests about these signals need the defaults of a terminal.
@@ -23,6 +24,7 @@ import os
 import signal
 import tempfile
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from coverage import Coverage
@@ -35,6 +37,7 @@ from _left_behind import (  # noqa: F401 - hooks
     pytest_runtest_teardown,
 )
 from _machine import clean_environment
+from rpcnet._net.quic.engines import engine_name
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -49,10 +52,13 @@ settings.load_profile("suite")
 
 SHORT_SEEDS = 1
 SHORT_EXAMPLES = 10
+WHOLE_RUNS = {"docs", "e2e", "examples", "sim"}
+SIMULATIONS = Path(__file__).with_name("sim")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
+    parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
 
 
 @pytest.hookimpl(trylast=True)  # after pytest has chosen its own colours
@@ -78,7 +84,11 @@ def draw_fewer_examples(test: object) -> None:
         test._hypothesis_internal_use_settings = settings(drawn, max_examples=SHORT_EXAMPLES)  # type: ignore[attr-defined]
 
 
+@pytest.hookimpl(tryfirst=True)  # so that -m sees the added marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.path.parent.name in WHOLE_RUNS and item.get_closest_marker("traced") is None:
+            item.add_marker("untraced")
     if not config.getoption("--short"):
         return
     left_out = [item for item in items if is_slow(item)]
@@ -88,20 +98,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         draw_fewer_examples(getattr(item, "obj", None))
 
 
-WHOLE_RUNS = {"docs", "e2e", "examples", "sim"}
-
-
-def is_traced(item: pytest.Item) -> bool:
-    """Return whether a test counts where coverage is measured."""
-    if item.get_closest_marker("untraced") is not None:
-        return False
-    return item.path.parent.name not in WHOLE_RUNS or item.get_closest_marker("traced") is not None
+@pytest.fixture(scope="module", autouse=True)
+def simulated_engine(request: pytest.FixtureRequest) -> Generator[None]:
+    """Choose the engine for a whole file, because its fixtures may run simulations too."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.config.getoption("--native-simulations") and request.path.is_relative_to(SIMULATIONS):
+            patch.setenv("RPCNET_ENGINE", engine_name())
+        yield
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     measured = Coverage.current()
-    if measured is None or is_traced(item):
+    if measured is None or item.get_closest_marker("untraced") is None:
         return (yield)
     inherited = {name: value for name, value in os.environ.items() if name.startswith("COVERAGE_")}
     measured.stop()
