@@ -1,6 +1,6 @@
 """Every public name can be imported, is documented, and is known by its public path.
 
-CI compares the names and their signatures with the last release.
+CI compares the names and their signatures with earlier releases.
 """
 
 from __future__ import annotations

@@ -1,0 +1,77 @@
+# shellcheck shell=bash
+# What .ci/run and .ci/release share: timed steps, and the installation of Debian's packages.
+# After a failed step the others still run, so that one run shows every failure. The script then fails at its end.
+unset PYTHONDONTWRITEBYTECODE  # hundreds of tests start processes, which should not compile everything again
+if command -v cargo >/dev/null; then export RPCNET_BUILD_ENGINE=required; fi  # otherwise the tests would fall back to aioquic
+export DEBIAN_FRONTEND=noninteractive
+records=$(mktemp -d)
+started=0  # background steps
+finished=0
+
+# step COMMAND...: run a command, and record its time and its result.
+step() {
+    local start=$SECONDS result=passed
+    echo "=== $*"
+    "$@" || result=FAILED
+    local seconds=$((SECONDS - start))
+    printf '=== %3d:%02d  %s  %s\n' $((seconds / 60)) $((seconds % 60)) $result "$*" | tee -a "$records/summary"
+}
+
+# step_in_background COMMAND...: the same beside the following steps, at low priority, so that it fills the time in
+# which they leave a core idle. It must not measure time. `finish_background` waits for it and prints its output.
+step_in_background() {
+    started=$((started + 1))
+    step nice "$@" >"$records/$started.log" 2>&1 </dev/null &
+    processes[started]=$!
+}
+
+finish_background() {
+    while [ $finished -lt $started ]; do
+        finished=$((finished + 1))
+        wait "${processes[finished]}" || echo "===   -:--  FAILED  a step in the background" >>"$records/summary"
+        cat "$records/$finished.log"
+    done
+}
+
+finish() {
+    local status=$?
+    finish_background
+    echo
+    cat "$records/summary"
+    printf '=== %3d:%02d  in total\n' $((SECONDS / 60)) $((SECONDS % 60))
+    if grep -q '  FAILED  ' "$records/summary"; then status=1; fi
+    rm -r "$records"
+    exit $status
+}
+touch "$records/summary"
+trap finish EXIT
+
+# Tests that need a missing program are skipped, with the reason, so a failed installation is only reported.
+can_install() {
+    [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || return 1
+    [ -n "${is_updated:-}" ] || apt-get update -q >/dev/null || true
+    is_updated=yes
+}
+
+# install_packages [APT OPTION] PROGRAM:PACKAGE...: install the package of each program that is missing.
+install_packages() {
+    local needed options=(-q -y)
+    case $1 in -*) options+=("$1"); shift ;; esac
+    for needed in "$@"; do
+        if command -v "${needed%:*}" >/dev/null; then continue; fi
+        { can_install && apt-get install "${options[@]}" "${needed#*:}" >/dev/null; } ||
+            echo "${needed#*:} could not be installed"
+    done
+}
+
+# unpack_programs PATH:PACKAGE...: the same for packages that would start a server; only the program is taken from them.
+unpack_programs() {
+    local needed path package name
+    for needed in "$@"; do
+        path=${needed%:*} package=${needed#*:}
+        name=${path##*/}
+        if command -v "$name" >/dev/null; then continue; fi
+        { can_install && (cd "$records" && apt-get download -q "$package" && dpkg-deb --extract "$package"_*.deb "$name" &&
+            install "$name$path" /usr/local/bin/) >/dev/null 2>&1; } || echo "$name could not be installed"
+    done
+}
