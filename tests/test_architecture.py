@@ -70,7 +70,7 @@ TASKS = frozenset(
 QUIC_FILES = "rpcnet/_net/quic/python_engine/*.py"
 ASYNCIO_FILES = (
     "rpcnet/_asyncio/*.py",
-    "rpcnet/_handlers/asyncio_*.py",
+    "rpcnet/_handlers/asyncio/*.py",
     "rpcnet/ext/asyncio/*.py",
     "rpcnet/ext/mdns.py",
     "rpcnet/ext/gateway/*.py",

@@ -12,7 +12,7 @@ import trio
 
 from rpcnet._builtin.health import HealthState
 from rpcnet._handlers.handler_table import HandlerTable
-from rpcnet._handlers.handlers import Host
+from rpcnet._handlers.handlers import Owner
 from rpcnet._handlers.processes.described import Described, definition_from
 from rpcnet._handlers.processes.forwarding import Forwarder
 from rpcnet._handlers.processes.supervisor import PoolSupervisor
@@ -35,7 +35,7 @@ class ProcessPools:
     Args:
         pools: the pools.
         table: gets their methods.
-        host: knows the callers.
+        owner: knows the callers.
         health: gets their readiness.
         on_complete: called when the table has all methods.
     """
@@ -44,12 +44,12 @@ class ProcessPools:
         self,
         pools: Iterable[ProcessPool],
         table: HandlerTable,
-        host: Host,
+        owner: Owner,
         health: HealthState,
         on_complete: Callable[[], None],
     ) -> None:
         self.pools = tuple(pools)
-        self._table, self._host, self._health = table, host, health
+        self._table, self._owner, self._health = table, owner, health
         self._on_complete = on_complete
         self._supervisors: list[PoolSupervisor] = []
 
@@ -92,11 +92,11 @@ class ProcessPools:
     def _serve(self, supervisor: PoolSupervisor, services: Sequence[Described]) -> None:
         number = 0
         for described in services:
-            definition, makers = definition_from(described), {}
+            definition, forwarders = definition_from(described), {}
             for name, method in definition.methods.items():
-                makers[name] = Forwarder(supervisor, number, method, self._host).handler
+                forwarders[name] = Forwarder(supervisor, number, method, self._owner)
                 number += 1
-            self._table.add_forwarded(definition, described["hashes"], makers)
+            self._table.add_forwarded(definition, described["hashes"], forwarders)
 
     async def begin(self, node: Mapping[str, object]) -> None:
         """Tell the workers that the node runs, and wait until each pool takes calls."""

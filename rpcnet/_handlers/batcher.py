@@ -34,6 +34,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
 from .capture import Capture, Captured, Later
+from .handlers import Invoke
 
 log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
@@ -105,15 +106,18 @@ class Batcher:
         return self._meter.statistics(len(self._waiting))
 
     @property
-    def host(self) -> IncomingCall | None:
+    def owner(self) -> IncomingCall | None:
         """The call that runs a batch for which other calls wait. Even if it is cancelled, it cannot end before them."""
         batch = self._running
         if batch is None or not any(member.batch is batch for member in batch.members[1:]):
             return None
         return batch.members[0].call
 
-    async def invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        """Run a call as part of a batch, and return its outcome."""
+    def invoking(self, capture: Capture[T]) -> Invoke[T]:
+        """Return a function that runs a call as part of a batch."""
+        return functools.partial(self._invoke, capture)
+
+    async def _invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
         member = _Member(call, capture, arguments + omitted, trio.current_time(), deadline)

@@ -12,7 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
@@ -37,14 +37,17 @@ class Failed:
 
     error: BaseException
     answer: StatusError | None = None
-    """What the caller gets, once it is encoded; None if the handler did not declare the error."""
+    """What the caller gets, once it is encoded; None if the handler did not declare the error.
+
+    If it is the error itself, no handler has run.
+    """
 
 
 @attrs.frozen(eq=False)
 class Later(Generic[T]):
     """A bulky result or error whose outer parts were captured."""
 
-    finish: Callable[[], Awaitable[T | Failed]]
+    finish: Callable[[], Coroutine[Any, Any, T | Failed]]
     """Captures the rest; for a Trio task."""
 
 
@@ -84,7 +87,7 @@ class Capture(ABC, Generic[T]):
             return self._error(error, False)  # noqa: FBT003 - as above
         except Bulky:
             return self._later(lambda outer, may_block: self._error(_like(outer, error), may_block), sole_error(error))
-        except Exception as problem:  # noqa: BLE001 - a field cannot be sent, or the error's own code has failed
+        except BaseException as problem:  # noqa: BLE001 - a field cannot be sent, or the error's own code has failed
             return Failed(problem)
 
     def _later(self, capture: Callable[[Any, bool], T | Failed], value: object) -> Later[T]:

@@ -11,21 +11,20 @@ The rules of this file:
 
 from __future__ import annotations
 
+import sys
+
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._util.middleware import sole_error
-from rpcnet.errors import ApplicationError, Hop, Internal, StatusError, error_for_status
+from rpcnet.errors import ApplicationError, CallCancelled, Hop, Internal, StatusError, error_for_status
 
-from .asyncio_hints import HINT, lacks_asyncio
+from .asyncio.hints import HINT, lacks_asyncio
 
 _MAX_CAUSES = 16
 
 
-class FinalAnswer(Exception):
-    """Carries an error that is sent unchanged, even with "never ran": from decoding, or from a worker process."""
-
-    def __init__(self, answer: StatusError) -> None:
-        super().__init__(answer.message)
-        self.answer = answer
+def is_or_has(error: BaseException, kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
+    """Return whether an error is of some classes, or is a group with such an error."""
+    return error.subgroup(kinds) is not None if isinstance(error, BaseExceptionGroup) else isinstance(error, kinds)
 
 
 def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> StatusError | None:
@@ -36,6 +35,8 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
         TypeError: it is declared, but a field does not have the annotated type or cannot be sent.
     """
     error = sole_error(error)
+    if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
+        return CallCancelled("the asyncio task was cancelled")
     if not isinstance(error, StatusError):
         return None
     if not isinstance(error, ApplicationError):

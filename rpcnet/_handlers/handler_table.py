@@ -7,7 +7,7 @@ import types
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import attrs
 import trio
@@ -37,34 +37,27 @@ from rpcnet.service import (
     implementation_of,
 )
 
-from .asyncio_hints import warn_of_asyncio
+from .asyncio.hints import warn_of_asyncio
 from .batcher import Batcher, check_limits_for_batches
 from .capture import Capture, Copying, Encoding
-from .handlers import (
-    Handler,
-    Host,
-    Invoke,
-    RunLimit,
-    answering,
-    direct,
-    guard_of,
-    limited,
-    streaming,
-    streaming_in_thread,
-    threaded,
-    unchanged,
-    waiting_for_thread,
-    with_middleware,
-)
-from .thread_pool import ThreadPool
+from .handlers import Handler, Invoke, Offload, Owner, RunLimit, guard_of, in_task, with_middleware
+from .threads.invoking import in_thread, offloading
+from .threads.limiter import ThreadLimiter
 
 if TYPE_CHECKING:
-    from .asyncio_handlers import AsyncioLoop
+    from .asyncio.loop import AsyncioLoop
 
 T = TypeVar("T")
-InMiddleware = Callable[[Callable[[Capture[Any]], Invoke[Any]], Encoding], Invoke[bytes]]
-"""Puts the node's middleware around a handler, given a function that makes the handler for a way to capture."""
-MakeHandler = Callable[[MethodCodec, InMiddleware], Handler]
+
+
+class Forwarding(Protocol):
+    """Passes the calls of one method on to worker processes."""
+
+    def invoking(self, capture: Capture[T]) -> Invoke[T]:
+        """Return a function that does so in a task."""
+
+    def offloading(self, encoding: Encoding) -> Offload:
+        """Return a function that does so for a unary method without a task."""
 
 
 class HandlerTable:
@@ -73,7 +66,7 @@ class HandlerTable:
     Args:
         services: the service objects; two with the same name raise :class:`ConfigError`.
         config: limits for values and threads.
-        host: the node or server, which provides what handlers may know about a call.
+        owner: the node or server, which provides what handlers may know about a call.
         middleware: runs around every call, the outermost first.
         is_complete: whether these are all services of the node, so that ``method_limits`` can be checked.
     """
@@ -82,7 +75,7 @@ class HandlerTable:
         self,
         services: Sequence[object],
         config: RpcConfig,
-        host: Host,
+        owner: Owner,
         middleware: Iterable[Middleware[Any]] = (),
         *,
         is_complete: bool = True,
@@ -95,9 +88,9 @@ class HandlerTable:
         self._entries: list[ServiceEntry] = []
         self._definitions: list[ServiceDefinition] = []
         self._config = config
-        self._host = host
+        self._owner = owner
         self._middleware = check_middleware(middleware)
-        self.threads = ThreadPool(config)
+        self.threads = ThreadLimiter(config)
         """The threads of the plain ``def`` handlers."""
         self.batchers: dict[str, Batcher] = {}
         """The queues of the batched methods, by name."""
@@ -124,29 +117,31 @@ class HandlerTable:
                 )
 
     def add_forwarded(
-        self, definition: ServiceDefinition, hashes: Mapping[str, str], makers: Mapping[str, MakeHandler]
+        self, definition: ServiceDefinition, hashes: Mapping[str, str], forwarders: Mapping[str, Forwarding]
     ) -> None:
         """Serve a service of worker processes; only before the first call.
 
         Args:
             definition: the service as they have described it.
             hashes: of the schema of each method, by name.
-            makers: return the handler of each method.
+            forwarders: pass the calls of each method on.
         """
         self._check_name(definition)
         methods: list[MethodEntry] = []
         codecs = contract_of(definition).codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
             methods.append(MethodEntry(name, len(self._handlers), method.idempotent, method.shape, hashes[name]))
-            make = functools.partial(self._forwarding, makers[name])
+            make = functools.partial(self._forwarding, forwarders[name])
             self._serve(make(codecs[name]), make)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 
-    def _forwarding(self, make: MakeHandler, codec: MethodCodec) -> Handler:
-        handler = make(codec, functools.partial(self._inside, self._middleware))
-        limits = self._limits_of(handler)
-        return limited(handler, limits) if limits else handler
+    def _forwarding(self, forwarder: Forwarding, codec: MethodCodec) -> Handler:
+        """Return a handler whose codec is only used if middleware reads the arguments, or answers itself."""
+        handler = self._general(codec.definition, codec, forwarder.invoking, self._middleware)
+        has_shortcut = codec.definition.shape is Shape.UNARY and not self._middleware
+        offload = forwarder.offloading(handler.encoding) if has_shortcut else None
+        return attrs.evolve(handler, is_forwarded=True, offload=offload)
 
     def _check_name(self, definition: ServiceDefinition) -> None:
         if any(entry.name == definition.name for entry in self._entries):
@@ -172,13 +167,9 @@ class HandlerTable:
             methods.append(
                 MethodEntry(name, len(self._handlers), method.idempotent, method.shape, contract.hashes[name])
             )
-            handler = self._handler(service, method, codecs[name], middleware)
-            if (other := codecs[name].without_unset()) is not None:
-                guard = handler.guard or (lambda _: None)  # only guarded calls look at their caller
-                handler = attrs.evolve(
-                    handler, guard=guard, without_unset=self._handler(service, method, other, middleware)
-                )
-            self._serve(handler, functools.partial(self._handler, service, method, middleware=middleware))
+            make = functools.partial(self._handler, service, self._middleware_of(definition, middleware))
+            handler, other = make(codecs[name]), codecs[name].without_unset()
+            self._serve(handler if other is None else attrs.evolve(handler, without_unset=make(other)), make)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 
@@ -188,76 +179,61 @@ class HandlerTable:
             self._makers[len(self._handlers)] = make
         self._handlers[len(self._handlers)] = handler
 
-    def for_json(self, call: IncomingCall) -> Handler | None:
-        """Return the handler that answers a call with JSON; None if the call does not ask for that."""
-        head = read_head(call.body)
+    def is_builtin(self, call: IncomingCall) -> bool:
+        """Return whether a call is for a service that every node has."""
+        handler = self.get(call.number)
+        return handler is not None and handler.is_builtin
+
+    def variant_for(self, call: IncomingCall) -> Handler:
+        """Return the handler of a method that is served, with the codec that its caller needs."""
+        head, handler = read_head(call.body), self._handlers[call.number]
         if head is None or call.number not in self._makers:
-            return None
+            return handler if call.session.knows_unset else handler.without_unset or handler
         key, config = (call.number, head[0]), self._config
         if key not in self._for_json:
             from rpcnet._json.node_codec import NodeCodec  # noqa: PLC0415 - most programs have no gateway
 
-            method, size = self._handlers[call.number].codec.definition, config.max_message_bytes
+            method, size = handler.codec.definition, config.max_message_bytes
             codec = NodeCodec(method, head[0], max_depth=config.max_depth, max_bytes=size, engine=native_codec())
             self._for_json[key] = self._makers[call.number](codec)
         return self._for_json[key]
 
-    def _handler(
-        self, service: object, method: MethodDefinition, codec: MethodCodec, middleware: Sequence[Middleware[Any]]
-    ) -> Handler:
-        function, encoding = implementation_of(service, method), Encoding(codec)
-        is_builtin = method.service_name.startswith(BUILTIN_PREFIX)
-        middleware = () if is_builtin else self._middleware_with(middleware)
-        if (batcher := self._batcher(service, method)) is not None:
-            method = attrs.evolve(method, kind=Kind.ASYNC)  # its calls wait in Trio
-        is_bare = batcher is None and not middleware and method.shape is Shape.UNARY
+    def _handler(self, service: object, middleware: Sequence[Middleware[Any]], codec: MethodCodec) -> Handler:
+        method = codec.definition
+        function, window = implementation_of(service, method), self._config.stream_window_bytes
+        if (batcher := self._batcher(service, method)) is not None:  # its calls wait in Trio
+            return self._general(attrs.evolve(method, kind=Kind.ASYNC), codec, batcher.invoking, middleware)
 
-        def running(capture: Capture[T]) -> Invoke[T]:
-            if batcher is not None:
-                return functools.partial(batcher.invoke, capture)
-            return self._running(method, codec, function, capture, is_bare=is_bare)
+        def invoking(capture: Capture[T]) -> Invoke[T]:
+            if method.kind is Kind.THREAD:
+                return in_thread(codec, function, capture, window, self.threads)
+            if method.kind is Kind.ASYNCIO:
+                return self._asyncio_loop(method.full_name).invoking(codec, function, capture, window)
+            return in_task(codec, function, capture, window)
 
-        invoke = answering(self._inside(middleware, running, encoding))
-        handler = Handler(method, codec, None, invoke, guard_of(method, self._host), encode=unchanged)
-        if is_bare and method.kind is Kind.THREAD:
-            handler = attrs.evolve(handler, may_batch=True)
-        elif is_bare and method.kind is Kind.ASYNCIO and not codec.returns_buffers:
-            handler = attrs.evolve(handler, in_asyncio=function)
-        limits = self._limits_of(handler)
-        if limits:
-            return limited(handler, limits)
-        if is_bare and method.kind is Kind.ASYNC and not (codec.returns_buffers or codec.returns_containers):
-            handler = attrs.evolve(handler, method=function, encode=codec.encode_result)
-        return handler
+        handler = self._general(method, codec, invoking, middleware)
+        if middleware or method.shape is not Shape.UNARY:
+            return handler
+        if method.kind is Kind.THREAD:
+            return attrs.evolve(handler, offload=offloading(method.full_name, function, handler.encoding, self.threads))
+        if method.kind is Kind.ASYNCIO:
+            return attrs.evolve(handler, in_asyncio=function)
+        return attrs.evolve(handler, method=function)
 
-    def _running(
+    def _general(
         self,
         method: MethodDefinition,
         codec: MethodCodec,
-        function: Callable[..., Any],
-        capture: Capture[T],
-        *,
-        is_bare: bool,
-    ) -> Invoke[T]:
-        """Return a function that runs a method of any kind and shape."""
-        window, is_unary = self._config.stream_window_bytes, method.shape is Shape.UNARY
-        if method.kind is Kind.ASYNCIO:
-            return self._asyncio_loop(method.full_name).invoking(method, codec, function, capture, window)
-        if method.kind is not Kind.THREAD:
-            return direct(function, capture) if is_unary else streaming(method, codec, function, capture, window)
-        if is_unary:
-            invoke = threaded(function, capture, self.threads, is_bare=is_bare)
+        invoking: Callable[[Capture[Any]], Invoke[Any]],
+        middleware: Sequence[Middleware[Any]],
+    ) -> Handler:
+        """Return a handler without a shortcut, given a function that returns how it runs with a way to capture."""
+        encoding = Encoding(codec)
+        if middleware:
+            invoke = with_middleware(invoking(Copying()), middleware, encoding, self.call_of)
         else:
-            invoke = streaming_in_thread(method, codec, function, capture, window, limiter=self.threads.limiter)
-        return waiting_for_thread(invoke, method, self.threads)
-
-    def _inside(
-        self, middleware: Sequence[Middleware[Any]], running: Callable[[Capture[Any]], Invoke[Any]], encoding: Encoding
-    ) -> Invoke[bytes]:
-        """Return a function that runs a handler inside any middleware."""
-        if not middleware:
-            return running(encoding)
-        return with_middleware(running(Copying()), middleware, encoding, self.call_of)
+            invoke = invoking(encoding)
+        return Handler(method, codec, encoding, invoke, guard_of(method, self._owner), self._limits_of(method))
 
     def _batcher(self, service: object, method: MethodDefinition) -> Batcher | None:
         """Return the queue of a batched method; None for other methods."""
@@ -273,20 +249,21 @@ class HandlerTable:
         return self.batchers.get(name)
 
     def _asyncio_loop(self, user: str) -> AsyncioLoop:
-        from .asyncio_handlers import AsyncioLoop  # noqa: PLC0415 - Trio programs do not import asyncio
+        from .asyncio.loop import AsyncioLoop  # noqa: PLC0415 - Trio programs do not import asyncio
 
         self.asyncio = self.asyncio or AsyncioLoop(user)
         return self.asyncio
 
-    def _middleware_with(self, more: Sequence[Middleware[Any]]) -> Sequence[Middleware[Any]]:
-        """Return the middleware of the node, and that of a service inside it."""
+    def _middleware_of(self, service: ServiceDefinition, more: Sequence[Middleware[Any]]) -> Sequence[Middleware[Any]]:
+        """Return the middleware of the node, and that of a service inside it; none for a built-in service."""
+        if service.is_builtin:
+            return ()
         if any(hasattr(each, NEEDS_ASYNCIO) for each in more):
             more = (self._asyncio_loop("a middleware").provide, *more)
         return (*self._middleware, *more)
 
-    def _limits_of(self, handler: Handler) -> tuple[RunLimit, ...]:
-        method = handler.definition
-        if handler.is_builtin:
+    def _limits_of(self, method: MethodDefinition) -> tuple[RunLimit, ...]:
+        if method.service_name.startswith(BUILTIN_PREFIX):
             return (self._watchers,) if method.shape.streams_results else ()
         return tuple([self._limits[name] for name in (method.service_name, method.full_name) if name in self._limits])
 
@@ -337,7 +314,7 @@ class HandlerTable:
         """
         seen = call.context
         if not isinstance(seen, Call):
-            seen = call.context = self._host.call_of(call, self.for_json(call) or self._handlers[call.number])
+            seen = call.context = self._owner.call_of(call, self.variant_for(call))
         return seen
 
 

@@ -1,18 +1,12 @@
-"""The methods of service objects: what the server knows about each, how it runs, and what its errors become.
+"""The methods of service objects: what the server knows about each, and how an ``async def`` runs.
 
 The rules of this file:
 
-* An ``async def`` that takes and returns values is called directly; nothing in this file slows it down.
-* A plain ``def`` runs in a worker thread, with at most ``max_threads`` at a time on one node. A thread cannot be
-  killed. When its call is cancelled, the caller gets its answer immediately, but the handler counts as running until
-  its function returns, and a draining node waits for it, within bounded time. ``trio.from_thread`` works in the
-  function; ``trio.from_thread.check_cancelled()`` lets a long one notice the cancellation.
+* :attr:`Handler.invoke` is the general way to run a method, and works in any Trio task. A unary method without
+  middleware may also have one shortcut. Both lead through the same life cycle; see ``active_calls.py``.
 * A streaming call is accepted first, and its caller sends no requests before that. So a rejected call has consumed
   nothing from the caller's stream. Requests arrive as an async iterator. The results are iterated, and closed, in the
   call's own task.
-* A plain ``def`` with streams runs in one thread until its last value. It gets requests as a plain iterator, and may be
-  a generator. The thread counts towards ``max_threads`` all that time.
-* Permissions and limits are checked before the arguments are decoded.
 """
 
 from __future__ import annotations
@@ -23,28 +17,21 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mappi
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import attrs
-import trio
 
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_from_thread, send_values
-from rpcnet._services.thread_streams import ValuesForThread
+from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_values
 from rpcnet._util.middleware import Call, Middleware, chained
-from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import (
     InvalidArgument,
     PermissionDenied,
-    StatusError,
 )
 from rpcnet.events import NodeInfo
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 from rpcnet.service import BUILTIN_PREFIX, Kind, MethodDefinition, Shape
 
-from .capture import Capture, Captured, Encoding, Failed, Later, unwrapped
-from .errors import FinalAnswer
-from .thread_pool import ThreadPool
+from .capture import Capture, Captured, Encoding, unwrapped
 
 T = TypeVar("T")
 
@@ -72,12 +59,25 @@ class RunLimit:
         return f"{self.what} is full: {self.running} calls run, and RpcConfig.{self.setting} allows {self.most}"
 
 
-class SentCall(Protocol):
-    """A call that was sent to a worker process."""
+class Pending(Protocol):
+    """The work of a call in a thread or a worker process."""
 
     @property
-    def stream(self) -> CallStream:
-        """Receives its outcome."""
+    def blocked_seconds(self) -> float:
+        """Its share of the time for which the event loop has blocked to wait for it."""
+
+    def watch(self, on_change: Callable[[], None] | None) -> None:
+        """Set the function that is called, in the event loop, when the work has ended or needs a task."""
+
+    def take_outcome(self) -> Captured[bytes] | None:
+        """Return the outcome after a change; None if a task must wait for it."""
+
+    async def wait(self) -> Captured[bytes]:
+        """Wait for the outcome in a task, and pass a cancellation on."""
+
+
+Offload = Callable[[IncomingCall, list[object]], Pending | None]
+"""Starts the work of a call without waiting; returns None if that is not possible now."""
 
 
 def _is_builtin(handler: Handler) -> bool:
@@ -97,35 +97,31 @@ class Handler:
     """The method as declared."""
     codec: MethodCodec
     """Converts its arguments and results."""
-    method: Callable[..., Coroutine[Any, Any, object]] | None
-    """The bound method, if it can simply be called with the arguments."""
-    invoke: Callable[[IncomingCall, list[object]], Coroutine[Any, Any, object]]
-    """Runs all other methods."""
+    encoding: Encoding
+    """Captures what it returns or raises."""
+    invoke: Invoke[bytes]
+    """Runs it, with its middleware."""
     guard: Guard | None = None
     """Rejects callers that are not allowed; None if every client may call it."""
     limits: tuple[RunLimit, ...] = ()
     """Limits on concurrent calls, in addition to that of the node."""
-    encode: Callable[[Any], bytes] = attrs.field(
-        default=attrs.Factory(lambda handler: handler.codec.encode_result, takes_self=True)
-    )
-    """Turns what it returns into bytes."""
+    method: Callable[..., Coroutine[Any, Any, object]] | None = None
+    """A shortcut: the bound method, if a Trio task can simply call it with the arguments."""
     in_asyncio: Callable[..., Awaitable[object]] | None = None
-    """The bound method, if an asyncio task can simply call it with the arguments."""
-    may_batch: bool = False
-    """Whether it is a unary plain ``def`` without middleware; see ``thread_batches.py``."""
+    """A shortcut: the bound method, if an asyncio task can simply call it."""
+    offload: Offload | None = None
+    """A shortcut: starts it in a thread or a worker process, without a task."""
     without_unset: Handler | None = None
     """The handler for callers that would take the list of a model's unset fields for data; None if it sends none."""
     is_forwarded: bool = False
     """Whether it passes the call on to a worker process, so that the arguments are not decoded."""
-    send: Callable[[IncomingCall], SentCall | None] | None = None
-    """Passes it on without waiting, or returns None. :attr:`invoke` takes what it returns as the only argument."""
     is_builtin: bool = attrs.field(init=False, default=attrs.Factory(_is_builtin, takes_self=True))
     """Whether every node has it, even while draining."""
     has_concurrency_limit: bool = attrs.field(init=False, default=attrs.Factory(_is_async_unary, takes_self=True))
     """Whether a call is refused if the method's running calls would make it late; see ``ConcurrencyLimit``."""
 
 
-class Host(Protocol):
+class Owner(Protocol):
     """The node or server: provides what handlers may know about their calls."""
 
     def call_of(self, call: IncomingCall, handler: Handler) -> Call:
@@ -143,64 +139,7 @@ class Host(Protocol):
         """Return the member that makes a call; None if the caller is not one."""
 
 
-# --- running
-
-
-def direct(function: Callable[..., Any], capture: Capture[T]) -> Invoke[T]:
-    """Return a function that runs an ``async def``."""
-    return functools.partial(capture.awaited, function)
-
-
-def threaded(function: Callable[..., Any], capture: Capture[T], threads: ThreadPool, *, is_bare: bool) -> Invoke[T]:
-    """Return a function that runs a plain ``def`` in a worker thread; it is bare without middleware."""
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        return await threads.run(call, capture.called, (function, call, arguments), is_bare=is_bare)
-
-    return invoke
-
-
-def waiting_for_thread(run: Invoke[T], definition: MethodDefinition, threads: ThreadPool) -> Invoke[T]:
-    """Return a function that waits for a thread before it runs a plain ``def``, or accepts its streams."""
-    name, is_stream = definition.full_name, definition.shape is not Shape.UNARY
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        use = await threads.acquire(call, name, is_stream=is_stream)
-        try:
-            return await run(call, arguments)
-        finally:
-            threads.release(use)
-
-    return invoke
-
-
-def decoding_in_thread(handler: Handler) -> Handler:
-    """Return a handler that ignores the arguments that it is given, and decodes those of its call in a thread."""
-
-    async def decode(call: IncomingCall, arguments: list[object]) -> None:
-        try:
-            arguments += await decode_in_thread(handler.codec.decode_arguments, call.body)
-        except StatusError as error:
-            error.never_ran = True
-            raise FinalAnswer(error) from None
-
-    decode_within_limits = limited(attrs.evolve(handler, invoke=decode), handler.limits).invoke
-
-    async def invoke(call: IncomingCall, _: list[object]) -> object:
-        arguments: list[object] = []
-        await decode_within_limits(call, arguments)
-        await trio.lowlevel.checkpoint_if_cancelled()
-        return await handler.invoke(call, arguments)
-
-    return attrs.evolve(handler, method=None, invoke=invoke, encode=unchanged)
-
-
-def unchanged(body: bytes) -> bytes:
-    """Return a result that is encoded already."""
-    return body
-
-
-def guard_of(definition: MethodDefinition, host: Host) -> Guard | None:
+def guard_of(definition: MethodDefinition, owner: Owner) -> Guard | None:
     """Return a function that rejects callers that are not allowed; None if all are."""
     name, allow, shape = definition.full_name, definition.allow, definition.shape
 
@@ -211,7 +150,7 @@ def guard_of(definition: MethodDefinition, host: Host) -> Guard | None:
     def check_caller(call: IncomingCall) -> None:
         if shape is not Shape.UNARY:
             check_stream(call)
-        if allow is not None and not allow.matches(host.tags_of(call)):
+        if allow is not None and not allow.matches(owner.tags_of(call)):
             raise PermissionDenied(
                 f"{name} requires callers to match {str(allow)!r}, and the tags of {call.session.peer_name} do not",
                 never_ran=True,
@@ -220,22 +159,6 @@ def guard_of(definition: MethodDefinition, host: Host) -> Guard | None:
     if allow is not None:
         return check_caller
     return None if shape is Shape.UNARY else check_stream
-
-
-def limited(handler: Handler, limits: tuple[RunLimit, ...]) -> Handler:
-    """Return a handler that counts towards these limits; the code that starts it has checked them."""
-    run = handler.invoke
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> object:
-        for limit in limits:
-            limit.running += 1
-        try:
-            return await run(call, arguments)
-        finally:
-            for limit in limits:
-                limit.running -= 1
-
-    return attrs.evolve(handler, method=None, send=None, invoke=invoke, limits=limits)
 
 
 def with_middleware(
@@ -270,35 +193,35 @@ def with_middleware(
     return lambda call, arguments: encoding.awaited(run_chain, call, [call, arguments])
 
 
-def streaming(
-    definition: MethodDefinition,
+def in_task(
     codec: MethodCodec,
-    method: Callable[..., Any],
+    function: Callable[..., Any],
     capture: Capture[T],
     window: int,
     *,
     wrap_requests: Callable[[ReceivedValues[Any]], object] = lambda requests: requests,
     send: Callable[[CallStream, AsyncIterable[Any], Encode], Awaitable[None]] = send_values,
 ) -> Invoke[T]:
-    """Return a function that runs a streaming handler.
+    """Return a function that runs an ``async def`` of any shape in the current task.
 
     Args:
-        definition: the method.
-        codec: converts its arguments and results.
-        method: the original bound method.
+        codec: converts the arguments and results of the method.
+        function: the original bound method.
         capture: takes its result or error.
         window: bytes of requests that may be buffered.
         wrap_requests: returns what the handler gets for the stream of requests.
         send: sends the results.
     """
-    index = definition.requests_index
-    streams_results = definition.shape.streams_results
+    definition = codec.definition
+    if definition.shape is Shape.UNARY:
+        return functools.partial(capture.awaited, function)
+    index, streams_results = definition.requests_index, definition.shape.streams_results
 
     async def run(call: IncomingCall, arguments: list[object]) -> object:
         stream = call.open_channel(window if index is not None else 0)
         if index is not None:
             arguments.insert(index, wrap_requests(ReceivedValues(stream, codec.decode_request)))
-        outcome = method(*arguments)
+        outcome = function(*arguments)
         if inspect.isawaitable(outcome):
             outcome = await outcome
         if not streams_results:
@@ -313,74 +236,3 @@ def streaming(
         return None
 
     return lambda call, arguments: capture.awaited(run, call, [call, arguments])
-
-
-def streaming_in_thread(
-    definition: MethodDefinition,
-    codec: MethodCodec,
-    method: Callable[..., Any],
-    capture: Capture[T],
-    window: int,
-    *,
-    limiter: trio.CapacityLimiter,
-) -> Invoke[T]:
-    """Return a function that runs a streaming handler that is a plain ``def``.
-
-    Args:
-        definition: the method.
-        codec: converts its arguments and results.
-        method: the original bound method.
-        capture: takes its result or error.
-        window: bytes of requests that may be buffered.
-        limiter: limits how many threads run.
-    """
-    index = definition.requests_index
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        stream = call.open_channel(window if index is not None else 0)
-        requests = ReceivedValues(stream, codec.decode_request)
-
-        def start(portal: Portal) -> object:
-            if index is not None:
-                arguments.insert(index, ValuesForThread(portal, requests.batch))
-            return method(*arguments)
-
-        if not definition.shape.streams_results:
-            return await run_with_portal(lambda portal: capture.called(start, call, [portal]), limiter=limiter)
-        failures: list[Captured[T]] = []
-        try:
-            await send_from_thread(
-                stream, start, codec.encode_result, limiter, lambda error: failures.append(capture.error(error))
-            )
-        except Exception as error:  # noqa: BLE001 - a handler may raise anything
-            return failures.pop() if failures else capture.error(error)
-        return capture.result(call, [None])
-
-    return invoke
-
-
-class EncodedError(Exception):
-    """Carries an exception of a handler, and the answer to it."""
-
-    def __init__(self, error: BaseException, answer: StatusError | None) -> None:
-        super().__init__()
-        self.error, self.answer = error, answer
-
-
-async def answer_of(captured: Captured[bytes]) -> bytes:
-    """Return an encoded result, or raise ``EncodedError``."""
-    if isinstance(captured, Later):
-        await trio.lowlevel.cancel_shielded_checkpoint()  # any task can take over here
-        captured = await captured.finish()
-    if isinstance(captured, Failed):
-        raise EncodedError(captured.error, captured.answer)
-    return captured
-
-
-def answering(run: Invoke[bytes]) -> Callable[[IncomingCall, list[object]], Coroutine[Any, Any, bytes]]:
-    """Return a function that runs a handler, and returns its encoded result."""
-
-    async def invoke(call: IncomingCall, arguments: list[object]) -> bytes:
-        return await answer_of(await run(call, arguments))
-
-    return invoke

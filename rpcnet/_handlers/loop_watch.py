@@ -2,10 +2,7 @@
 
 The rules of this file:
 
-* The code that runs handlers measures them. Handlers that run in a burst are measured together, which takes two clock
-  readings for any number of them. Only if a burst took too long, or a call has a deadline, each handler is measured
-  separately, for ``_ARMED_FOR`` seconds.
-* A resumed handler is measured separately for each step, because a turn of the scheduler costs far more than the clock.
+* The code that runs handlers measures each of their steps.
 * A thread that holds the GIL stops the loop too. That only shows as a late timer, so the log names the methods that
   had a thread meanwhile, unless a step of a handler explains the delay.
 * At most one line per method and minute is logged; the callback is called each time.
@@ -14,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 
@@ -22,15 +20,12 @@ import attrs
 from .turns import Turns
 
 log = logging.getLogger("rpcnet.rpc")
-_ARMED_FOR = 60.0
 _QUIET_FOR = 60.0
-_ONE_OF_SEVERAL = "one of several handlers, each of which is measured from now on,"
 _USE_A_THREAD = "%s blocked the event loop for %.2f s%s; a plain def runs in a thread"
 _USE_PROCESSES = (
     "%s ran in a thread while the event loop stood still for %.2f s%s; if it holds the GIL that long, the node may be "
     "declared failed: serve it in worker processes, with `rpcnet run --workers N` or rpcnet.ProcessPool"
 )
-_NEVER = -float("inf")
 
 
 @attrs.define(eq=False)
@@ -41,36 +36,15 @@ class LoopWatch:
     """Seconds above which a step is too long."""
     clock: Callable[[], float] = time.perf_counter
     """A clock that is fast to read."""
-    on_blocked: Callable[[float, str | None], None] | None = None
-    """Called each time with the number of seconds, and with the method if it is known."""
+    on_blocked: Callable[[float, str], None] | None = None
+    """Called each time with the number of seconds and the method."""
     in_threads: Callable[[float], Sequence[str]] = lambda _: ()
     """Returns the methods that have had a thread since a time."""
-    armed_until: float = _NEVER
-    """Until when each handler is to be measured separately."""
     turns: Turns = attrs.field(factory=Turns)
     """Keeps long steps of resumed handlers apart."""
-    _blocked_at: float = _NEVER
+    _blocked_at: float = -math.inf
     _reported: dict[str, float] = attrs.field(factory=dict)
     _unreported: dict[str, int] = attrs.field(factory=dict)
-
-    def arm(self, now: float) -> None:
-        """Have each handler measured separately for a while."""
-        self.armed_until = now + _ARMED_FOR
-
-    def on_burst(self, count: int, last: str, begun: float) -> None:
-        """Report a burst of handlers that were measured together.
-
-        Args:
-            count: how many.
-            last: the method of the last one.
-            begun: when the first one started.
-        """
-        now = self.clock()
-        if now - begun <= self.limit:
-            return
-        if begun >= self.armed_until:
-            self._report(last if count == 1 else _ONE_OF_SEVERAL, now - begun, now)
-        self.arm(now)
 
     def on_step(self, name: str, begun: float) -> None:
         """Report one step of a handler."""
@@ -87,16 +61,16 @@ class LoopWatch:
     def _report(self, method: str, seconds: float, now: float) -> None:
         self._blocked_at = now
         if self.on_blocked is not None:
-            self.on_blocked(seconds, None if method is _ONE_OF_SEVERAL else method)
+            self.on_blocked(seconds, method)
         is_thread = method in self.in_threads(now - seconds)  # which can take the GIL during the step that starts it
         self._log(_USE_PROCESSES if is_thread else _USE_A_THREAD, method, seconds, now, key=method)
 
     def _log(self, text: str, method: str, seconds: float, now: float, *, key: str) -> None:
-        if now - self._reported.get(key, _NEVER) < _QUIET_FOR:
+        if now - self._reported.get(key, -math.inf) < _QUIET_FOR:
             self._unreported[key] = self._unreported.get(key, 0) + 1
             return
         self._reported[key] = now
         more = self._unreported.pop(key, 0)
         again = f", and {more} more times since the last warning" if more else ""
-        fields = {"method": "" if method is _ONE_OF_SEVERAL else method, "seconds": seconds}
+        fields = {"method": method, "seconds": seconds}
         log.warning(text, method, seconds, again, extra=fields)

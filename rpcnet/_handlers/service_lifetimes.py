@@ -25,7 +25,7 @@ from rpcnet._util.middleware import sole_error
 from rpcnet.service import definition_of
 
 from .abandoning import end_tasks
-from .asyncio_hints import add_hint
+from .asyncio.hints import add_hint
 
 log = logging.getLogger("rpcnet.node")
 

@@ -5,7 +5,7 @@ The rules of this file:
 * ``max_waiting_calls`` and ``queue_timeout`` only apply while the maximum number of handlers is suspended. A burst that
   the node can start immediately is not an overload, whatever its length.
 * Calls that would miss their deadline are refused, whether they wait for a slot, for the event loop (``QueuePolicy``),
-  or would wait inside their handler (``ConcurrencyLimit``). ``thread_pool.py`` does the same for threads.
+  or would wait inside their handler (``ConcurrencyLimit``). ``threads/limiter.py`` does the same for threads.
 * Nothing is measured until a call with a deadline arrives.
 * Built-in services do not wait: health checks and clients that look for other nodes need an answer from a full node.
 * A rejected call never ran, and its caller is notified immediately, so that it can use another node in time.
@@ -26,17 +26,16 @@ from rpcnet._core.calls.queue_policy import QueuePolicy
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.definitions import MethodDefinition
+from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted
 
 DEFAULT_QUEUE_TIMEOUT = 30.0
 
 
-class Overloaded(ResourceExhausted):
-    """Refuses a call that is already on its way through middleware; unlike a handler's error, it says "never ran"."""
-
-    def __init__(self, message: str, call: IncomingCall) -> None:
-        super().__init__(message, never_ran=True)
-        self.call = call
+def overloaded(call: IncomingCall, message: str) -> ResourceExhausted:
+    """Return the error that refuses a call on its way through middleware; unlike a handler's, it says "never ran"."""
+    call.final_error = error = ResourceExhausted(message, never_ran=True)
+    return error
 
 
 def too_late(resource: str, wait: float, time_left: float) -> str:
@@ -58,46 +57,40 @@ class Shedder:
     Args:
         nursery: runs the timeout for waiting calls.
         queue: the waiting calls.
-        max_waiting: calls that may wait.
-        timeout: seconds that each of them may wait.
+        config: limits.
         refuse: answers a call with an error.
         drop: ends a call that its caller has cancelled.
         is_exempt: returns whether a call need not wait for a handler to end.
         let_pass: runs such a call.
-        max_running: handlers that may be suspended at once.
         running: returns the method number and the start of each suspended handler.
-        refuses_late: whether calls that would miss their deadline are refused.
     """
 
     def __init__(
         self,
         nursery: trio.Nursery,
         queue: CallQueue,
+        config: RpcConfig,
         *,
-        max_waiting: int,
-        timeout: float,
         refuse: Callable[[IncomingCall, ResourceExhausted], None],
         drop: Callable[[IncomingCall], None],
         is_exempt: Callable[[IncomingCall], bool],
         let_pass: Callable[[IncomingCall], None],
-        max_running: int,
         running: Callable[[], Iterable[tuple[int, float]]],
-        refuses_late: bool,
     ) -> None:
         self._nursery = nursery
         self._queue = queue
-        self._max_waiting = max_waiting
-        self._timeout = timeout
+        self._max_waiting = config.max_waiting_calls
+        self._timeout = DEFAULT_QUEUE_TIMEOUT if config.queue_timeout is None else config.queue_timeout
         self._refuse = refuse
         self._drop = drop
         self._is_exempt = is_exempt
         self._run_now = let_pass
         self._is_watching = False
-        self._running, self._max_running = running, max_running
-        self._refuses_late = refuses_late
+        self._running, self._max_running = running, config.max_running_handlers
+        self._refuses_late = config.refuse_late_calls
         self.loop = QueuePolicy(1)
         """Knows for how long methods occupy the event loop."""
-        self.slots = QueuePolicy(max_running)
+        self.slots = QueuePolicy(self._max_running)
         """Knows for how long they stay suspended."""
         self.limits: dict[int, ConcurrencyLimit] = {}
         """The limits of the unary ``async def`` methods that have had a call with a deadline, by number."""

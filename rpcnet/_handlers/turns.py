@@ -10,12 +10,16 @@ The rules of this file:
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+
 import trio
 
 LONG_STEP = 0.002
 """Seconds above which a step is long. Reading the port costs little beside that."""
 SLICE_SECONDS = 0.01
 """Seconds after which the code that starts handlers pauses."""
+SLICE_CALLS = 256
+"""Calls after which it pauses."""
 _PAUSE_TURNS = 4
 
 
@@ -29,20 +33,20 @@ class Turns:
     """The queue of the handlers that are about to compute."""
 
     def __init__(self) -> None:
-        self.methods: set[int] = set()
-        """The numbers of the methods whose handlers must call :meth:`wait` before a step."""
+        self.steps: set[Hashable] = set()
+        """The kinds of steps before which a handler must call :meth:`wait`: the first or later ones of a method."""
         self._lock = trio.StrictFIFOLock()
         self._needs_pause = False
 
-    def on_long_step(self, method: int) -> None:
-        """Record that a handler of a method has occupied the event loop for longer than ``LONG_STEP``."""
-        self.methods.add(method)
+    def on_long_step(self, kind: Hashable) -> None:
+        """Record that a step of a handler has occupied the event loop for longer than ``LONG_STEP``."""
+        self.steps.add(kind)
         self._needs_pause = True
 
     async def wait(self) -> None:
         """Wait until a handler may take its next step. It cannot be cancelled."""
         if not self._needs_pause and not self._lock.locked():
-            self.methods.clear()
+            self.steps.clear()
             return
         with trio.CancelScope(shield=True):  # the handler has a value to receive, or a cancellation of its own
             async with self._lock:

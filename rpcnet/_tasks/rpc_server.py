@@ -13,9 +13,12 @@ from rpcnet._core.membership.load_gossip import LoadMeter
 from rpcnet._core.signals import LoadChanged, PeerHeard, PeerUnreachable, Stalled
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.config import NodeConfig
+from rpcnet.errors import Unavailable
 from rpcnet.events import ClusterEvent, EventsDropped, NodeFailed, NodeLeft, NodeReplaced
 
 from .bus import Bus
@@ -61,13 +64,9 @@ class RpcServerTask:
                 pump=endpoint.pump,
                 queue=endpoint.calls,
                 table=self._table,
-                draining=endpoint.draining,
-                max_running=config.max_running_handlers,
-                max_waiting=config.max_waiting_calls,
-                queue_timeout=config.queue_timeout,
-                refuses_late=config.refuse_late_calls,
+                config=config,
+                gate=self._check_draining,
                 rng=self._rng,
-                sends_tracebacks=config.tracebacks,
                 watch=LoopWatch(config.blocked_warning, clock, self._report_stall, self._table.threads.methods_since),
             )
             endpoint.pump.on_calls = dispatcher.on_calls
@@ -81,7 +80,11 @@ class RpcServerTask:
             finally:
                 endpoint.pump.on_calls = None
 
-    def _report_stall(self, seconds: float, handler: str | None) -> None:
+    def _check_draining(self, _: IncomingCall, handler: Handler | None) -> None:
+        if self._endpoint.draining.is_set() and not (handler is not None and handler.is_builtin):
+            raise Unavailable("the node is draining")
+
+    def _report_stall(self, seconds: float, handler: str) -> None:
         self._bus.publish(Stalled(seconds, handler, at=trio.current_time()))
 
     def _take(self, event: ClusterEvent) -> None:
@@ -123,7 +126,7 @@ class RpcServerTask:
             due = min(trio.current_time() + _BUSY_INTERVAL, report_at) if is_busy else report_at
             await trio.sleep_until(due)
             now = trio.current_time()
-            dispatcher.watch.on_late_timer(due)
+            dispatcher.calls.watch.on_late_timer(due)
             was_called, calls.was_called = calls.was_called, False
             if meter.observe(calls.in_progress, now - due, now, is_full=dispatcher.is_full, was_called=was_called):
                 last = LoadChanged(meter.load, at=now)

@@ -129,6 +129,8 @@ class ThreadWait:
         self._cancel_register: list[RaiseCancelT | None] = [None]
         self._task_register: list[Task | None] = [None]
         self._early_request: Callable[[], object] | None = None
+        self.on_change: Callable[[], None] | None = None
+        """Called while no task waits, if the thread needs one or has ended."""
 
     def enter_thread(self) -> None:
         """Make the current thread work for the task."""
@@ -147,13 +149,17 @@ class ThreadWait:
     def _on_request(self, wake_task: Callable[[], object]) -> None:
         if self._task_register[0] is None:
             self._early_request = wake_task
+            if self.on_change is not None:
+                self.on_change()
         else:
             wake_task()
 
     def finish(self, outcome: Outcome[Any]) -> None:
-        """End the wait, if a task waits; called in the event loop."""
+        """End the wait; called in the event loop."""
         if (task := self._task_register[0]) is not None:
             reschedule(task, Value(outcome))
+        elif self.on_change is not None:
+            self.on_change()
 
     async def wait_for_thread(self) -> Any:
         """Run what the thread asks for, and return its result. A cancellation is only passed on to the thread."""

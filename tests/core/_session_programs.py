@@ -19,12 +19,14 @@ import rpcnet
 from rpcnet._core.calls.bodies import Hello, encode_error, encode_hello, encode_metadata, join_metadata
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, StreamKind, encode_frame
 from rpcnet._handlers.dispatch import Dispatcher
+from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.server_session import IncomingCall, ServerSession, StateRequest
 from rpcnet._net.rpc.session import InboundStream, Session
 from rpcnet._net.rpc.stream_values import send_values
+from rpcnet.config import RpcConfig
 
 TABLE = table()
 HELLO = Hello(
@@ -297,9 +299,8 @@ async def against_a_server(program: bytes) -> None:
     pump, queue, link = Pump(), CallQueue(), Link(is_client=False)
     states: list[StateRequest] = []
     async with trio.open_nursery() as nursery:
-        dispatcher = Dispatcher(
-            nursery, pump=as_pump(pump), queue=queue, table=TABLE, draining=trio.Event(), max_running=100, rng=Random(0)
-        )
+        settings = {"config": RpcConfig(max_running_handlers=100), "rng": Random(0), "watch": LoopWatch(limit=1.0)}
+        dispatcher = Dispatcher(nursery, pump=pump, queue=queue, table=TABLE, gate=lambda *_: None, **settings)
         session = ServerSession(as_pump(pump), SMALL, HELLO, calls=queue, states=states.append, on_end=lambda _: None)
         session.attach(link)  # type: ignore[arg-type]
         link.attach(session)

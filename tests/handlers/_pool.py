@@ -1,12 +1,13 @@
-"""A pool of workers with a queue, and without a port."""
+"""A dispatcher with a queue, and without a port."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from random import Random
-from typing import Any, cast
+from typing import Any
 
 import attrs
 import trio
@@ -14,12 +15,12 @@ import trio.testing
 
 import rpcnet
 from rpcnet._core.contracts.values import compile_method
+from rpcnet._handlers.capture import Encoding
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
-from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.call import CallHost
 from rpcnet.errors import (
@@ -37,6 +38,7 @@ class Session:
 
     answers: dict[int, object] = attrs.field(factory=dict)
     peer_name: str = "peer"
+    knows_unset: bool = True
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
         self._end(call, CODEC.decode_result(body))
@@ -56,6 +58,7 @@ CONFIG = rpcnet.RpcConfig()
 HOST = CallHost(None, lambda _: None, trio.Event, CONFIG)
 DEFINITION = MethodDefinition("method", "service", Shape.UNARY, (), Any, idempotent=False)
 CODEC = compile_method(DEFINITION, max_depth=8, max_bytes=1 << 20)
+ENCODING = Encoding(CODEC)
 
 
 class Pump:
@@ -85,11 +88,9 @@ class Table(HandlerTable):
         if work in self._numbers:
             return self._numbers[work]
 
-        async def invoke(_: IncomingCall, arguments: list[object]) -> object:
-            return await work(*arguments)
-
         definition = attrs.evolve(DEFINITION, name=getattr(work, "__name__", DEFINITION.name))
-        self._serve(Handler(definition, CODEC, work, invoke))
+        handler = Handler(definition, CODEC, ENCODING, functools.partial(ENCODING.awaited, work), method=work)
+        self._serve(handler, lambda _: handler)
         return self._numbers.setdefault(work, len(self) - 1)
 
 
@@ -125,34 +126,36 @@ class Pool:
         return [self.session.answers[call.call_id] for call in calls]
 
 
+def new_pool(nursery, table=None, watch=None, **settings) -> Pool:
+    def gate(_call, _handler):
+        if draining.is_set():
+            raise rpcnet.Unavailable("the node is draining")
+
+    table, queue, pump, draining = Table() if table is None else table, CallQueue(), Pump(), trio.Event()
+    config, watch = rpcnet.RpcConfig(**settings), watch or LoopWatch(limit=1.0)
+    dispatcher = Dispatcher(
+        nursery, pump=pump, queue=queue, table=table, config=config, gate=gate, rng=Random(1), watch=watch
+    )
+    return Pool(dispatcher, table, queue, pump, Session(), draining)
+
+
 @contextlib.asynccontextmanager
 async def open_pool(
     max_running: int = 100, watch: LoopWatch | None = None, *, max_waiting: int = 1000, queue_timeout: float = 1000.0
 ) -> AsyncIterator[Pool]:
-    table, queue, pump, session = Table(), CallQueue(), Pump(), Session()
-    draining = trio.Event()
     async with trio.open_nursery() as nursery:
-        dispatcher = Dispatcher(
-            nursery,
-            pump=cast(PortPump, pump),
-            queue=queue,
-            table=table,
-            draining=draining,
-            max_running=max_running,
-            max_waiting=max_waiting,
-            queue_timeout=queue_timeout,
-            rng=Random(1),
-            watch=watch,
-        )
-        yield Pool(dispatcher, table, queue, pump, session, draining)
+        limits = {"max_running_handlers": max_running, "max_waiting_calls": max_waiting, "queue_timeout": queue_timeout}
+        pool = new_pool(nursery, watch=watch, **limits)
+        dispatcher, queue, pump = pool.dispatcher, pool.queue, pool.pump
+        yield pool
         await trio.testing.wait_all_tasks_blocked()
         statistics = dispatcher.statistics()
         assert statistics.running == 0
-        assert statistics.workers == statistics.idle
+        assert statistics.tasks == statistics.idle
         assert queue.active == 0
         assert not pump.busy
         nursery.cancel_scope.cancel()
-    assert dispatcher.statistics().workers == 0
+    assert dispatcher.statistics().tasks == 0
 
 
 async def quick() -> str:

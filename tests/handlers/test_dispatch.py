@@ -37,7 +37,7 @@ async def test_handlers_that_never_suspend_share_one_worker(autojump_clock: Mock
         for _ in range(10):
             assert await pool.outcomes(*[which] * 50) == [1] * 50
         assert len(tasks) == 1
-        assert pool.dispatcher.statistics().workers == 1
+        assert pool.dispatcher.statistics().tasks == 1
 
 
 async def test_a_suspended_handler_does_not_block_others(autojump_clock: MockClock) -> None:
@@ -94,7 +94,7 @@ async def test_handlers_that_compute_before_they_suspend_let_other_tasks_run(aut
 async def test_no_worker_is_woken_for_the_waiting_calls_of_another_method(autojump_clock: MockClock) -> None:
     async with open_pool() as pool:
         assert await pool.outcomes(slow, *[quick] * 40) == ["slow", *["quick"] * 40]
-        assert pool.dispatcher.statistics().workers == 2
+        assert pool.dispatcher.statistics().tasks == 2
 
 
 async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_clock: MockClock) -> None:
@@ -106,7 +106,7 @@ async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_cl
         assert len(pool.queue.waiting) == 7
         await pool.queue.wait_idle()
         assert trio.current_time() == begun + 3
-        assert pool.dispatcher.statistics().workers <= 5
+        assert pool.dispatcher.statistics().tasks <= 5
         assert await pool.outcomes(quick) == ["quick"]
 
 
@@ -114,7 +114,7 @@ async def test_the_number_of_idle_workers_is_bounded(autojump_clock: MockClock) 
     async with open_pool(max_running=1000) as pool:
         await pool.outcomes(*[slow] * 500)
         await trio.testing.wait_all_tasks_blocked()
-        assert pool.dispatcher.statistics().workers == 64
+        assert pool.dispatcher.statistics().tasks == 64
 
 
 async def test_a_free_worker_takes_waiting_calls(autojump_clock: MockClock) -> None:

@@ -8,18 +8,16 @@ from random import Random
 import pytest
 import trio
 import trio.testing
-from _pool import Pool, Pump, Session, Table, Work, open_pool, quick, slow
+from _pool import Work, new_pool, open_pool, quick, slow
 from trio.testing import MockClock
 
-from rpcnet._handlers.dispatch import Dispatcher
-from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.errors import (
-    ApplicationError,
     CallCancelled,
     DeadlineExceeded,
     Internal,
     InvalidArgument,
+    NotFound,
     Unavailable,
     Unimplemented,
 )
@@ -134,19 +132,16 @@ async def test_errors_in_the_cleanup_of_cancelled_handlers_stay_in_their_calls(a
 
 
 async def test_an_error_whose_message_fails_stays_in_its_call(caplog: pytest.LogCaptureFixture) -> None:
-    class Speechless(ApplicationError):
-        def __init__(self) -> None:
-            pass
-
+    class Speechless:
         def __repr__(self) -> str:
             raise LookupError("no words")
 
     async def at_once() -> None:
-        raise Speechless
+        raise NotFound(Speechless())
 
     async def later() -> None:
         await trio.lowlevel.checkpoint()
-        raise Speechless
+        raise NotFound(Speechless())
 
     async with open_pool() as pool:
         assert [type(outcome) for outcome in await pool.outcomes(at_once, later, quick)] == [Internal, Internal, str]
@@ -154,7 +149,6 @@ async def test_an_error_whose_message_fails_stays_in_its_call(caplog: pytest.Log
 
 
 async def test_running_handlers_are_cancelled_and_answered_when_the_pool_ends() -> None:
-    table, queue, session, draining = Table(), CallQueue(), Session(), trio.Event()
     cleaned = []
 
     async def tidy() -> None:
@@ -164,23 +158,16 @@ async def test_running_handlers_are_cancelled_and_answered_when_the_pool_ends() 
             cleaned.append(1)
 
     async with trio.open_nursery() as nursery:
-        pool = Pool(
-            Dispatcher(nursery, pump=Pump(), queue=queue, table=table, draining=draining, max_running=9, rng=Random(1)),  # type: ignore[arg-type]
-            table,
-            queue,
-            Pump(),
-            session,
-            draining,
-        )
+        pool = new_pool(nursery)
         (call,) = pool.submit(tidy)
         await trio.testing.wait_all_tasks_blocked()
         with trio.CancelScope(shield=True), trio.fail_after(1):
             await pool.dispatcher.end()
-    error = session.answers[call.call_id]
+    error = pool.session.answers[call.call_id]
     assert isinstance(error, Unavailable)
     assert not error.never_ran
     assert cleaned == [1]
-    assert queue.active == 0
+    assert pool.queue.active == 0
 
 
 # --- refusals
@@ -191,7 +178,7 @@ async def test_a_pool_that_ends_leaves_the_waiting_calls_to_its_successor(autoju
         pool.submit(*[slow] * 20)
         with trio.CancelScope(shield=True):
             await pool.dispatcher.end()
-        assert (len(pool.session.answers), len(pool.queue.waiting)) == (1, 19)  # one worker had the lead already
+        assert (len(pool.session.answers), len(pool.queue.waiting)) == (0, 20)
 
 
 async def test_invalid_calls_are_rejected_before_anything_runs(autojump_clock: MockClock) -> None:

@@ -17,16 +17,15 @@ def forward_to_nobody(pool):
     """Make ``slow`` a method of a worker that never answers, and return when the calls got their tasks."""
     got_task = []
 
-    async def invoke(_call, _sent):
+    async def wait():
         got_task.append(trio.current_time())
         await trio.sleep_forever()
 
-    def send(_call):
-        return SimpleNamespace(stream=SimpleNamespace(on_end=None))
+    def offload(_call, _arguments):
+        return SimpleNamespace(watch=lambda _: None, wait=wait)
 
     number = pool.table.add(slow)
-    handler = attrs.evolve(pool.table.get(number), method=None, invoke=invoke, is_forwarded=True, send=send)
-    pool.table._handlers[number] = handler
+    pool.table._handlers[number] = attrs.evolve(pool.table.get(number), method=None, is_forwarded=True, offload=offload)
     return got_task
 
 

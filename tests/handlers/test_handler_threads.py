@@ -8,8 +8,16 @@ import pytest
 import trio
 import trio.testing
 
-from rpcnet._handlers import handler_threads
-from rpcnet._handlers.handler_threads import HandlerThreads
+from rpcnet._handlers.threads import handler_threads
+from rpcnet._handlers.threads.handler_threads import Job
+
+
+class HandlerThreads(handler_threads.HandlerThreads):
+    async def run(self, method, function, arguments, *, is_alone=False):
+        job = Job(method, function, arguments)
+        if self.start(job, may_block=is_alone):
+            self.wait_briefly()
+        return await job.result()
 
 
 @pytest.fixture

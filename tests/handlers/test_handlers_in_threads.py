@@ -233,7 +233,7 @@ async def test_a_value_arrives_before_the_generator_goes_on() -> None:
     async with serving(max_threads=1) as (node, press, stub):
         async with stub.hold_after_one(iter([1, 2, 3])) as numbers:
             assert await anext(numbers) == 1
-            limiter = node._running.table.threads.limiter
+            limiter = node._running.table.threads.capacity
             assert limiter.statistics().borrowed_tokens == 1
             press.go.set()
             assert [number async for number in numbers] == [2]

@@ -99,7 +99,7 @@ async def test_a_handler_that_waits_for_a_long_time_does_not_block_the_loop(
     assert warnings(caplog) == []
 
 
-async def test_one_of_several_handlers_in_a_row_is_named_the_next_time(
+async def test_one_of_several_handlers_in_a_row_is_named_the_first_time(
     clock: Clock, caplog: pytest.LogCaptureFixture, autojump_clock: MockClock
 ) -> None:
     async def block() -> None:
@@ -107,14 +107,10 @@ async def test_one_of_several_handlers_in_a_row_is_named_the_next_time(
 
     async with watched(clock) as pool:
         await pool.outcomes(quick, block, quick)
-        await pool.outcomes(quick, block, slow)
-    assert warnings(caplog) == [
-        "one of several handlers, each of which is measured from now on, blocked the event loop for 2.00 s",
-        "service.block blocked the event loop for 2.00 s",
-    ]
+    assert warnings(caplog) == ["service.block blocked the event loop for 2.00 s"]
 
 
-async def test_handlers_that_are_only_slow_together_are_not_reported_once_each_is_measured(
+async def test_handlers_that_are_only_slow_together_are_not_reported(
     clock: Clock, caplog: pytest.LogCaptureFixture, autojump_clock: MockClock
 ) -> None:
     async def slowish() -> None:
@@ -123,7 +119,7 @@ async def test_handlers_that_are_only_slow_together_are_not_reported_once_each_i
     async with watched(clock) as pool:
         for _ in range(10):
             await pool.outcomes(*[slowish] * 4)
-    assert len(warnings(caplog)) == 1
+    assert warnings(caplog) == []
 
 
 async def test_a_handler_that_blocks_repeatedly_is_logged_once_a_minute(
@@ -143,8 +139,8 @@ async def test_a_handler_that_blocks_repeatedly_is_logged_once_a_minute(
     )
 
 
-async def test_the_callback_gets_each_stall_and_its_handler_if_known(clock: Clock, autojump_clock: MockClock) -> None:
-    told: list[tuple[float, str | None]] = []
+async def test_the_callback_gets_each_stall_and_its_handler(clock: Clock, autojump_clock: MockClock) -> None:
+    told: list[tuple[float, str]] = []
 
     async def block() -> None:
         clock.now += 2
@@ -154,7 +150,7 @@ async def test_the_callback_gets_each_stall_and_its_handler_if_known(clock: Cloc
         await pool.outcomes(quick, block)
         await pool.outcomes(block)
         await pool.outcomes(block)
-    assert told == [(2.0, None), (2.0, "service.block"), (2.0, "service.block")]
+    assert told == [(2.0, "service.block")] * 3
 
 
 def test_a_late_timer_is_blamed_on_threads_unless_a_step_explains_it(

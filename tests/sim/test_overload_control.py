@@ -97,7 +97,7 @@ class Work:
 
 
 async def thread_of_given_seconds(function: Callable[..., Any], *args: Any, limiter: Any = None) -> Any:
-    return await run_inline(function, *args, seconds=args[0], limiter=limiter)
+    return await run_inline(function, *args, seconds=args[-1][0], limiter=limiter)
 
 
 @attrs.define

@@ -11,23 +11,19 @@ The rules of this file:
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar
 
 import trio
 
 from rpcnet._core.addresses import format_address
-from rpcnet._core.contracts.values import MethodCodec
-from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding, Failed
-from rpcnet._handlers.errors import FinalAnswer
-from rpcnet._handlers.handler_table import InMiddleware
-from rpcnet._handlers.handlers import Handler, Host, Invoke, answering, guard_of, unchanged
-from rpcnet._handlers.shedding import Overloaded
+from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding
+from rpcnet._handlers.handlers import Invoke, Offload, Owner
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import BATCH
-from rpcnet._util.middleware import sole_error
 from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape
 
@@ -35,75 +31,75 @@ from .channel import CallHeader
 from .process import NotStarted, WorkerProcess
 from .supervisor import PoolSupervisor
 
+T = TypeVar("T")
 _plain = str.__str__
 """Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``."""
 
 
 class _Attempt(NamedTuple):
-    """A call in one worker; see ``SentCall``."""
+    """A call in one worker process."""
 
     worker: WorkerProcess
     stream: CallStream
 
 
+class _InProcess:
+    """A unary call that was sent without a task; see ``Pending``."""
+
+    __slots__ = ("_stream", "wait")
+    blocked_seconds = 0.0
+
+    def __init__(self, stream: CallStream, wait: Callable[[], Coroutine[Any, Any, Captured[bytes]]]) -> None:
+        self._stream, self.wait = stream, wait
+
+    def watch(self, on_change: Callable[[], None] | None) -> None:
+        self._stream.on_end = on_change
+
+    def take_outcome(self) -> bytes | None:
+        return self._stream.result if self._stream.error is None else None
+
+
 class Forwarder:
-    """Passes the calls of one method on to the workers of a pool.
+    """Passes the calls of one method on to the worker processes of a pool.
 
     Args:
-        pool: the workers.
+        pool: the worker processes.
         number: of the method in their table.
         method: the method.
-        host: knows the callers.
+        owner: knows the callers.
     """
 
-    def __init__(self, pool: PoolSupervisor, number: int, method: MethodDefinition, host: Host) -> None:
+    def __init__(self, pool: PoolSupervisor, number: int, method: MethodDefinition, owner: Owner) -> None:
         self._pool = pool
         self._number = number
         self._method = method
-        self._host = host
+        self._owner = owner
         self._config = pool.config.rpc
-        self._errors: dict[IncomingCall, StatusError] = {}
 
-    def handler(self, codec: MethodCodec, in_middleware: InMiddleware) -> Handler:
-        """Return the handler of the method.
+    def invoking(self, capture: Capture[T]) -> Invoke[T]:
+        """Return a function that passes a call on in a task."""
+        return lambda call, _: capture.awaited(self._forward, call, [call, None])
 
-        Args:
-            codec: only used if middleware reads the arguments, or returns a result of its own.
-            in_middleware: puts the node's middleware around a handler.
-        """
-        encoding, send = Encoding(codec), None
+    def offloading(self, encoding: Encoding) -> Offload:
+        """Return a function that passes a unary call on without a task, if a worker process is ready."""
 
-        def running(capture: Capture[Any]) -> Invoke[Any]:
-            nonlocal send
-            if capture is encoding and self._method.shape is Shape.UNARY:
-                send = self._send_now
-            return lambda call, sent: capture.awaited(self._forward, call, [call, sent])
+        def offload(call: IncomingCall, _: list[object]) -> _InProcess | None:
+            attempt = self._send_now(call)
+            if attempt is None:
+                return None
+            return _InProcess(attempt.stream, partial(encoding.awaited, self._forward, call, [call, attempt]))
 
-        run = in_middleware(running, encoding)
+        return offload
 
-        async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[bytes]:
-            try:
-                captured = await run(call, arguments)
-            finally:
-                answer = self._errors.pop(call, None)
-            if answer is None or not isinstance(captured, Failed) or answer is not sole_error(captured.error):
-                return captured
-            is_refused = isinstance(answer, ResourceExhausted) and answer.never_ran
-            return Failed(Overloaded(answer.message, call) if is_refused else FinalAnswer(answer))
-
-        guard = guard_of(self._method, self._host)
-        return Handler(
-            self._method, codec, None, answering(invoke), guard, encode=unchanged, is_forwarded=True, send=send
-        )
-
-    async def _forward(self, call: IncomingCall, sent: list[object]) -> EncodedResult | None:
+    async def _forward(self, call: IncomingCall, attempt: _Attempt | None) -> EncodedResult | None:
         while True:
             try:
-                body = await self._finish(call, cast("_Attempt", sent.pop()) if sent else await self._send(call))
+                body = await self._finish(call, attempt or await self._send(call))
             except NotStarted:
+                attempt = None
                 await trio.lowlevel.checkpoint_if_cancelled()
             except StatusError as error:
-                self._errors[call] = error
+                call.final_error = error
                 raise
             else:
                 return None if self._method.shape.streams_results else EncodedResult(body)
@@ -141,7 +137,7 @@ class Forwarder:
                         await stream.wait_end()
 
     def _header(self, call: IncomingCall, ticket: int) -> CallHeader:
-        session, member = call.session, self._host.member_of(call)
+        session, member = call.session, self._owner.member_of(call)
         return CallHeader(
             ticket,
             call.deadline - trio.current_time() + time.monotonic(),

@@ -27,7 +27,6 @@ from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
-from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
 from rpcnet.config import RpcConfig
@@ -112,16 +111,6 @@ class _ChannelPump:
         pass
 
 
-class _ClaimingDispatcher(Dispatcher):
-    tickets: TicketHolder
-    max_woken = 1  # so that few calls are claimed if one of them takes the GIL or crashes
-
-    def admit(self, call: IncomingCall) -> Handler:
-        if not self.tickets.claim(header_of(call).ticket):
-            raise Unavailable("the node has given the call to another worker")
-        return super().admit(call)
-
-
 class WorkerServer:
     """Serves the calls that a node passes on.
 
@@ -175,28 +164,26 @@ class WorkerServer:
     def _send_counters(self) -> None:
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
-        hosts = [call.call_id for batcher in batchers.values() if (call := batcher.host) is not None]
+        hosts = [call.call_id for batcher in batchers.values() if (call := batcher.owner) is not None]
         waiting = self._table.waiting_calls(())  # the node counts the queue
         self._channel.tell(Message.COUNTERS, (waiting, batches, hosts))
 
     def _dispatcher(self, nursery: trio.Nursery, pump: _ChannelPump) -> Dispatcher:
-        config = self._config
-        dispatcher = _ClaimingDispatcher(
+        return Dispatcher(
             nursery,
-            pump=cast("PortPump", pump),
+            pump=pump,
             queue=self._queue,
             table=self._table,
-            draining=trio.Event(),
-            max_running=config.max_running_handlers,
-            max_waiting=config.max_waiting_calls,
-            queue_timeout=config.queue_timeout,
-            refuses_late=config.refuse_late_calls,
+            config=self._config,
+            gate=self._claim,
             rng=Random(),
-            sends_tracebacks=config.tracebacks,
-            watch=LoopWatch(config.blocked_warning, trio.lowlevel.current_clock().current_time),
+            watch=LoopWatch(self._config.blocked_warning, trio.lowlevel.current_clock().current_time),
+            max_woken=1,  # so that few calls are claimed if one of them takes the GIL or crashes
         )
-        dispatcher.tickets = self._tickets
-        return dispatcher
+
+    def _claim(self, call: IncomingCall, _: Handler | None) -> None:
+        if not self._tickets.claim(header_of(call).ticket):
+            raise Unavailable("the node has given the call to another worker")
 
     def _take_all(self, frames: list[Frame]) -> None:
         for frame in frames:

@@ -82,7 +82,7 @@ class HandlerScope(Protocol):
 
 
 class IncomingCall:
-    """A peer's call, with the methods that answer it. Belongs to the task that took it from the sink.
+    """A peer's call. The code that takes it from the sink answers it through its session.
 
     Args:
         session: the connection.
@@ -103,6 +103,10 @@ class IncomingCall:
     is_early: bool = False
     """Whether it arrived before the handshake was complete."""
     channel: CallStream | None = None
+    forwarded: CallStream | None = None
+    """Its latest stream to a worker process, whose handler may go on after the answer."""
+    final_error: StatusError | None = None
+    """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
     context: object = None
     waits_since: float | None = None
     arrived_at: float | None = None
@@ -123,14 +127,6 @@ class IncomingCall:
         self.is_cancelled = True
         if self.scope is not None:
             self.scope.cancel()
-
-    def refuse(self, error: StatusError) -> None:
-        """Send an error and end the call."""
-        self.session.refuse(self, error)
-
-    def drop(self) -> None:
-        """End the call without an answer, because the caller has given up."""
-        self.session.forget(self)
 
 
 @attrs.frozen

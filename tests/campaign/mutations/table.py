@@ -125,8 +125,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="drain that refuses too late",
-        file="rpcnet/_handlers/dispatch.py",
-        text="if self._draining.is_set() and not (handler is not None and handler.is_builtin):",
+        file="rpcnet/_tasks/rpc_server.py",
+        text="if self._endpoint.draining.is_set() and not (handler is not None and handler.is_builtin):",
         replacement="if False:",
         why="a draining node still serves new calls",
         workload="calls",
@@ -141,9 +141,9 @@ MUTATIONS: tuple[Mutation, ...] = (
     ),
     Mutation(
         name="call not counted as ended",
-        file="rpcnet/_handlers/dispatch.py",
-        text="        call.drop()\n        self.queue.end(call, Status.CANCELLED)",
-        replacement="        call.drop()",
+        file="rpcnet/_handlers/active_calls.py",
+        text="        call.session.forget(call)\n        self._queue.end(call, Status.CANCELLED)",
+        replacement="        call.session.forget(call)",
         why="a node counts ended calls as running, so that its drain does not end",
         workload="calls",
     ),

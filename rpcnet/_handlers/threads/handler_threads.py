@@ -8,19 +8,19 @@ handler does. The rules of this file:
   and short handlers run one after another in the same thread.
 * The event loop is woken once for all results that are ready.
 * The event loop may block for short handlers, because suspending and resuming their tasks costs more than they do. It
-  does so for a batch (``thread_batches.py``), or if no other call waits or has a thread. It blocks for less time than
-  any thread may keep the GIL, and ever more rarely for a method that has taken longer.
+  does so after a slice of calls, or if no other call waits or has a thread. It blocks for less time than any thread may
+  keep the GIL, and ever more rarely for a method that has taken longer.
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
-* The threads come from Trio's cache, which ends idle ones. ``ThreadPool`` limits how many calls get here.
+* The threads come from Trio's cache, which ends idle ones. ``ThreadLimiter`` limits how many calls get here.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-import types
+import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, cast
@@ -34,6 +34,8 @@ from rpcnet._util.trio_internals import ThreadWait
 _SHORT_WAIT = 0.0 if sys.platform == "win32" else 0.0005  # the timers of Windows are too coarse
 _WAIT_PER_JOB = 0.0001
 _MAX_SKIPPED = 1024
+MAX_SHORT_JOBS = 40
+"""The event loop blocks for so many jobs at once at most, which bounds how long it does."""
 
 
 @attrs.define
@@ -52,12 +54,12 @@ class Job(ThreadWait):
         self.method = method
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
         self.outcome: Outcome[Any] | None = None
+        self.blocked_seconds = 0.0
+        """Its share of the time for which the event loop has blocked."""
 
-
-@types.coroutine
-def _join_batch(job: Job) -> Generator[Job, bool, bool]:
-    """Yield to the dispatcher, not to Trio. Return whether the handler stays in the current task."""
-    return (yield job)
+    async def result(self) -> Any:
+        """Wait for the function, and return its result. Cancelling waits until it returns."""
+        return await self.wait_for_thread() if self.outcome is None else self.outcome.unwrap()
 
 
 class HandlerThreads:
@@ -70,60 +72,52 @@ class HandlerThreads:
         """The number of threads that are going to look at the waiting calls."""
         self._ended: deque[Job] = deque()
         self._is_reported = False
+        self._short: list[Job] = []
+        """The jobs for which the event loop is going to block."""
         self._awaited: set[Job] = set()
-        """The jobs for which the event loop blocks; the last one releases ``_done``."""
-        self._done = threading.Lock()
+        """Those of them that have not ended; the last one releases ``_done``."""
+        self._done: threading.Lock | None = None
         self._backoffs = defaultdict[int, _Backoff](_Backoff)
 
-    async def run(
-        self,
-        method: int,
-        function: Callable[..., object],
-        arguments: Sequence[object],
-        *,
-        is_alone: bool = False,
-        may_batch: bool = False,
-    ) -> Any:
-        """Call a function in a thread, and return its result. Cancelling waits until it returns.
-
-        Args:
-            method: the number of the method.
-            function: the function.
-            arguments: its arguments.
-            is_alone: whether no other call waits or has a thread.
-            may_batch: whether the dispatcher is starting the handler, which may continue in any task.
+    def start(self, job: Job, *, may_block: bool) -> int:
+        """Let a thread run a job. Return the number of short jobs; unless that is 0, :meth:`wait_briefly` must follow.
 
         Raises:
             RuntimeError: the system refuses to start a thread.
         """
-        await trio.lowlevel.checkpoint_if_cancelled()
-        job = Job(method, function, arguments)
+        backoff = self._backoffs[job.method]
+        is_short = may_block and backoff.left <= 0 and _SHORT_WAIT > 0
         with self._lock:
             if not self._looking:
                 self._wake_thread()
             self._waiting.append(job)
-        if not self.expects_short(method):
-            self._backoffs[method].left -= 1
-        elif is_alone:
-            self.wait_briefly([job])
-        elif may_batch and not await _join_batch(job):
-            await trio.lowlevel.cancel_shielded_checkpoint()  # any task can take over a handler that waits here
-        return await job.wait_for_thread() if job.outcome is None else job.outcome.unwrap()
+            if is_short:
+                self._awaited.add(job)
+        if is_short:
+            self._short.append(job)
+        elif backoff.left > 0:
+            backoff.left -= 1
+        return len(self._short)
 
-    def expects_short(self, method: int) -> bool:
-        """Return whether the event loop may block for the next call of a method."""
-        return _SHORT_WAIT > 0 and self._backoffs[method].left <= 0
-
-    def wait_briefly(self, jobs: Collection[Job]) -> None:
-        """Block the event loop until some jobs have ended, or for a moment."""
+    def wait_briefly(self, *, may_block: bool = True) -> None:
+        """Block the event loop until the short jobs have ended, or for a moment, and report those that have."""
+        jobs, self._short = self._short, []
+        begun = time.perf_counter()
         with self._lock:
-            self._awaited = {job for job in jobs if job.outcome is None}
-            self._done = done = threading.Lock()
-            if self._awaited:
+            done = self._done = threading.Lock() if may_block and self._awaited else None
+            if done is not None:
                 done.acquire()
-        done.acquire(timeout=_SHORT_WAIT + _WAIT_PER_JOB * (len(jobs) - 1))
+        if done is not None:
+            done.acquire(timeout=_SHORT_WAIT + _WAIT_PER_JOB * (len(jobs) - 1))
         with self._lock:
-            late, self._awaited = {job.method for job in self._awaited}, set()
+            late, self._awaited, self._done = self._awaited, set(), None
+        if may_block:
+            self._learn(jobs, {job.method for job in late}, time.perf_counter() - begun)
+        self._finish_ended()
+
+    def _learn(self, jobs: list[Job], late: set[int], seconds: float) -> None:
+        for job in jobs:
+            job.blocked_seconds = seconds / len(jobs)
         for method in {job.method for job in jobs}:
             backoff = self._backoffs[method]
             backoff.left = backoff.last = min(2 * backoff.last + 1, _MAX_SKIPPED) if method in late else 0
@@ -138,16 +132,16 @@ class HandlerThreads:
             job.enter_thread()
             outcome = capture(*job.call)
             job.leave_thread()
-            job.call = ()  # the result may be an argument, and is copied if anything refers to it
+            job.call = ()
             with self._lock:
                 self._looking += 1
                 job.outcome = outcome
+                self._ended.append(job)
                 if job in self._awaited:
                     self._awaited.remove(job)
-                    if not self._awaited:
+                    if not self._awaited and self._done is not None:
                         self._done.release()
                     continue
-                self._ended.append(job)
                 is_reported, self._is_reported = self._is_reported, True
             if not is_reported:
                 with suppress(trio.RunFinishedError):  # the thread was abandoned
@@ -166,6 +160,8 @@ class HandlerThreads:
 
     def _deliver(self) -> None:
         self._is_reported = False  # before looking, so that no result is missed
-        for _ in range(len(self._ended)):
-            job = self._ended.popleft()
+        self._finish_ended()
+
+    def _finish_ended(self) -> None:
+        for job in [self._ended.popleft() for _ in range(len(self._ended))]:
             job.finish(cast("Outcome[Any]", job.outcome))

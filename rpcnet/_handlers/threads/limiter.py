@@ -13,21 +13,24 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from typing import TypeVar
 
 import attrs
 import trio
+from outcome import Value
 from trio.lowlevel import ParkingLot
 
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
+from rpcnet._handlers.capture import Captured
+from rpcnet._handlers.handlers import Pending
+from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.threads import run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 
-from .handler_threads import HandlerThreads, Job
-from .shedding import DEFAULT_QUEUE_TIMEOUT, Overloaded, too_late, too_slow
+from .handler_threads import MAX_SHORT_JOBS, HandlerThreads, Job
 
 T = TypeVar("T")
 _LEAST_WAIT = 0.01
@@ -48,14 +51,48 @@ class ThreadUse:
     lot: ParkingLot | None = None
 
 
-class ThreadPool:
+class _InThread:
+    """A unary call that has a thread; see ``Pending``."""
+
+    __slots__ = ("_job", "_limiter", "_use")
+
+    def __init__(self, limiter: ThreadLimiter, use: ThreadUse, job: Job) -> None:
+        self._limiter, self._use, self._job = limiter, use, job
+
+    @property
+    def blocked_seconds(self) -> float:
+        return self._job.blocked_seconds
+
+    def watch(self, on_change: Callable[[], None] | None) -> None:
+        self._job.on_change = on_change
+
+    def take_outcome(self) -> Captured[bytes] | None:
+        if not isinstance(self._job.outcome, Value):  # it still runs, or has raised something like SystemExit
+            return None
+        self._limiter.release(self._use)
+        captured: Captured[bytes] = self._job.outcome.value
+        return captured
+
+    async def wait(self) -> Captured[bytes]:
+        try:
+            captured: Captured[bytes] = await self._job.result()
+            return captured
+        finally:
+            self._limiter.release(self._use)
+
+
+class ThreadLimiter:
     """Decides which calls get one of the ``max_threads`` threads."""
 
     def __init__(self, config: RpcConfig) -> None:
-        self.limiter = trio.CapacityLimiter(config.max_threads)
+        self.capacity = trio.CapacityLimiter(config.max_threads)
         """Counts the threads of streams, and those of a simulation."""
         self.queued: Sized | None = None
         """The calls of the server that have not been started; None if the event loop must never block for a handler."""
+        self.has_short_calls = False
+        """Whether :meth:`wait_briefly` must follow the calls that were just started."""
+        self.is_crowded = False
+        """Whether it should do so before any more are started."""
         self._threads = HandlerThreads()
         self._config = config
         self._policy = QueuePolicy(config.max_threads)
@@ -84,7 +121,7 @@ class ThreadPool:
         """Wait for a thread, which :meth:`release` gives back. A checkpoint only if it waits.
 
         Raises:
-            Overloaded: the call gets none.
+            ResourceExhausted: the call gets none.
         """
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, is_stream, now)
@@ -98,34 +135,55 @@ class ThreadPool:
                 self.release(use)
                 raise
         if use.refusal is not None:
-            raise Overloaded(use.refusal, call)
+            raise overloaded(call, use.refusal)
         return use
 
-    def run(
-        self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object], *, is_bare: bool
-    ) -> Awaitable[T]:
-        """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``.
-
-        Args:
-            call: the call.
-            function: its handler.
-            arguments: the decoded arguments.
-            is_bare: whether no middleware runs around it.
-        """
+    async def run(self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object]) -> T:
+        """Call a function in the thread that :meth:`acquire` has granted; see ``run_in_thread``."""
         if not uses_trio_threads():
-            return run_in_thread(function, *arguments, limiter=self.limiter)
-        may_block = self.queued is not None
-        is_alone = may_block and len(self._running) == 1 and not self.queued
-        may_batch = may_block and is_bare and call.scope is None  # a call gets its scope when it first suspends
-        return self._threads.run(call.number, function, arguments, is_alone=is_alone, may_batch=may_batch)
+            return await run_in_thread(function, *arguments, limiter=self.capacity)
+        await trio.lowlevel.checkpoint_if_cancelled()
+        is_alone = self.queued is not None and not self.queued and len(self._running) == 1
+        job = Job(call.number, function, arguments)
+        if self._threads.start(job, may_block=is_alone):
+            self._threads.wait_briefly()
+        result: T = await job.result()
+        return result
 
-    def starts_at_once(self, method: int) -> bool:
-        """Return whether a call of a method would get a thread without waiting, and is expected to be short."""
-        return len(self._running) < self._config.max_threads and self._threads.expects_short(method)
+    def start(
+        self, call: IncomingCall, method: str, function: Callable[..., Captured[bytes]], arguments: Sequence[object]
+    ) -> Pending | None:
+        """Call a function in a thread without a task; return None if the call needs one. Only for the leader.
 
-    def wait_briefly(self, jobs: Collection[Job]) -> None:
-        """Block the event loop until the jobs of a batch have ended, or for a moment."""
-        self._threads.wait_briefly(jobs)
+        A worker process gives each call a task, so that it claims one call at a time.
+
+        Raises:
+            ResourceExhausted: the call gets no thread.
+            RuntimeError: the system refuses to start one.
+        """
+        most = self._config.max_threads
+        if len(self._running) >= most or self.queued is None or not uses_trio_threads():
+            return None
+        now = trio.current_time()
+        use = ThreadUse(call.number, method, call.deadline, False, now)  # noqa: FBT003 - keywords take longer
+        self._begin(use, now)
+        self._note_free(now)
+        if use.refusal is not None:
+            raise overloaded(call, use.refusal)
+        job = Job(call.number, function, arguments)
+        try:
+            n_short = self._threads.start(job, may_block=True)
+        except RuntimeError:
+            self.release(use)
+            raise
+        self.has_short_calls = n_short > 0
+        self.is_crowded = n_short >= MAX_SHORT_JOBS or (n_short > 0 and len(self._running) >= most)
+        return _InThread(self, use, job)
+
+    def wait_briefly(self, *, may_block: bool = True) -> None:
+        """Answer the short calls that were just started, after blocking the event loop for them for a moment."""
+        self.has_short_calls = self.is_crowded = False
+        self._threads.wait_briefly(may_block=may_block)
 
     def release(self, use: ThreadUse) -> None:
         """Give back a thread, or a place in the queue."""

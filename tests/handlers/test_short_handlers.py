@@ -1,4 +1,4 @@
-"""Short plain handlers run in batches, and behave there as they do alone."""
+"""Short plain handlers run without a task, several at once, and behave as they do alone."""
 
 from __future__ import annotations
 
@@ -7,19 +7,17 @@ import gc
 import threading
 import weakref
 from collections.abc import Callable
-from random import Random
 
 import pytest
 import trio
 import trio.testing
-from _pool import HOST, Pump, Session
+from _pool import HOST, new_pool
 
 import rpcnet
-from rpcnet._handlers import handler_threads, thread_batches
-from rpcnet._handlers.dispatch import Dispatcher
+from rpcnet._handlers import dispatch
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.loop_watch import LoopWatch
-from rpcnet._net.endpoint import CallQueue
+from rpcnet._handlers.threads import handler_threads
 from rpcnet._net.rpc.server_session import IncomingCall
 
 PLAIN, ASYNC = 0, 1
@@ -46,12 +44,11 @@ class Server:
     """A dispatcher without a port."""
 
     def __init__(self, nursery, *, max_running=100, max_threads=40, watch=None):
-        self.runner, self.queue, self.session = Runner(), CallQueue(), Session()
-        self.table = HandlerTable([], rpcnet.RpcConfig(max_threads=max_threads), HOST)
+        self.runner, self.table = Runner(), HandlerTable([], rpcnet.RpcConfig(max_threads=max_threads), HOST)
         self.table.add(self.runner)
+        pool = new_pool(nursery, self.table, watch, max_running_handlers=max_running)
+        self.dispatcher, self.queue, self.session = pool.dispatcher, pool.queue, pool.session
         self.table.threads.queued = self.queue.waiting
-        settings = {"max_running": max_running, "rng": Random(1), "watch": watch, "draining": trio.Event()}
-        self.dispatcher = Dispatcher(nursery, pump=Pump(), queue=self.queue, table=self.table, **settings)
 
     def submit(self, functions, methods=None):
         """Let calls arrive together."""
@@ -86,16 +83,16 @@ def returning(value):
 
 @pytest.fixture
 def patient(monkeypatch):
-    """Makes batches independent of the speed of the machine."""
+    """Makes the wait for short handlers independent of the speed of the machine."""
     monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 60)
-    monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 60)
+    monkeypatch.setattr(dispatch, "SLICE_SECONDS", 60)
 
 
 @pytest.fixture
-def batched(monkeypatch):
-    """Starts whole batches on every system, and waits for them as briefly as usual."""
+def together(monkeypatch):
+    """Starts all calls in one slice on every system, and waits for them as briefly as usual."""
     monkeypatch.setattr(handler_threads, "_SHORT_WAIT", 0.0005)
-    monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 60)
+    monkeypatch.setattr(dispatch, "SLICE_SECONDS", 60)
 
 
 @pytest.mark.usefixtures("patient")
@@ -105,7 +102,7 @@ async def test_short_handlers_run_in_threads_without_a_task_of_their_own(max_thr
         idents = await server.answers(server.submit([threading.get_ident] * 100))
         assert threading.get_ident() not in idents
         assert await server.answers(server.submit([returning(number) for number in range(100)])) == list(range(100))
-        assert server.dispatcher.statistics().workers == 1
+        assert server.dispatcher.statistics().tasks == 1
 
 
 @pytest.mark.usefixtures("patient")
@@ -119,7 +116,7 @@ async def test_an_error_only_ends_its_own_call(caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
-@pytest.mark.usefixtures("batched")
+@pytest.mark.usefixtures("together")
 async def test_handlers_that_block_delay_neither_each_other_nor_later_calls():
     barrier = threading.Barrier(11, timeout=60)
     async with serving() as server:
@@ -131,7 +128,7 @@ async def test_handlers_that_block_delay_neither_each_other_nor_later_calls():
         assert sorted(await server.answers(calls)) == [-2, *[-1] * 5, *range(11)]
 
 
-@pytest.mark.usefixtures("batched")
+@pytest.mark.usefixtures("together")
 async def test_each_handler_can_use_trio_in_a_task_of_its_own_with_its_own_deadline():
     barrier = threading.Barrier(10, timeout=60)
 
@@ -147,20 +144,23 @@ async def test_each_handler_can_use_trio_in_a_task_of_its_own_with_its_own_deadl
         assert await server.answers(calls) == list(range(100, 110))
 
 
-@pytest.mark.usefixtures("batched")
+@pytest.mark.usefixtures("together")
 async def test_calls_that_are_cancelled_while_they_move_to_a_task_notice_it(monkeypatch):
     async with serving() as server:
-        move = server.dispatcher.move
-        monkeypatch.setattr(server.dispatcher, "move", lambda moved: (move(moved), [call.cancel() for call in calls]))
+        start = server.dispatcher.calls._start_task
+        monkeypatch.setattr(server.dispatcher.calls, "_start_task", lambda moved: (start(moved), moved.call.cancel()))
         calls = server.submit([lambda: trio.from_thread.run(trio.sleep_forever)] * 5)
         assert [type(answer) for answer in await server.answers(calls)] == [rpcnet.CallCancelled] * 5
 
 
-@pytest.mark.usefixtures("batched")
-async def test_idle_workers_do_not_keep_the_calls_that_moved_to_them():
+@pytest.mark.usefixtures("together")
+async def test_idle_tasks_do_not_keep_the_calls_that_moved_to_them():
     release = threading.Event()
     async with serving() as server:
         calls = [weakref.ref(call) for call in server.submit([lambda: int(release.wait(60))] * 5)]
+        await trio.testing.wait_all_tasks_blocked()
+        for call in calls:
+            call().cancel()
         await trio.testing.wait_all_tasks_blocked()
         release.set()
         await server.answers([])
@@ -169,18 +169,18 @@ async def test_idle_workers_do_not_keep_the_calls_that_moved_to_them():
         assert [call() for call in calls] == [None] * 5
 
 
-@pytest.mark.usefixtures("batched")
-async def test_load_shedding_learns_that_a_batch_with_slow_calls_has_emptied_the_queue():
+@pytest.mark.usefixtures("together")
+async def test_load_shedding_learns_that_slow_calls_have_emptied_the_queue():
     async with serving() as server:
         calls = server.submit([lambda: trio.from_thread.run_sync(int)] * 5)
         for call in calls:
             call.deadline = trio.current_time() + 100
         assert await server.answers(calls) == [0] * 5
-        assert not server.dispatcher.shedder.is_behind
+        assert not server.dispatcher.calls.shedder.is_behind
 
 
-@pytest.mark.usefixtures("batched")
-async def test_a_batch_keeps_the_limit_of_running_handlers():
+@pytest.mark.usefixtures("together")
+async def test_calls_without_a_task_keep_the_limit_of_running_handlers():
     release = threading.Event()
     async with serving(max_running=4) as server:
         calls = server.submit([lambda: int(release.wait(60))] * 10)
@@ -190,15 +190,13 @@ async def test_a_batch_keeps_the_limit_of_running_handlers():
         assert await server.answers(calls) == [1] * 10
 
 
-@pytest.mark.usefixtures("batched")
-async def test_a_server_that_stops_during_a_batch_abandons_its_threads(monkeypatch, caplog):
+@pytest.mark.usefixtures("together")
+async def test_a_server_that_stops_abandons_the_threads_of_calls_without_a_task(caplog):
     release = threading.Event()
     async with trio.open_nursery() as nursery:
-        server, has_moved = Server(nursery), trio.Event()
-        move = server.dispatcher.move
-        monkeypatch.setattr(server.dispatcher, "move", lambda moved: (move(moved), has_moved.set()))
+        server = Server(nursery)
         calls = server.submit([lambda: int(release.wait(60))] * 5)
-        await has_moved.wait()
+        await trio.testing.wait_all_tasks_blocked()
         with trio.CancelScope(shield=True):
             await server.dispatcher.end()
     release.set()
@@ -207,34 +205,34 @@ async def test_a_server_that_stops_during_a_batch_abandons_its_threads(monkeypat
 
 
 @pytest.mark.usefixtures("patient")
-async def test_a_server_that_is_cancelled_while_it_gathers_a_batch_answers_every_call(monkeypatch):
-    def admit_and_cancel(call):  # as a validator of an argument could
-        if call is calls[2]:
+async def test_a_server_that_is_cancelled_while_it_starts_calls_answers_every_call(monkeypatch):
+    def cancel(call, _handler):  # as a validator of an argument could
+        if call is calls[1]:
             nursery.cancel_scope.cancel()
-        return admit(call)
 
     async with trio.open_nursery() as nursery:
         server = Server(nursery)
-        admit = server.dispatcher.admit
-        monkeypatch.setattr(server.dispatcher, "admit", admit_and_cancel)
+        monkeypatch.setattr(server.dispatcher.calls, "_gate", cancel)
         calls = server.submit([returning(number) for number in range(3)])
-    *started, last = await server.answers(calls)
-    assert (started, type(last)) == ([0, 1], rpcnet.Unavailable)
+    assert await server.answers(calls) == [0, 1, 2]
     assert server.dispatcher.statistics().running == 0
 
 
 @pytest.mark.usefixtures("patient")
-async def test_calls_that_take_long_to_start_or_answer_go_on_in_other_tasks_and_are_named(monkeypatch, caplog):
-    monkeypatch.setattr(thread_batches, "SLICE_SECONDS", 5)
+async def test_calls_that_take_long_to_start_are_named_and_let_other_tasks_run(monkeypatch, caplog):
+    monkeypatch.setattr(dispatch, "SLICE_SECONDS", 5)
     ticks = iter(range(0, 10_000, 2))
     async with serving(watch=LoopWatch(1.0, lambda: next(ticks))) as server:
-        assert await server.answers(server.submit([returning(number) for number in range(20)])) == list(range(20))
-        assert server.dispatcher.statistics().workers > 1
+        calls = server.submit([returning(number) for number in range(20)])
+        while not server.session.answers:
+            await trio.lowlevel.checkpoint()
+        assert server.queue.waiting
+        assert await server.answers(calls) == list(range(20))
     assert "Runner.plain" in caplog.text
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("batched")
+@pytest.mark.usefixtures("together")
 async def test_middleware_keeps_the_task_in_which_it_started():
     async def in_one_task(call, proceed):
         with trio.fail_after(60):

@@ -11,6 +11,8 @@ The rules of this file:
 from __future__ import annotations
 
 import asyncio
+import functools
+import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, nullcontext
 from contextvars import copy_context
@@ -23,17 +25,15 @@ from rpcnet._asyncio.nested import open_nested_loop
 from rpcnet._asyncio.serving import send_results
 from rpcnet._asyncio.views import View
 from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._handlers.capture import Capture, Encoding
+from rpcnet._handlers.handlers import Handler, Invoke, in_task
+from rpcnet._handlers.loop_watch import LoopWatch
+from rpcnet._handlers.running import RunningCall, drive
+from rpcnet._handlers.turns import Turns, pause
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import current_bridge
 from rpcnet._util.middleware import Call, Proceed
 from rpcnet.errors import Unavailable
-from rpcnet.service import MethodDefinition, Shape
-
-from .capture import Capture
-from .handlers import Handler, Invoke, direct, streaming
-from .loop_watch import LoopWatch
-from .suspended import Suspended, drive
-from .turns import LONG_STEP, Turns, pause
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class AsyncioTurns(Turns):
     async def wait(self) -> None:
         """Wait until a handler may take its next step."""
         if not self._needs_pause and not self._queue.locked():
-            self.methods.clear()
+            self.steps.clear()
             return
         async with self._queue:
             if self._needs_pause:
@@ -71,7 +71,7 @@ class AsyncioLoop:
     def __init__(self, user: str) -> None:
         self.turns = AsyncioTurns(self)
         """The queue of the handlers that are about to compute."""
-        self.watch = LoopWatch(limit=float("inf"))
+        self.watch = LoopWatch(limit=math.inf)
         """Detects handlers that block the loop; the dispatcher replaces it."""
         self._user = user
         self._outer: Bridge | None = current_bridge.get()
@@ -104,55 +104,28 @@ class AsyncioLoop:
             finally:
                 self._bridge = None
 
-    def invoking(
-        self,
-        method: MethodDefinition,
-        codec: MethodCodec,
-        function: Callable[..., Any],
-        capture: Capture[T],
-        window: int,
-    ) -> Invoke[T]:
+    def invoking(self, codec: MethodCodec, function: Callable[..., Any], capture: Capture[T], window: int) -> Invoke[T]:
         """Return a function that runs a handler of any shape in an asyncio task, for a Trio task.
 
         Args:
-            method: the method as declared.
-            codec: converts its arguments and results.
+            codec: converts the arguments and results of the method.
             function: the original bound method.
             capture: takes its result or error.
             window: bytes of requests that may be buffered.
         """
-        if method.shape is Shape.UNARY:
-            run = direct(function, capture)
-        else:
-            run = streaming(method, codec, function, capture, window, wrap_requests=self._view, send=send_results)
+        run: Invoke[Any] = in_task(codec, function, capture, window, wrap_requests=self._view, send=send_results)
+        inner = Handler(codec.definition, codec, Encoding(codec), run)
 
-        handler = Handler(method, codec, None, run)
+        async def run_here(call: IncomingCall, arguments: list[object]) -> object:
+            steps = RunningCall(call, inner, copy_context())  # so that long steps are logged, and take turns
+            steps.coroutine, steps.turns = run(call, arguments), self.turns
+            return await drive(steps, self.watch)
 
-        async def invoke(call: IncomingCall, arguments: list[object]) -> Any:
-            return await self.run(self._run_measured, handler, call, arguments)
+        return functools.partial(self.run, run_here)
 
-        return invoke
-
-    async def run(self, function: Callable[..., Any], *arguments: object) -> object:
+    async def run(self, function: Callable[..., Any], *arguments: object) -> Any:
         """Run an async function in an asyncio task, for a Trio task, and return its result."""
         return await run_in_host(self.bridge, lambda: function(*arguments))
-
-    async def _run_measured(self, handler: Handler, call: IncomingCall, arguments: list[object]) -> object:
-        """Run a handler in the current asyncio task; its long steps are logged, and take turns."""
-        turns, watch = self.turns, self.watch
-        first_steps = ~call.number  # apart from later steps, so that a call does not queue twice for one computation
-        if first_steps in turns.methods:
-            await turns.wait()
-        context, coroutine, begun = copy_context(), handler.invoke(call, arguments), watch.clock()
-        try:
-            trap = context.run(coroutine.send, None)
-        except StopIteration as stop:
-            return stop.value
-        finally:
-            if watch.clock() - begun > LONG_STEP:
-                turns.on_long_step(first_steps)
-            watch.on_step(handler.definition.full_name, begun)
-        return await drive(Suspended(call, handler, coroutine, context, trap, turns=turns), watch)
 
     async def provide(self, _: Call, proceed: Proceed) -> Any:
         """Make this the loop of the middleware after this one."""

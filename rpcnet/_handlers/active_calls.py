@@ -1,0 +1,330 @@
+"""The life of a call on a server, from the queue to its answer, whoever waits for its handler.
+
+The rules of this file:
+
+* Every call begins in :meth:`ActiveCalls.start`, and ends exactly once, in this file. No other code admits a call,
+  counts it towards a limit, reports its cost to the shedder, or answers it.
+* Permissions and limits are checked before the arguments are decoded.
+* A handler that ends in its first step is never registered, because nothing else has run meanwhile. Any other counts
+  until its work has ended: also while its outcome is encoded, and while a worker process goes on after the answer.
+* Whatever the application's code raises ends only its own call. The exception is Ctrl-C.
+* A call that waits without a task, or in asyncio, gets a Trio task from :meth:`ActiveCalls.move` if it needs one.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import traceback
+from collections.abc import Callable, Coroutine, Iterator
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+import trio
+
+from rpcnet._json.bodies import HEAD_START
+from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.rpc.server_session import HandlerScope, IncomingCall
+from rpcnet._util.middleware import sole_error
+from rpcnet.config import RpcConfig
+from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Status, StatusError, Unavailable, Unimplemented
+from rpcnet.service import Kind, Shape
+
+from .asyncio.hints import add_hint
+from .capture import Captured, Failed, Later
+from .errors import is_or_has, undeclared
+from .handler_table import HandlerTable
+from .handlers import Handler
+from .loop_watch import LoopWatch
+from .offloaded import OffloadedCalls
+from .pump import Pump
+from .running import NOT_STARTED, RunningCall
+from .shedding import Shedder
+
+log = logging.getLogger("rpcnet.rpc")
+_NEARLY_ALL = 0.9
+"""A caller's cancellation can arrive just before the deadline; after this share of the time, it counts as a timeout."""
+
+Gate = Callable[[IncomingCall, Handler | None], None]
+"""Raises a status if the server as a whole does not start a call, for example because it drains."""
+
+
+class ActiveCalls:
+    """The calls of one server that have left its queue.
+
+    Args:
+        nursery: runs timers.
+        pump: flushes the answers.
+        queue: the waiting calls.
+        table: the methods that are served.
+        config: limits.
+        gate: is asked first about each call.
+        rng: for call ids.
+        watch: detects handlers that block the event loop.
+        start_task: lets a new Trio task start a call that need not wait, or run the coroutine of a running one.
+        on_room: called when a call has ended outside of any task that takes calls from the queue.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        *,
+        pump: Pump,
+        queue: CallQueue,
+        table: HandlerTable,
+        config: RpcConfig,
+        gate: Gate,
+        rng: random.Random,
+        watch: LoopWatch,
+        start_task: Callable[[IncomingCall | RunningCall], None],
+        on_room: Callable[[], None],
+    ) -> None:
+        self._pump, self._queue, self._table, self._config = pump, queue, table, config
+        self._gate, self._rng, self._start_task, self._on_room = gate, rng, start_task, on_room
+        self._suspended: dict[RunningCall, None] = {}
+        self._offloaded = OffloadedCalls(nursery, finish=self._finish_offloaded, move=self.move)
+        self._is_closed = False
+        self.watch = watch
+        self.now: Callable[[], float] = trio.lowlevel.current_clock().current_time
+        """As ``trio.current_time``, in a third of the time."""
+        self.room: int = config.max_running_handlers
+        """How many more handlers may suspend; those of built-in services do not count."""
+        self.step_begins = 0.0
+        """When the next first step begins, on the clock of the watch. Each call sets it for the one that follows."""
+        self.shedder = Shedder(
+            nursery,
+            queue,
+            config,
+            refuse=self._refuse,
+            drop=self._drop,
+            is_exempt=table.is_builtin,
+            let_pass=start_task,
+            running=self.slots,
+        )
+
+    def slots(self) -> Iterator[tuple[int, float]]:
+        """Return the method number and the start of each suspended handler that is not built in."""
+        return ((each.call.number, each.suspended_at or 0.0) for each in self._suspended if not each.handler.is_builtin)
+
+    def close(self) -> None:
+        """Leave no room for further calls, and give a task to each that has none, so that it can be cancelled."""
+        if not self._is_closed:
+            self._is_closed = True
+            self.room -= self._config.max_running_handlers
+            self._offloaded.give_tasks()
+
+    # --- the start
+
+    def start(self, call: IncomingCall, base: Context, in_asyncio: bool = False) -> RunningCall | None:  # noqa: FBT001, FBT002 - for speed
+        """Admit a call and run its first step. If it is returned, the current task must :meth:`suspend` and drive it.
+
+        Args:
+            call: the call.
+            base: the handler gets a copy of this context.
+            in_asyncio: whether the current task is an asyncio task that exists for this call.
+        """
+        if call.is_cancelled:
+            self._drop(call)
+            return None
+        try:
+            handler = self._admit(call)
+        except StatusError as error:
+            error.never_ran = True
+            self._refuse(call, error)
+            return None
+        running = RunningCall(call, handler, base.copy())
+        try:
+            captured = running.context.run(running.take_first_step, in_asyncio)
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+            self.fail(running, error)
+        else:
+            if captured is not None:
+                self.finish(running, captured)
+            elif running.pending is not None:
+                self.suspend(running, self._offloaded.add(running, running.pending))
+        watch, begun = self.watch, self.step_begins
+        self.step_begins = ended = watch.clock()
+        if ended - begun > watch.limit:
+            watch.on_step(handler.definition.full_name, begun)
+        if running.suspended_at is None and running.coroutine is None:
+            if self.shedder.has_seen_deadline:
+                self.shedder.loop.record(call.number, ended - begun, ended)
+            return None
+        running.first_step_seconds = ended - begun
+        return running if running.suspended_at is None else None
+
+    def _admit(self, call: IncomingCall) -> Handler:
+        """Return the handler of a call if it may run now.
+
+        Raises:
+            StatusError: it may not.
+        """
+        handler = self._table.get(call.number)
+        self._gate(call, handler)
+        has_deadline = call.deadline != math.inf
+        if has_deadline and call.deadline <= (now := self.now()):
+            raise DeadlineExceeded("the deadline passed before the call was started")
+        if handler is None:
+            raise Unimplemented(f"no method has the number {call.number}")
+        if call.is_early and not handler.definition.idempotent:
+            raise Unavailable("only idempotent methods can be called before the handshake is complete")
+        if handler.guard is not None:
+            handler.guard(call)
+        if call.body[:1] == HEAD_START or handler.without_unset is not None:
+            handler = self._table.variant_for(call)
+        for limit in handler.limits:
+            if limit.running >= limit.most:
+                self._queue.shed += 1
+                raise ResourceExhausted(str(limit))
+        if call.metadata:
+            self._table.call_of(call)  # rejects malformed metadata
+        if has_deadline and not handler.is_builtin:
+            self.shedder.has_seen_deadline = True
+            if handler.has_concurrency_limit:
+                self.shedder.check_limit(call, handler.definition, now)
+        return handler
+
+    # --- waiting
+
+    def suspend(self, running: RunningCall, scope: HandlerScope | None) -> None:
+        """Register a call whose handler waits, unless that was done before, with what cancels it from now on."""
+        running.call.scope = scope
+        if running.suspended_at is None:
+            running.suspended_at = self.now()
+            self._suspended[running] = None
+            self._count(running.handler, 1)
+            if (limit := self.shedder.limits.get(running.call.number)) is not None:
+                running.ahead, limit.running = limit.running, limit.running + 1
+
+    def move(self, running: RunningCall, rest: Callable[[], Coroutine[Any, Any, Captured[bytes]]]) -> None:
+        """Let a new Trio task run the rest of a call."""
+        self.suspend(running, None)
+        running.coroutine, running.trap, running.is_direct = rest(), NOT_STARTED, False
+        running.pending = running.turns = None
+        self._start_task(running)
+
+    def _count(self, handler: Handler, change: int) -> None:
+        for limit in handler.limits:
+            limit.running += change
+        if handler.is_builtin:  # these have a limit of their own, and do not count as load
+            self._queue.in_progress -= change
+            self._queue.suspended_builtin += change
+        else:
+            self.room -= change
+
+    # --- the end
+
+    def finish(self, running: RunningCall, captured: Captured[bytes]) -> None:
+        """Answer a call with its outcome."""
+        if isinstance(captured, Failed):
+            self._end(running, running.context.run(self._answer_to, running, captured))
+        elif isinstance(captured, Later):
+            self.move(running, captured.finish)
+        elif running.suspended_at is not None:
+            self._end(running, captured)
+        else:  # as _end, for most calls
+            call = running.call
+            call.session.answer(call, captured)
+            self._queue.end(call)
+
+    def fail(self, running: RunningCall, error: BaseException) -> None:
+        """Answer a call with an exception that has just been raised. Ctrl-C is raised again."""
+        if is_or_has(error, KeyboardInterrupt):
+            self.end_stopped(running)
+            raise error
+        self.finish(running, running.context.run(running.handler.encoding.error, error))
+
+    def end_cancelled(self, running: RunningCall) -> None:
+        """End a call whose handler was cancelled by its caller, or at its deadline."""
+        late = DeadlineExceeded("the deadline passed while the handler was running")
+        self._end(running, None if running.call.is_cancelled else late)
+
+    def end_stopped(self, running: RunningCall) -> None:
+        """End a call because its server stops."""
+        self._end(running, Unavailable("the node stopped while the handler was running"))
+
+    def _finish_offloaded(self, running: RunningCall, captured: Captured[bytes]) -> None:
+        pump = self._pump
+        flushes = self._queue.in_progress == 1 and not pump.busy  # no other answer can share its flush
+        pump.busy |= flushes
+        self.finish(running, captured)
+        if flushes:
+            pump.finish()
+        if self._queue.waiting:
+            self._on_room()
+
+    def _answer_to(self, running: RunningCall, failed: Failed) -> StatusError:
+        """Return what the caller gets for an error. One that the handler did not declare is logged under a call id."""
+        error, answer, session = failed.error, failed.answer, running.call.session
+        final, running.call.final_error = running.call.final_error, None  # its traceback refers to the call
+        if final is not None and final is sole_error(error):
+            if isinstance(final, ResourceExhausted) and final.never_ran:
+                self._queue.shed += 1
+            return final
+        if answer is error:
+            return answer
+        if answer is None:
+            call_id, name = f"{self._rng.getrandbits(48):012x}", running.handler.definition.full_name
+            fields = {"method": name, "peer": session.peer_name, "call_id": call_id}
+            add_hint(error)
+            log.error("%s failed for %s [call %s]", name, session.peer_name, call_id, exc_info=error, extra=fields)
+            answer = undeclared(error, name, call_id)
+        if self._config.tracebacks and session.wants_tracebacks:
+            answer.remote_traceback = "".join(traceback.format_exception(error))
+        return answer
+
+    def _end(self, running: RunningCall, answer: bytes | StatusError | None) -> None:
+        """Release a call, send its answer unless its caller has cancelled it, and record what it has cost."""
+        call, suspended_at, begun = running.call, running.suspended_at, self.watch.clock()
+        was_cancelled = call.scope is not None and call.scope.cancel_called
+        if suspended_at is not None:
+            self._release(running)
+        if answer is None:
+            self._drop(call)
+        elif isinstance(answer, StatusError):
+            self._refuse(call, answer)
+        else:
+            call.session.answer(call, answer)
+            self._queue.end(call)
+        if suspended_at is not None and self.shedder.has_seen_deadline and not running.handler.is_builtin:
+            running.later_seconds += self.watch.clock() - begun
+            self._record(running, suspended_at, was_cancelled=was_cancelled)
+
+    def _release(self, running: RunningCall) -> None:
+        call = running.call
+        call.scope = None
+        del self._suspended[running]
+        if running.ahead is not None:
+            self.shedder.limits[call.number].running -= 1
+        if call.forwarded is None or call.forwarded.has_ended:
+            self._count(running.handler, -1)
+        else:
+            call.forwarded.on_end = partial(self._release_late, running.handler)
+
+    def _release_late(self, handler: Handler) -> None:
+        self._count(handler, -1)
+        if self._queue.waiting and not self._is_closed:
+            self._on_room()
+
+    def _record(self, running: RunningCall, suspended_at: float, *, was_cancelled: bool) -> None:
+        call, method, shedder, now = running.call, running.handler.definition, self.shedder, self.now()
+        seconds = now - suspended_at
+        if not was_cancelled:
+            later = running.later_seconds if method.shape is Shape.UNARY else 0.0
+            shedder.loop.record(call.number, running.first_step_seconds + later, now)
+            shedder.slots.record(call.number, seconds, now)
+        is_late = was_cancelled and seconds >= _NEARLY_ALL * (call.deadline - suspended_at)
+        if running.ahead is not None and (is_late or not was_cancelled):
+            hides_waits = method.kind is Kind.ASYNCIO and running.turns is None  # Trio only waits for its task
+            wait = 0.0 if hides_waits else running.longest_wait
+            shedder.limits[call.number].record(running.ahead, seconds, now, work=seconds - wait, is_late=is_late)
+
+    def _refuse(self, call: IncomingCall, error: StatusError) -> None:
+        call.session.refuse(call, error)
+        self._queue.end(call, error.status)
+
+    def _drop(self, call: IncomingCall) -> None:
+        call.session.forget(call)
+        self._queue.end(call, Status.CANCELLED)

@@ -1,0 +1,1 @@
+"""Runs the handlers of asyncio services. Trio programs import only ``hints.py``."""

@@ -1,0 +1,218 @@
+"""Starts unary asyncio handlers directly as asyncio tasks, without a task or a turn of Trio.
+
+The rules of this file:
+
+* If the queue begins with such calls, this dispatcher leads instead of a Trio task: it creates a slice of tasks, and
+  each takes a call from the queue in its first step. So calls wait where load shedding sees them.
+* After ``SLICE_SECONDS``, the rest of a slice takes no calls, and the port and the other tasks of the node get their
+  turn.
+* Only a handler that suspends gets a timer for its deadline.
+* Calls with middleware, streams or bulky arguments go to Trio tasks, which run their handlers in asyncio tasks, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from contextvars import Context
+from itertools import islice
+from typing import cast
+
+import trio
+from trio.lowlevel import enable_ki_protection
+
+from rpcnet._core.bulky import BULKY_BYTES, is_bulky
+from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
+from rpcnet._handlers.active_calls import ActiveCalls
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.lead import Lead
+from rpcnet._handlers.running import RunningCall, drive
+from rpcnet._handlers.turns import SLICE_CALLS, SLICE_SECONDS, pause
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.trio_internals import keep_forever
+
+from .loop import AsyncioLoop
+
+log = logging.getLogger("rpcnet.rpc")
+
+
+class AsyncioDispatcher:
+    """Takes the calls of unary asyncio methods from the port's queue and starts them.
+
+    Args:
+        nursery: lasts as long as calls are served.
+        table: the methods that are served.
+        loop: their loop.
+        calls: the calls that have left the queue.
+        lead: the right to take calls from it.
+        base: each handler gets a copy of this context.
+        on_calls: finds a leader for the waiting calls.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        table: HandlerTable,
+        loop: AsyncioLoop,
+        *,
+        calls: ActiveCalls,
+        lead: Lead,
+        base: Context,
+        on_calls: Callable[[], None],
+    ) -> None:
+        self._nursery, self._calls, self._lead, self._on_calls = nursery, calls, lead, on_calls
+        self._waiting, self._handler_of = lead.waiting, table.get
+        self._loop, self._turns = loop.bridge.loop, loop.turns
+        self._base = base.copy()
+        self._base.run(loop.bridge.make_current)
+        self._outer = self._base.copy()  # of the tasks themselves; each handler has a context of its own
+        self._scopes: dict[RunningCall, _TaskScope] = {}
+        self._all_ended = trio.Event()
+        self._has_stopped = False
+        self._size, self._started, self._pause_at = SLICE_CALLS, 0, math.inf
+        loop.watch = calls.watch
+        nursery.start_soon(self._stop_when_cancelled, name="rpcnet end of asyncio handlers")
+
+    def takes(self, call: IncomingCall) -> bool:
+        """Return whether a call is for this dispatcher."""
+        handler = self._handler_of(call.number)
+        if handler is None or handler.in_asyncio is None or self._has_stopped:
+            return False
+        return len(call.body) <= BULKY_BYTES or not is_bulky(call.body)
+
+    def lead(self) -> bool:
+        """Become the leader if the first waiting call is for this dispatcher, and start a slice."""
+        if not self.takes(self._waiting[0]) or not self._lead.take():
+            return False
+        if self._calls.shedder.is_behind:
+            self._lead.review()
+            self._lead.release_port()
+        self._started, self._pause_at = 0, math.inf
+        for _ in islice(self._waiting, self._size):
+            asyncio.Task(self._serve_next(), loop=self._loop, context=self._outer)
+        self._loop.call_soon(self._end_slice, context=self._outer)
+        return True
+
+    def _end_slice(self) -> None:
+        shedder = self._calls.shedder
+        if self._has_stopped:
+            return
+        if self._calls.watch.clock() > self._pause_at:
+            self._size, shedder.is_behind = max(self._started, 1), True
+            self._lead.release_port()
+            self._nursery.start_soon(self._pause)
+            return
+        if self._size < SLICE_CALLS:
+            self._size *= 2
+        if self._waiting:
+            shedder.is_behind = True
+        self._give_up_lead()
+
+    @enable_ki_protection
+    async def _pause(self) -> None:
+        await pause()
+        self._give_up_lead()
+
+    def _give_up_lead(self) -> None:
+        self._lead.give_up()
+        if self._waiting:
+            self._on_calls()
+        elif self._calls.shedder.is_behind:
+            self._calls.shedder.on_empty(self._calls.now())
+
+    async def _serve_next(self) -> None:
+        """Take a call from the queue, unless the slice is over, and run it to its end."""
+        calls, waiting, pump = self._calls, self._waiting, self._lead.pump
+        calls.step_begins = begun = calls.watch.clock()
+        if not waiting or begun > self._pause_at or calls.room <= 0 or not self.takes(waiting[0]):
+            return
+        if not self._started:
+            self._pause_at = begun + SLICE_SECONDS
+        self._started += 1
+        pump.busy = True  # the end of the slice flushes
+        try:
+            running = calls.start(waiting.popleft(), self._base, in_asyncio=True)
+        finally:
+            pump.busy = False
+        if running is not None:
+            await self._drive(running)
+
+    async def _drive(self, running: RunningCall) -> None:
+        """Run a suspended call to its end."""
+        calls, running.turns = self._calls, self._turns
+        scope = self._scopes[running] = _TaskScope(running.call.deadline, self._loop, calls.now)
+        calls.suspend(running, scope)
+        try:
+            captured = await drive(running, calls.watch)
+        except GeneratorExit:  # the loop was closed with the server still open
+            raise
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+            if not self._let_go(running):
+                return
+            if not (scope.cancel_called and isinstance(error, asyncio.CancelledError)):
+                calls.fail(running, error)
+            elif self._has_stopped:
+                calls.end_stopped(running)
+            else:
+                calls.end_cancelled(running)
+        else:
+            if self._let_go(running):
+                calls.finish(running, captured)
+        if self._waiting and not self._has_stopped:
+            self._on_calls()
+
+    def _let_go(self, running: RunningCall) -> bool:
+        """Record the end of a task; return False if it has been abandoned before."""
+        if (scope := self._scopes.pop(running, None)) is None:
+            return False
+        scope.close()
+        if self._has_stopped and not self._scopes:
+            self._all_ended.set()
+        return True
+
+    @enable_ki_protection
+    async def _stop_when_cancelled(self) -> None:
+        """Wait for the end of the server; then cancel the handlers, and abandon those that do not end in time."""
+        try:
+            await trio.sleep_forever()
+        finally:
+            self._has_stopped = True
+            for scope in self._scopes.values():
+                scope.cancel()
+            if self._scopes:
+                with trio.move_on_after(CLEANUP_TIMEOUT, shield=True):
+                    await self._all_ended.wait()
+            for running, scope in tuple(self._scopes.items()):
+                log.warning("%s still runs in asyncio, where it is abandoned", running.handler.definition.full_name)
+                keep_forever(scope.task)
+                self._let_go(running)
+                self._calls.end_stopped(running)
+
+
+class _TaskScope:
+    """Cancels the current task, at the latest at a deadline in Trio time."""
+
+    def __init__(self, deadline: float, loop: asyncio.AbstractEventLoop, now: Callable[[], float]) -> None:
+        self._deadline, self._loop, self._now = deadline, loop, now
+        self.task = cast("asyncio.Task[None]", asyncio.current_task(loop))
+        self.cancel_called = False
+        self._timer = None if deadline == math.inf else loop.call_later(deadline - now(), self._on_timer)
+
+    def cancel(self) -> None:
+        """Cancel the handler, once."""
+        if not self.cancel_called:
+            self.cancel_called = True
+            self.task.cancel()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _on_timer(self) -> None:
+        left = self._deadline - self._now()
+        if left > 0:  # the timers of uvloop can be early
+            self._timer = self._loop.call_later(left, self._on_timer)
+        else:
+            self.cancel()

@@ -1,0 +1,52 @@
+"""The right to take calls from the queue, which one Trio task or one slice of asyncio tasks has at a time."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from rpcnet._net.rpc.server_session import IncomingCall
+
+from .active_calls import ActiveCalls
+from .pump import Pump
+
+
+class Lead:
+    """Who takes calls from the queue. The leader also flushes the answers, and may read the port.
+
+    Args:
+        pump: reads and flushes the port.
+        waiting: the queue.
+        calls: the calls that have left it.
+    """
+
+    def __init__(self, pump: Pump, waiting: deque[IncomingCall], calls: ActiveCalls) -> None:
+        self.pump, self.waiting, self._calls = pump, waiting, calls
+        self.is_taken = False
+        self.reads = False
+        """Whether the leader holds the reading role."""
+
+    def take(self) -> bool:
+        """Become the leader if there is none, and a waiting call can start."""
+        if self.is_taken or not self.waiting or self._calls.room <= 0:
+            return False
+        self.is_taken = True
+        return True
+
+    def give_up(self) -> None:
+        """Stop leading: the pump reads and flushes on its own."""
+        self.is_taken = False
+        self.release_port()
+
+    def release_port(self) -> None:
+        """Send what was written, and let the pump read on its own."""
+        self.pump.finish()
+        if self.reads:
+            self.reads = False
+            self.pump.release_reading()
+
+    def review(self) -> None:
+        """Refuse the waiting calls that would be late, if it is time for that."""
+        now, shedder = self._calls.now(), self._calls.shedder
+        if now >= shedder.loop.review_at:
+            shedder.on_behind(now)
+            self.release_port()

@@ -1,0 +1,108 @@
+"""Lets unary calls wait for a thread or a worker process without a task, which costs as much as the rest of a call.
+
+The rules of this file:
+
+* The leader starts the work and goes on. The code that learns of its end answers the caller.
+* A call gets a task for anything else: a cancellation, a deadline that is near, a request of its thread to Trio, an
+  error of its worker process, and the end of the node.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from typing import Any
+
+import trio
+
+from rpcnet._net.rpc.server_session import HandlerScope
+from rpcnet._net.udp.deadline_timer import DeadlineTimer
+
+from .capture import Captured
+from .handlers import Pending
+from .running import RunningCall
+
+_NEAR = 0.02
+"""Calls get their tasks together if their deadlines are so many seconds apart, so that few scans find them."""
+
+
+class OffloadedCalls:
+    """The calls of one server that wait for a thread or a worker process, and have no task.
+
+    Args:
+        nursery: runs the timer for their deadlines.
+        finish: answers a call.
+        move: lets a Trio task run the rest of a call.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        *,
+        finish: Callable[[RunningCall, Captured[bytes]], None],
+        move: Callable[[RunningCall, Callable[[], Coroutine[Any, Any, Captured[bytes]]]], None],
+    ) -> None:
+        self._nursery, self._finish, self._move = nursery, finish, move
+        self._calls: dict[_Offloaded, None] = {}
+        self._timer: DeadlineTimer | None = None
+        self._due = math.inf
+
+    def add(self, running: RunningCall, pending: Pending) -> HandlerScope:
+        """Watch the work of a call, and return what cancels it."""
+        offloaded = _Offloaded(self, running, pending)
+        self._calls[offloaded] = None
+        pending.watch(offloaded.on_change)
+        if running.call.deadline < self._due:
+            self._wake_at(running.call.deadline)
+        return offloaded
+
+    def on_change(self, offloaded: _Offloaded) -> None:
+        """Answer a call whose work has ended, or give it the task that it needs."""
+        running, pending = offloaded.running, offloaded.pending
+        captured = pending.take_outcome()
+        if captured is None:
+            self.give_task(offloaded)
+            return
+        del self._calls[offloaded]
+        pending.watch(None)
+        running.later_seconds = pending.blocked_seconds
+        self._finish(running, captured)
+
+    def give_task(self, offloaded: _Offloaded) -> None:
+        """Let a Trio task wait for the work of a call."""
+        del self._calls[offloaded]
+        offloaded.pending.watch(None)
+        self._move(offloaded.running, offloaded.pending.wait)
+
+    def give_tasks(self, until: float = math.inf) -> None:
+        """Give a task to every call whose deadline is not after a time."""
+        for offloaded in [each for each in self._calls if each.running.call.deadline <= until]:
+            self.give_task(offloaded)
+
+    def _wake_at(self, deadline: float) -> None:
+        self._due = deadline
+        if self._timer is None:
+            self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
+            Context().run(self._nursery.start_soon, self._timer.run)
+        self._timer.rearm()
+
+    def _on_timer(self, now: float) -> None:
+        self.give_tasks(now + _NEAR)
+        self._due = min((each.running.call.deadline for each in self._calls), default=math.inf)
+
+
+class _Offloaded:
+    """One call, and its cancel scope."""
+
+    __slots__ = ("_owner", "pending", "running")
+    cancel_called = False
+
+    def __init__(self, owner: OffloadedCalls, running: RunningCall, pending: Pending) -> None:
+        self._owner, self.running, self.pending = owner, running, pending
+
+    def cancel(self) -> None:
+        self._owner.give_task(self)
+
+    def on_change(self) -> None:
+        self._owner.on_change(self)

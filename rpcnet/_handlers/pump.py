@@ -1,0 +1,28 @@
+"""What running calls needs of the transport: the UDP port of a node, or the socket of a worker process."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class Pump(Protocol):
+    """Reads calls and sends answers; see ``PortPump``."""
+
+    busy: bool
+    """While this is set, answers wait for :meth:`finish`."""
+
+    @property
+    def thread(self) -> int:
+        """The thread of its Trio run."""
+
+    def finish(self) -> None:
+        """Stop being busy, and send what was written meanwhile."""
+
+    def take_reading(self) -> bool:
+        """Take the reading role, if it is on offer."""
+
+    async def wait_and_read(self) -> None:
+        """Wait for input and put its calls into the queue; only for the holder of the reading role."""
+
+    def release_reading(self) -> None:
+        """Return the reading role."""

@@ -1,0 +1,140 @@
+"""The steps of a handler: the first one, which most handlers end in, and the rest, in whichever task waits for it."""
+
+from __future__ import annotations
+
+import contextvars
+import types
+from collections.abc import Callable, Generator, Hashable
+from typing import Any
+
+import trio
+
+from rpcnet._core.bulky import BULKY_BYTES, is_bulky
+from rpcnet._net.rpc.codec_threads import decode_in_thread
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.context import served_call
+from rpcnet.errors import StatusError
+
+from .capture import Captured, Failed
+from .handlers import Handler, Pending
+from .loop_watch import LoopWatch
+from .turns import LONG_STEP, Turns
+
+NOT_STARTED = object()
+"""The trap of a coroutine that has not taken its first step."""
+
+
+class RunningCall:
+    """A call that was admitted. Most end in their first step, so everything else has its default on the class.
+
+    Args:
+        call: the call.
+        handler: its handler.
+        context: a context of its own, for all code of the application.
+    """
+
+    coroutine: Any = None
+    """What a task has to run to its end."""
+    trap: object = NOT_STARTED
+    """The value that the coroutine has yielded to Trio or asyncio."""
+    is_direct: bool = False
+    """Whether the coroutine is that of the method itself, so that its result is not captured yet."""
+    pending: Pending | None = None
+    """The work in a thread or a worker process, if there is no coroutine."""
+    turns: Turns | None = None
+    """The queue of the asyncio handlers, if the coroutine runs in an asyncio task."""
+    suspended_at: float | None = None
+    """Since when it counts towards the limits."""
+    ahead: int | None = None
+    """The calls of its method that were running then; None if the method has no ``ConcurrencyLimit``."""
+    first_step_seconds: float = 0.0
+    later_seconds: float = 0.0
+    """For how long it has occupied the event loop after its first step."""
+    longest_wait: float = 0.0
+
+    def __init__(self, call: IncomingCall, handler: Handler, context: contextvars.Context) -> None:
+        self.call, self.handler, self.context = call, handler, context
+
+    def take_first_step(self, in_asyncio: bool) -> Captured[bytes] | None:  # noqa: FBT001 - `Context.run` is faster so
+        """Decode the arguments and start the handler, in its context. Return its outcome, or None if it waits."""
+        call, handler = self.call, self.handler
+        served_call.set(call)
+        coroutine: Any
+        if len(call.body) > BULKY_BYTES and not handler.is_forwarded and is_bulky(call.body):
+            coroutine = _decode_in_thread_and_invoke(call, handler)
+        else:
+            try:
+                arguments = [] if handler.is_forwarded else handler.codec.decode_arguments(call.body)
+            except StatusError as error:
+                return _undecodable(error)
+            if handler.method is not None:
+                coroutine, self.is_direct = handler.method(*arguments), True
+            elif in_asyncio and handler.in_asyncio is not None:
+                coroutine, self.is_direct = handler.in_asyncio(*arguments).__await__(), True
+            elif handler.offload is not None and (pending := handler.offload(call, arguments)) is not None:
+                self.pending = pending
+                return None
+            else:
+                coroutine = handler.invoke(call, arguments)
+            del arguments  # the result may be one of them
+        try:
+            self.trap = coroutine.send(None)
+        except StopIteration as stop:
+            held = [stop.value]
+        else:
+            self.coroutine = coroutine
+            return None
+        return handler.encoding.result(call, held) if self.is_direct else held[0]
+
+
+def _undecodable(error: StatusError) -> Failed:
+    error.never_ran = True
+    return Failed(error, error)
+
+
+async def _decode_in_thread_and_invoke(call: IncomingCall, handler: Handler) -> Captured[bytes]:
+    try:
+        arguments = await decode_in_thread(handler.codec.decode_arguments, call.body)
+    except StatusError as error:
+        return _undecodable(error)
+    await trio.lowlevel.checkpoint_if_cancelled()
+    return await handler.invoke(call, arguments)
+
+
+@types.coroutine
+def drive(running: RunningCall, watch: LoopWatch) -> Generator[Any, Any, Any]:
+    """Run the coroutine of a call to its end, in its context and inside the current task; return its outcome.
+
+    Each step is measured. First steps take turns apart from later ones, so that no call queues twice to compute once.
+    """
+    run, clock, limit, trap = running.context.run, watch.clock, watch.limit, running.trap
+    call, turns, ended = running.call, running.turns or watch.turns, clock()
+    driven = running.coroutine  # `abandoning` looks for this variable by name
+    while True:
+        kind: Hashable = (call.number, "first step") if trap is NOT_STARTED else call.number
+        try:
+            resumed = None if trap is NOT_STARTED else (yield trap)
+            if kind in turns.steps and not (call.scope is not None and call.scope.cancel_called):
+                yield from turns.wait().__await__()
+        except BaseException as error:  # noqa: BLE001 - any exception belongs to the handler
+            step: Callable[[Any], Any] = driven.throw
+            argument: Any = error
+        else:
+            step, argument = driven.send, resumed
+        begun = clock()
+        if begun - ended > running.longest_wait:  # noqa: PLR1730 - max() takes twice as long
+            running.longest_wait = begun - ended
+        try:
+            try:
+                trap = run(step, argument)
+                continue
+            except StopIteration as stop:
+                held = [stop.value]
+            return run(running.handler.encoding.result, call, held) if running.is_direct else held[0]
+        finally:
+            ended = clock()
+            running.later_seconds += ended - begun
+            if ended - begun > LONG_STEP:
+                turns.on_long_step(kind)
+            if ended - begun > limit:
+                watch.on_step(running.handler.definition.full_name, begun)

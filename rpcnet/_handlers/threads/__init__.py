@@ -1,0 +1,1 @@
+"""Runs plain ``def`` handlers in threads."""

@@ -1,0 +1,83 @@
+"""The ways to run a plain ``def`` of each shape.
+
+The rules of this file:
+
+* A plain ``def`` runs in a thread, with at most ``max_threads`` at a time on one node. A thread cannot be killed. When
+  its call is cancelled, the caller gets its answer immediately, but the handler counts as running until its function
+  returns, and a draining node waits for it, within bounded time. ``trio.from_thread`` works in the function;
+  ``trio.from_thread.check_cancelled()`` lets a long one notice the cancellation.
+* With streams, it runs in one thread until its last value. It gets requests as a plain iterator, and may be a
+  generator. The thread counts towards ``max_threads`` all that time, and the call is only accepted when it has one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._handlers.capture import Capture, Captured, Encoding
+from rpcnet._handlers.handlers import Invoke, Offload
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
+from rpcnet._services.thread_streams import ValuesForThread
+from rpcnet._util.threads import Portal, run_with_portal
+from rpcnet.service import MethodDefinition, Shape
+
+from .limiter import ThreadLimiter
+
+T = TypeVar("T")
+
+
+def offloading(name: str, function: Callable[..., Any], encoding: Encoding, threads: ThreadLimiter) -> Offload:
+    """Return a function that starts a unary method in a thread, if one is free."""
+    return lambda call, arguments: threads.start(call, name, encoding.called, (function, call, arguments))
+
+
+def in_thread(
+    codec: MethodCodec, function: Callable[..., Any], capture: Capture[T], window: int, threads: ThreadLimiter
+) -> Invoke[T]:
+    """Return a function that waits for a thread, and runs a method of any shape there.
+
+    Args:
+        codec: converts the arguments and results of the method.
+        function: the original bound method.
+        capture: takes its result or error.
+        window: bytes of requests that may be buffered.
+        threads: decides when a call gets a thread.
+    """
+    method: MethodDefinition = codec.definition
+    index = method.requests_index
+
+    async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        use = await threads.acquire(call, method.full_name, is_stream=method.shape is not Shape.UNARY)
+        try:
+            if use.is_stream:
+                return await run_with_streams(call, arguments)
+            return await threads.run(call, capture.called, (function, call, arguments))
+        finally:
+            threads.release(use)
+
+    async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        stream = call.open_channel(window if index is not None else 0)
+        requests = ReceivedValues(stream, codec.decode_request)
+
+        def start(portal: Portal) -> object:
+            if index is not None:
+                arguments.insert(index, ValuesForThread(portal, requests.batch))
+            return function(*arguments)
+
+        if not method.shape.streams_results:
+            return await run_with_portal(lambda portal: capture.called(start, call, [portal]), limiter=threads.capacity)
+        failures: list[Captured[T]] = []
+
+        def on_error(error: Exception) -> None:
+            failures.append(capture.error(error))
+
+        try:
+            await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error)
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return failures.pop() if failures else capture.error(error)
+        return capture.result(call, [None])
+
+    return invoke
