@@ -345,6 +345,8 @@ class Caller(ABC, Generic[P]):
         """Release a streaming call; if it has not ended, it is cancelled on the server."""
         check_run(self.thread)
         status = None if done else status_of(call.stream.error, call.left_at)
+        if not done:
+            call.stream.abort()
         call.session.close_call(call.stream)
         self._failures += not done
         call.attempt.end(status)

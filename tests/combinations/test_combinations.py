@@ -35,9 +35,6 @@ def chosen_cases(*, has_native):
 
 def open_fault(case):
     """Return the fault for which a case fails until it is fixed."""
-    is_asyncio = case.caller in ("asyncio", "gateway", "fastapi_style") and case.shape in ("download", "chat")
-    if is_asyncio and (case.ending == "broken_requests" or case.client_middleware == "times_out"):
-        return "in asyncio, a stream that has failed on the caller's side ends normally"
     if case.ending == "drain":
         return "during a drain, a running call cannot reach its own node"
     if case.ending == "queue_timeout" and HANDLERS[case.handler].is_batched:

@@ -108,3 +108,33 @@ def test_an_asyncio_generator_that_is_cancelled_between_two_values_fails_its_cal
 
     with pytest.raises(rpcnet.CallCancelled):
         run_in("asyncio", main)
+
+
+def test_results_in_asyncio_do_not_end_normally_when_their_requests_have_failed():
+    @rpcnet.service(asyncio=True)
+    class Echo:
+        @rpcnet.rpc
+        async def repeat(self, numbers: AsyncIterator[int]) -> AsyncIterator[int]:
+            async for number in numbers:
+                yield number
+
+    async def failing():
+        yield 1
+        raise ValueError("no more numbers")
+
+    async def read_all(connection):
+        async with connection.stub(Echo).repeat(failing()) as numbers:
+            complete.append([number async for number in numbers])
+
+    async def main():
+        async with (
+            rpcnet.ext.asyncio.Server([Echo()]) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+        ):
+            for _ in range(20):
+                with pytest.raises(ValueError, match="no more numbers"):
+                    await read_all(connection)
+
+    complete = []
+    run_in("asyncio", main)
+    assert complete == []

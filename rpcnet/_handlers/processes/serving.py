@@ -222,7 +222,7 @@ class WorkerServer:
         del self._calls[call.call_id]
         self._tickets.drop(header_of(call).ticket)
         if call.channel is not None:
-            call.channel.finish_serving()
+            call.channel.abort()
         return self._channel
 
 

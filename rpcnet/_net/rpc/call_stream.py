@@ -3,7 +3,7 @@
 The rules of this file:
 
 * Each direction has at most one waiting task, which is woken directly by rescheduling it.
-* Values end normally only if their sender has ended them, or if a caller reads on after it has left its own block.
+* Values end normally only if their sender has ended them, or for a caller that has left its block without an error.
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
   ``_core/calls/flow.py``.
@@ -300,7 +300,7 @@ class CallStream:
         if self._ended:
             return
         self._ended = True
-        self.error = error
+        self.error = self.error or error  # that of `abort` stays
         self.result = result
         self._wake_receiver()
         if self.on_end is not None:
@@ -318,10 +318,10 @@ class CallStream:
         self.stop_sending()
         self._wake_receiver()
 
-    def finish_serving(self) -> None:
-        """Finish at the server, where a task that has outlived its handler must not take that for the last request."""
+    def abort(self) -> None:
+        """Finish because the call has ended here. A task that reads on must not take that for the last value."""
         if self.error is None and (not self._ended or self.unread_bytes):
-            self.error = CallCancelled("the call ended before all of its requests were read")
+            self.error = CallCancelled("the call ended before all values of its stream were read")
         self.finish()
 
     def succeed(self, result: bytes) -> None:

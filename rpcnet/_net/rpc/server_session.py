@@ -296,7 +296,7 @@ class ServerSession(Session):
             self._request_bytes -= call.size
             call.size = 0
         if call.channel is not None:
-            call.channel.finish_serving()
+            call.channel.abort()
 
     def _send(self, call: IncomingCall, head: bytes, body: bytes) -> None:
         if call.is_cancelled or self._closed is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import attrs
@@ -13,6 +13,7 @@ from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
 
 import rpcnet
 from rpcnet._core import typed_arrays
+from rpcnet._handlers.capture import Encoding
 
 COUNT = 200_000
 CONFIG = rpcnet.RpcConfig(send_watermark_bytes=64 << 10)
@@ -69,18 +70,23 @@ class Frames:
 
 
 @pytest.fixture
-def copied(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+async def copied(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """Whether each long result had to be copied. What handlers have kept is changed while the results are sent."""
     found: list[bool] = []
-    find: Callable[..., list[bool]] = typed_arrays.owned_buffers
+    token, find, capture = trio.lowlevel.current_trio_token(), typed_arrays.owned_buffers, Encoding.result
 
     def owned_buffers(value: list[object], buffers: Any) -> list[bool]:
         owned = find(value, buffers)
         found.append(not all(owned))
-        while KEPT:
-            trio.lowlevel.current_trio_token().run_sync_soon(KEPT.pop().fill, 0)
         return owned
 
+    def capture_and_change(*arguments: Any) -> object:
+        captured = capture(*arguments)
+        while KEPT:
+            token.run_sync_soon(KEPT.pop().fill, 0)
+        return captured
+
+    monkeypatch.setattr(Encoding, "result", capture_and_change)
     monkeypatch.setattr(typed_arrays, "owned_buffers", owned_buffers)
     return found
 
