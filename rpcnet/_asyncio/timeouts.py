@@ -19,19 +19,21 @@ deadlines: dict[object, float] = {}
 """The deadlines of the asyncio tasks that are inside :func:`timeout`, in the time of their loop."""
 
 
-def timeout(delay: float) -> _Timeout:
+def timeout(delay: float | None) -> _Timeout:
     """Limit the duration of a block, like ``asyncio.timeout``, and pass the deadline on to calls made in it.
 
     ``asyncio.timeout`` also cancels a call in time. But only a known deadline is sent with the call, so that the server
     stops on its own, and calls made by the handler inherit the deadline.
 
     Args:
-        delay: seconds.
+        delay: seconds; None for no limit.
 
     Raises:
         TimeoutError: the block took too long.
         ValueError: the delay is not a number.
     """
+    if delay is None:
+        return _Timeout(math.inf)
     if math.isnan(delay):
         raise ValueError("timeout(nan): must be a number of seconds")
     return _Timeout(delay)

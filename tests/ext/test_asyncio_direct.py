@@ -229,6 +229,12 @@ async def test_a_timeout_can_decorate_a_function() -> None:
 
 
 @in_loops("asyncio")
+async def test_a_timeout_of_none_is_no_limit() -> None:
+    async with aio.timeout(None):
+        assert await asyncio.sleep(0, "done") == "done"
+
+
+@in_loops("asyncio")
 async def test_a_timeout_rejects_misuse() -> None:
     with pytest.raises(ValueError, match="number of seconds"):
         aio.timeout(float("nan"))
