@@ -39,8 +39,6 @@ def open_fault(case):
         return "during a drain, a running call cannot reach its own node"
     if case.ending == "queue_timeout" and HANDLERS[case.handler].is_batched:
         return "calls wait for a batch without queue_timeout"
-    if (case.ending, case.place, case.server_middleware) == ("over_limit", "worker", "times_out"):
-        return "a middleware's timeout releases the limit while the handler still runs"
     return None
 
 

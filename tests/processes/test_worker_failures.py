@@ -87,6 +87,30 @@ async def test_a_crash_fails_the_other_calls_that_its_worker_has_started():
             await work.crash(3)
 
 
+async def test_a_call_that_middleware_gives_up_keeps_its_limit_until_its_handler_has_ended():
+    async def give_up(call, proceed):
+        if call.arguments["name"] != "first":
+            return await proceed()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_held, nursery.cancel_scope)
+            await proceed()
+        raise rpcnet.DeadlineExceeded("too slow")
+
+    async def cancel_when_held(scope):
+        await sign("first")
+        scope.cancel()
+
+    limited = config(method_limits={"Work.block": 1})
+    async with serving(pool_of(2), config=limited, middleware=[give_up]) as (node, work):
+        with gil_held():
+            with pytest.raises(rpcnet.DeadlineExceeded, match="too slow"):
+                await work.block("first")
+            with pytest.raises(rpcnet.ResourceExhausted, match="method_limits"):
+                await work.block("second")
+        await until(lambda: not any(process.calls for process in node.statistics().processes))
+        await work.block("third")
+
+
 async def test_a_limit_of_one_handler_per_worker_keeps_other_calls_in_the_node(signs):
     limited = config(max_running_handlers=3)
     async with serving(pool_of(3), config=limited) as (node, work), trio.open_nursery() as nursery:

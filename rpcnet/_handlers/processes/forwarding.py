@@ -5,7 +5,8 @@ The rules of this file:
 * A stream is accepted when the worker has accepted it, so a call that goes to another worker has lost no request.
 * Each value is read only when the next hop has room for the one before, so back-pressure reaches from end to end.
 * A worker's error reaches the caller unchanged, with its fields, its traceback and whether a handler ran.
-* A cancelled call counts as running until the worker's handler has ended, as it does without workers.
+* A cancelled call counts as running until the worker's handler has ended, as it does without workers. So
+  does one that middleware has answered meanwhile.
 """
 
 from __future__ import annotations
@@ -132,6 +133,7 @@ class Forwarder:
             stream.finish()
             if not stream.has_ended:
                 worker.cancel(stream)
+                call.forwarded = stream  # if middleware has given up, its answer does not wait
                 if call.is_cancelled or trio.current_time() >= call.deadline:
                     with trio.CancelScope(shield=True), suppress(RpcNetError):
                         await stream.wait_end()

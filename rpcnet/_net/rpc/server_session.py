@@ -104,7 +104,7 @@ class IncomingCall:
     """Whether it arrived before the handshake was complete."""
     channel: CallStream | None = None
     forwarded: CallStream | None = None
-    """Its latest stream to a worker process, whose handler may go on after the answer."""
+    """Its cancelled stream to a worker process, whose handler may go on after the answer."""
     final_error: StatusError | None = None
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
     context: object = None
