@@ -8,7 +8,8 @@ The rules of this file:
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
   the latest of theirs, and the calls that its handler makes inherit that.
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
-* A call that is cancelled or has expired does not enter a batch.
+* A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for ``queue_timeout``.
+  As with threads, there is no default for that, because each batch ends at some time.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
@@ -35,9 +37,12 @@ from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
 from .capture import Capture, Captured, Later
 from .handlers import Invoke
+from .shedding import overloaded
 
 log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
+_BEFORE_TIMEOUT = 0.9
+"""The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments where the handler belongs, and returns its result."""
@@ -86,14 +91,21 @@ class Batcher:
         batching: the settings.
         function: the handler, which takes a list for each parameter.
         place: runs it in a thread or in asyncio; None for Trio.
+        queue_timeout: seconds that a call may wait for its batch; None for no limit.
     """
 
     def __init__(
-        self, method: MethodDefinition, batching: Batching, function: Callable[..., Any], place: Place | None
+        self,
+        method: MethodDefinition,
+        batching: Batching,
+        function: Callable[..., Any],
+        place: Place | None,
+        queue_timeout: float | None,
     ) -> None:
         self._method = method
         self._parameters = with_own_defaults(batching.for_one, method)
-        self._max_size, self._max_wait = batching.max_size, batching.max_wait
+        self._timeout = math.inf if queue_timeout is None else queue_timeout
+        self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
         self._function, self._place = function, place
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
         self._leader: _Member | None = None
@@ -127,7 +139,7 @@ class Batcher:
                 self._leader = member
             else:
                 self._shorten_wait(member)
-                await member.woken.wait()
+                await self._wait_for_turn(member)
             if self._leader is member:
                 await self._lead(member)
         finally:
@@ -136,6 +148,21 @@ class Batcher:
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
         return member.outcome
+
+    async def _wait_for_turn(self, member: _Member) -> None:
+        """Wait until a call has its outcome, or is to lead.
+
+        Raises:
+            ResourceExhausted: it has entered no batch within ``queue_timeout``.
+        """
+        if self._timeout != math.inf:
+            with trio.move_on_after(self._timeout):
+                await member.woken.wait()
+            if member in self._waiting and self._leader is not member:
+                why = f"the call entered no batch within {self._timeout:g} s (queue_timeout)"
+                raise overloaded(member.call, f"{self._method.full_name} is full: {why}")
+        if not member.woken.is_set():
+            await member.woken.wait()
 
     def _leave(self, member: _Member) -> None:
         self._waiting.pop(member, None)

@@ -245,7 +245,7 @@ class HandlerTable:
                 place = functools.partial(run_in_thread, limiter=trio.CapacityLimiter(1))
             elif method.kind is Kind.ASYNCIO:
                 place = functools.partial(self._asyncio_loop(name).run)
-            self.batchers[name] = Batcher(method, batching, function, place)
+            self.batchers[name] = Batcher(method, batching, function, place, self._config.queue_timeout)
         return self.batchers.get(name)
 
     def _asyncio_loop(self, user: str) -> AsyncioLoop:

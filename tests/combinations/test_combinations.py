@@ -37,8 +37,6 @@ def open_fault(case):
     """Return the fault for which a case fails until it is fixed."""
     if case.ending == "drain":
         return "during a drain, a running call cannot reach its own node"
-    if case.ending == "queue_timeout" and HANDLERS[case.handler].is_batched:
-        return "calls wait for a batch without queue_timeout"
     return None
 
 

@@ -350,3 +350,25 @@ def test_at_three_times_its_capacity_a_batched_method_answers_in_time_and_refuse
         assert sum(seconds < timeout / 4 for seconds in refused) > 0.85 * (1500 - len(answered))
 
     run(scenario)
+
+
+@pytest.mark.parametrize("make", [doubler, InThread])
+def test_a_call_that_enters_no_batch_within_the_queue_timeout_never_runs(make):
+    async def scenario(cluster):
+        service = make()
+        async with serving(cluster, service, queue_timeout=1.5 * COST) as (server, stub):
+            *served, refused = await outcomes(stub, range(6))
+            assert (served, service.batches) == ([0, 2, 4, 6, 8], [[0], [1, 2, 3, 4]])
+            assert (type(refused), refused.never_ran) == (rpcnet.ResourceExhausted, True)
+            assert "queue_timeout" in refused.message
+            assert (server.statistics().shed_calls, server.statistics().waiting_calls["Doubler"]) == (1, 0)
+
+    run(scenario)
+
+
+def test_a_batch_does_not_wait_for_more_calls_beyond_the_queue_timeout():
+    async def scenario(cluster):
+        async with serving(cluster, doubler(max_wait=60), queue_timeout=2) as (_, stub):
+            assert await outcomes(stub, range(2)) == [0, 2]
+
+    run(scenario)
