@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, TypeVarTuple, Unpack, cast, overload
@@ -66,6 +66,10 @@ class ClientHost:
     """Estimates the round-trip time to a node."""
     own_tags: Callable[[], Mapping[str, str]] = dict
     """Returns the tags of the node; empty if there is not a node."""
+    own_id: str = ""
+    """The id of the node; empty if there is not a node."""
+    own_services: Callable[[], Collection[str]] = tuple
+    """Returns the names of its services, also while it drains."""
 
 
 class ClientOwner(Protocol):

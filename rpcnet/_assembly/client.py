@@ -44,7 +44,8 @@ from .lifetime import serving
 class ClientAssembly:
     """The settings and the parts of a client. The arguments are those of :func:`rpcnet.connect`.
 
-    A worker process also passes ``node``, the id and the boot id of the node on whose behalf it calls.
+    A worker process also passes ``node``, the id and the boot id of the node on whose behalf it calls, and the names
+    of that node's ``services``.
 
     Raises:
         ConfigError: an argument is wrong.
@@ -66,8 +67,9 @@ class ClientAssembly:
         retry: RetryPolicy | None,
         middleware: Iterable[Middleware[ClientCall]],
         node: tuple[str, int] = ("", 0),
+        services: Sequence[str] = (),
     ) -> None:
-        self._node = node
+        self._node, self._services = node, services
         self._given_name = checked("name", name or "", str)
         self._security = checked_security(security)
         self.config = checked_config(config)
@@ -124,7 +126,8 @@ class ClientAssembly:
             yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
 
     def _client_host(self) -> ClientHost:
-        return ClientHost(self._registry, self._hub.listeners, self.ports.endpoint, self.config, child(self._rng))
+        parts = self._registry, self._hub.listeners, self.ports.endpoint, self.config, child(self._rng)
+        return ClientHost(*parts, own_id=self._node[0], own_services=lambda: self._services)
 
     async def _open(
         self, addresses: Sequence[str], environment: Environment, *, follows_cluster: bool

@@ -184,6 +184,7 @@ class NodeAssembly(ServerAssembly):
             **super()._for_workers(),
             "id": self.local.id,
             "boot_id": self.local.boot_id,
+            "services": self.table.service_names,
             "local_address": format_address((local_host, port)),
             "security": None if self._security is None else export_security(self._security),
         }
@@ -236,7 +237,17 @@ class NodeAssembly(ServerAssembly):
         tags = functools.partial(own_tags, self.bus)
         rtt = self.membership.rtt
         listeners, config = self.hub.listeners, self.config.rpc
-        return ClientHost(self.registry, listeners, endpoint, config, child(self.rng), rtt, tags)
+        return ClientHost(
+            self.registry,
+            listeners,
+            endpoint,
+            config,
+            child(self.rng),
+            rtt,
+            tags,
+            self.local.id,
+            lambda: self.table.service_names,
+        )
 
     def _key_host(self) -> KeyHost:
         name, client = self.running.name, ClusterClient(self._node)

@@ -152,6 +152,7 @@ class WorkerAssembly:
             retry=None,
             middleware=self._client_middleware,
             node=(about["id"], about["boot_id"]),
+            services=about["services"],
         )
         async with assembly.connect_cluster(check_seeds([about["local_address"]])) as node.client:
             await self._report_readiness()

@@ -321,7 +321,7 @@ class Caller(ABC, Generic[P]):
 
     async def _call_on(self, session: ClientSession, target: Target, body: bytes, deadline: float) -> bytes:
         frame = await self._frame(session, target, body, deadline)
-        return await session.call(*frame, even_draining=target.is_builtin)
+        return await session.call(*frame, even_draining=self._passes_drain(session, target))
 
     # --- streaming calls
 
@@ -339,7 +339,9 @@ class Caller(ABC, Generic[P]):
         await self._wait_for_connection(target, is_early=False)
         session = await self._endpoint.connect(peer.address, peer.name)
         frame = await self._frame(session, target, attempt.body, attempt.deadline)
-        return OpenCall(attempt, peer, session, await session.open_call(*frame, even_draining=target.is_builtin))
+        return OpenCall(
+            attempt, peer, session, await session.open_call(*frame, even_draining=self._passes_drain(session, target))
+        )
 
     def close(self, call: OpenCall[P], *, done: bool) -> None:
         """Release a streaming call; if it has not ended, it is cancelled on the server."""
@@ -403,6 +405,10 @@ class Caller(ABC, Generic[P]):
         check_run(self.thread)
         deadline, served = trio.current_effective_deadline(), served_call.get()
         return deadline if served is None else min(deadline, served.deadline)
+
+    def _passes_drain(self, session: ClientSession, target: Target) -> bool:
+        """Return whether a draining server accepts a call: of a built-in service, or by one of its own handlers."""
+        return target.is_builtin or (session.peer_name == self.name and served_call.get() is not None)
 
     async def _peer_for_retry(self, target: Target, body: bytes) -> P | None:
         """Wait for a peer on which to retry a call, if the caller waits for workers; None if none appears."""

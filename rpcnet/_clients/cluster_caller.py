@@ -5,6 +5,7 @@ The rules of this file:
 * The balancing strategy chooses among the nodes that advertise the service and match the selector.
 * ``caller.py`` makes the calls and decides when to retry.
 * A node that was unreachable a moment ago is called only if there is no other. So is one that is not ready.
+* A handler also reaches the services of its own node while that drains, if no other node is left to try.
 * A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
   ``_core/contracts/compatibility.py``.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from random import Random
 from typing import Protocol
@@ -32,6 +33,7 @@ from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._tasks.channels.subscriptions import EventStream, Listeners
 from rpcnet._util.checks import policy_or_none
+from rpcnet._util.context import served_call
 from rpcnet._util.middleware import Middleware
 from rpcnet.errors import NoWorkers, ResourceExhausted, StatusError
 from rpcnet.events import NodeInfo
@@ -73,6 +75,10 @@ class Host(Protocol):
     def rtt(self) -> Callable[[str], float | None]: ...
     @property
     def own_tags(self) -> Callable[[], Mapping[str, str]]: ...
+    @property
+    def own_id(self) -> str: ...
+    @property
+    def own_services(self) -> Callable[[], Collection[str]]: ...
 
 
 class ClusterCaller(HedgingCaller[NodeInfo]):
@@ -167,6 +173,8 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
             nodes = self._matching(target, body)
         else:
             nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
+        if not nodes or (state is not None and all(state.avoids(node.id) for node in nodes)):
+            nodes += self._draining_self(target, body)
         if self.breakers is not None:
             nodes = self.breakers.candidates(nodes, trio.current_time())
         if self.limiter is not None:
@@ -203,9 +211,18 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
             service, count = target.name[0], count_arguments(body)
             ready = self._registry.snapshot().ready_workers(service, target.where)
             compatible = self._compatibility.compatible_nodes(target.contracted, count, ready)
-            return compatible or ready_first(self.usable(target, count), service)
+            return compatible or ready_first(self.usable(target, count), service) or self._draining_self(target, body)
         pinned = self._registry.snapshot().get(target.node)
         return (pinned,) if pinned is not None and pinned.is_usable else ()
+
+    def _draining_self(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+        """Return the node of the current handler, if it serves a method and no longer advertises that."""
+        own, service = self._registry.snapshot().get(self._host.own_id), target.name[0]
+        if own is None or served_call.get() is None or not own.is_usable or service in own.services:
+            return ()
+        if service not in self._host.own_services() or not target.where.matches(own.tags):
+            return ()
+        return self.compatible(target, count_arguments(body), (own,))
 
     def _candidates(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
         """Return the matching nodes that currently accept calls."""

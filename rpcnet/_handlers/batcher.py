@@ -8,8 +8,8 @@ The rules of this file:
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
   the latest of theirs, and the calls that its handler makes inherit that.
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
-* A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for ``queue_timeout``.
-  As with threads, there is no default for that, because each batch ends at some time.
+* A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for
+  ``queue_timeout``. As with threads, there is no default for that, because each batch ends at some time.
 """
 
 from __future__ import annotations

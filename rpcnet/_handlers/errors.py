@@ -15,7 +15,16 @@ import sys
 
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._util.middleware import sole_error
-from rpcnet.errors import ApplicationError, CallCancelled, Hop, Internal, StatusError, error_for_status
+from rpcnet.errors import (
+    ApplicationError,
+    CallCancelled,
+    Hop,
+    Internal,
+    NoWorkers,
+    StatusError,
+    Unavailable,
+    error_for_status,
+)
 
 from .asyncio.hints import HINT, lacks_asyncio
 
@@ -37,6 +46,8 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
     error = sole_error(error)
     if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
         return CallCancelled("the asyncio task was cancelled")
+    if isinstance(error, NoWorkers) and not isinstance(error, StatusError):
+        error = Unavailable(str(error), never_ran=True)
     if not isinstance(error, StatusError):
         return None
     if not isinstance(error, ApplicationError):

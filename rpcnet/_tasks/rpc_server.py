@@ -80,8 +80,11 @@ class RpcServerTask:
             finally:
                 endpoint.pump.on_calls = None
 
-    def _check_draining(self, _: IncomingCall, handler: Handler | None) -> None:
-        if self._endpoint.draining.is_set() and not (handler is not None and handler.is_builtin):
+    def _check_draining(self, call: IncomingCall, handler: Handler | None) -> None:
+        """Refuse new calls while the node drains. Those that it makes itself are parts of calls that are running."""
+        if not self._endpoint.draining.is_set() or (handler is not None and handler.is_builtin):
+            return
+        if call.session.peer_name != self._endpoint.name:
             raise Unavailable("the node is draining")
 
     def _report_stall(self, seconds: float, handler: str) -> None:

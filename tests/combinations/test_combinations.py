@@ -33,13 +33,6 @@ def chosen_cases(*, has_native):
     return short, set(sample(dimensions, SEED, SAMPLE_SIZE)) - short
 
 
-def open_fault(case):
-    """Return the fault for which a case fails until it is fixed."""
-    if case.ending == "drain":
-        return "during a drain, a running call cannot reach its own node"
-    return None
-
-
 def parameters():
     named = {Case.parse(text) for text in os.environ.get("COMBINATIONS", "").split()}
     short, more = (named, []) if named else chosen_cases(has_native=HAS_NATIVE)
@@ -49,8 +42,6 @@ def parameters():
             marks.append(pytest.mark.skip(reason="the native engine is not built, which takes cargo"))
         if case.place == "node" and HANDLERS[case.handler].runtime == "asyncio":
             marks.append(needs_trio_asyncio)
-        if fault := open_fault(case):
-            marks.append(pytest.mark.xfail(reason=fault, run=bool(named), strict=False))
         yield pytest.param(case, id=str(case), marks=marks)
 
 

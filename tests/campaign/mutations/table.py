@@ -126,7 +126,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="drain that refuses too late",
         file="rpcnet/_tasks/rpc_server.py",
-        text="if self._endpoint.draining.is_set() and not (handler is not None and handler.is_builtin):",
+        text="if call.session.peer_name != self._endpoint.name:",
         replacement="if False:",
         why="a draining node still serves new calls",
         workload="calls",
