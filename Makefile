@@ -39,7 +39,7 @@ test: prepare ## Run all tests except the slow ones
 NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
 ALL := -m pytest -n 2 --dist worksteal --native-simulations
-test-all: prepare $(VENV)/.installed-interop ## Run all tests; with COVERAGE=1, also check the coverage
+test-all: prepare $(VENV)/.installed-interop $(VENV)/.installed-generators ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase
 	@$(MAKE) --no-print-directory --jobs 1 --keep-going cover-core cover-rest
@@ -198,6 +198,9 @@ $(VENV)/.installed-bench: $(VENV)/.installed
 $(VENV)/.installed-interop: $(VENV)/.installed
 	$(INSTALL) '.[dev,interop]'
 	@touch $@
+
+$(VENV)/.installed-generators: tests/ext/generators/install tests/ext/generators/package.json | $(BIN)/pip
+	sh $< $(BIN)/python && touch $@ || echo "The generators of clients could not be installed, so their tests are skipped."
 
 $(VENV)/.installed-docs: $(VENV)/.installed
 	$(INSTALL) '.[dev,docs]'
