@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, cast
 import attrs
 import trio
 
-from ._core.addresses import format_address
 from ._core.bulky import is_bulky
 from ._core.calls.bodies import decode_metadata
 from ._core.typed_arrays import for_reading
@@ -114,7 +113,7 @@ class ServerCall(Call):
     def peer(self) -> Peer:
         """The caller."""
         session = self._incoming.session
-        name, address = session.peer_name or "", format_address(session.link.address)
+        name, address = session.peer_name or "", session.peer_address
         member = self._host.member_of(self._incoming)
         if member is None:
             return Peer(name, "", _NOTHING, address)
@@ -170,8 +169,8 @@ class CallHost:
 
     def member_of(self, call: IncomingCall) -> NodeInfo | None:
         """Return the member that makes a call; None unless the verified name matches the id that the peer claims."""
-        hello = call.session.peer_hello
-        member = self.find(hello.node_id) if hello is not None and hello.node_id else None
+        claimed = call.session.peer_id
+        member = self.find(claimed) if claimed else None
         return member if member is not None and member.is_usable and member.name == call.session.peer_name else None
 
 

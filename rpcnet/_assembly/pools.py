@@ -30,7 +30,7 @@ from rpcnet.processes import ProcessPool
 
 
 class ProcessPools:
-    """The pools among the services of one node, whose methods are only known when their workers have started.
+    """The pools among the services of one node, whose methods are only known when their worker processes have started.
 
     Args:
         pools: the pools.
@@ -72,7 +72,7 @@ class ProcessPools:
 
     @asynccontextmanager
     async def running(self, name: str, config: NodeConfig, draining: trio.Event) -> AsyncGenerator[None, None]:
-        """Run the workers for the duration of a block, which begins when each pool has one."""
+        """Run the worker processes for the duration of a block, which begins when each pool has one."""
         if sys.platform == "win32":
             raise ConfigError("worker processes need Linux or macOS; on Windows, start one node per processor instead")
         token = trio.lowlevel.current_trio_token()
@@ -99,12 +99,12 @@ class ProcessPools:
             self._table.add_forwarded(definition, described["hashes"], forwarders)
 
     async def begin(self, node: Mapping[str, object]) -> None:
-        """Tell the workers that the node runs, and wait until each pool takes calls."""
+        """Tell the worker processes that the node runs, and wait until each pool takes calls."""
         for supervisor in self._supervisors:
             await supervisor.begin(node)
 
     def add_counters(self, counters: dict[str, Any]) -> None:
-        """Add the state and the counters of the workers to those of their node."""
+        """Add the state and the counters of the worker processes to those of their node."""
         for supervisor in self._supervisors:
             counters["processes"] += tuple(supervisor.statistics())
             counters["batches"].update(supervisor.batches())

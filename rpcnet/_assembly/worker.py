@@ -1,4 +1,4 @@
-"""Puts the parts of a worker process together: its services, the channel to its node, and a client of the cluster."""
+"""Puts the parts of a worker process together: its services, the socket to its node, and a client of the cluster."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from rpcnet._builtin.health import HealthState
 from rpcnet._core.registry.readiness import ALL_SERVICES
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
-from rpcnet._handlers.processes.channel import Channel, Message
+from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.described import describe
 from rpcnet._handlers.processes.serving import WorkerServer, header_of
-from rpcnet._handlers.processes.tickets import TicketHolder
+from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
@@ -87,14 +87,14 @@ class WorkerAssembly:
     Args:
         services: the service objects.
         settings: the argument of ``Message.START``.
-        channel: the connection with the node.
-        tickets: says which calls the node has taken back.
+        sock: the connection with the node.
+        claims: says which calls the node has taken back.
     """
 
     def __init__(
-        self, services: Sequence[object], settings: Mapping[str, Any], channel: Channel, tickets: TicketHolder
+        self, services: Sequence[object], settings: Mapping[str, Any], sock: WorkerSocket, claims: ClaimHolder
     ) -> None:
-        self._services, self._channel = services, channel
+        self._services, self._socket = services, sock
         self._name = settings["name"]
         self._exit_timeout: float = settings["drain_timeout"]
         self._config = config = RpcConfig(**settings["rpc"])
@@ -106,7 +106,7 @@ class WorkerAssembly:
         host = _WorkerHost(self._node, lambda _: None, lambda: self._draining, config)
         self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
         self._health.know(self._table.service_names)
-        self._server = WorkerServer(channel, tickets, self._table, config, self._take)
+        self._server = WorkerServer(sock, claims, self._table, config, self._take)
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
@@ -116,7 +116,7 @@ class WorkerAssembly:
         logged_as.set(self._name)
         lifetimes = ServiceLifetimes(self._services, self._table.contexts)
         async with lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever):
-            self._channel.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
+            self._socket.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node)
                 with self._serving:
@@ -158,10 +158,10 @@ class WorkerAssembly:
             await self._report_readiness()
 
     async def _report_readiness(self) -> None:
-        """Tell the node that this worker is ready, and then which services are not, until cancelled."""
-        self._channel.tell(Message.READY)
+        """Tell the node that this worker process is ready, and then which services are not, until cancelled."""
+        self._socket.tell(Message.READY)
         reported: tuple[str, ...] = ()
         while True:
             await self._health.wait_not_ready_changed(reported)
             reported = self._health.not_ready()
-            self._channel.tell(Message.HEALTH, self._table.service_names if ALL_SERVICES in reported else reported)
+            self._socket.tell(Message.HEALTH, self._table.service_names if ALL_SERVICES in reported else reported)

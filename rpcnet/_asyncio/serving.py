@@ -21,7 +21,7 @@ import trio
 from rpcnet._core.bulky import Bulky
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
-from rpcnet._net.rpc.stream_values import BATCH, SMALL_BYTES, Encode, check_complete, send_values
+from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, check_complete, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
 from rpcnet._util.middleware import sole_error
 from rpcnet.files import FileBlocks
@@ -36,7 +36,7 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
     if isinstance(values, FileBlocks):
         await bridge.call(send_values, stream, values, encode)
         return
-    iterator, left = aiter(values), BATCH
+    iterator, left = aiter(values), CHUNK
     try:
         async for value in iterator:
             try:
@@ -47,7 +47,7 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
                 return
             left -= 1 + len(body) // SMALL_BYTES
             if left <= 0:
-                left = BATCH
+                left = CHUNK
                 await asyncio.sleep(0)
         check_complete(values)
     finally:

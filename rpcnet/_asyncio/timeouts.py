@@ -44,7 +44,7 @@ class _Timeout(AsyncContextDecorator):
 
     _task: asyncio.Task[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
-    _batch: dict[_Timeout, asyncio.Task[Any]] | None = None
+    _group: dict[_Timeout, asyncio.Task[Any]] | None = None
     _has_expired = False
 
     def __init__(self, delay: float) -> None:
@@ -67,8 +67,8 @@ class _Timeout(AsyncContextDecorator):
         if self._delay <= _ARM_AFTER:
             self.arm(task)
         else:
-            self._batch = _unarmed.batch if _unarmed.loop is loop else _unarmed.begin(loop)
-            self._batch[self] = task
+            self._group = _unarmed.group if _unarmed.loop is loop else _unarmed.begin(loop)
+            self._group[self] = task
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -78,8 +78,8 @@ class _Timeout(AsyncContextDecorator):
             deadlines.pop(task, None)
         else:
             deadlines[task] = self._outer
-        if self._batch is not None:
-            del self._batch[self]
+        if self._group is not None:
+            del self._group[self]
         if self._timer is not None:
             self._timer.cancel()
         is_only_reason = self._has_expired and task is not None and task.uncancel() <= self._cancelling
@@ -99,18 +99,18 @@ class _Unarmed(threading.local):
     """The timeouts that share the latest timer of this thread."""
 
     loop: asyncio.AbstractEventLoop | None = None
-    batch: dict[_Timeout, asyncio.Task[Any]]
+    group: dict[_Timeout, asyncio.Task[Any]]
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> dict[_Timeout, asyncio.Task[Any]]:
-        """Start a new batch, and return it."""
-        self.loop, self.batch = loop, {}
-        loop.call_later(_ARM_AFTER, self._arm, self.batch)
-        return self.batch
+        """Start a new group, and return it."""
+        self.loop, self.group = loop, {}
+        loop.call_later(_ARM_AFTER, self._arm, self.group)
+        return self.group
 
-    def _arm(self, batch: dict[_Timeout, asyncio.Task[Any]]) -> None:
-        if batch is getattr(self, "batch", None):
+    def _arm(self, group: dict[_Timeout, asyncio.Task[Any]]) -> None:
+        if group is getattr(self, "group", None):
             self.loop = None
-        for each, task in batch.items():
+        for each, task in group.items():
             each.arm(task)
 
 

@@ -25,7 +25,7 @@ from typing import Any, Self
 import attrs
 import trio
 
-from rpcnet._net.rpc.stream_values import BATCH, ReceivedValues
+from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
 from rpcnet._util.context import COPY_ARGUMENTS, FROM_ASYNCIO, current_bridge
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
@@ -46,7 +46,7 @@ class View:
     def __init__(self, target: Any, bridge: Bridge) -> None:
         self.__target = target
         self.__bridge = bridge
-        self.__left = BATCH
+        self.__left = CHUNK
 
     def __repr__(self) -> str:
         return f"<asyncio view of {self.__target!r}>"
@@ -77,7 +77,7 @@ class View:
             for value in self.__target.arrived():
                 self.__left -= 1
                 return value
-        self.__left = BATCH
+        self.__left = CHUNK
         return await self.__bridge.call(self.__target.__anext__)
 
 

@@ -39,7 +39,7 @@ from trio.lowlevel import ParkingLot
 
 from rpcnet._core.bulky import Bulky, is_bulky
 from rpcnet._net.rpc.codec_threads import encode_in_thread
-from rpcnet._net.rpc.stream_values import BATCH, converting_at_source, each_of, iterating
+from rpcnet._net.rpc.stream_values import CHUNK, converting_at_source, each_of, iterating
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
 from rpcnet._util.blocks import AsyncOnlyStream
 from rpcnet._util.threads import check_run, has_real_threads
@@ -234,7 +234,7 @@ class ManyCalls:
 
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
         async with iterating(values) as iterator:
-            left = BATCH
+            left = CHUNK
             async for value in iterator:
                 self._n_taken += 1
                 try:
@@ -252,7 +252,7 @@ class ManyCalls:
                     await trio.lowlevel.checkpoint()
                 while self._n_taken >= self._concurrency:
                     await self._wait_for_capacity()
-                left = BATCH
+                left = CHUNK
 
     async def _wait_for_capacity(self) -> None:
         """Wait until a result has been read, or all calls have ended."""
@@ -356,7 +356,7 @@ class ScatterResults(AsyncIterator[_R], Generic[_T, _R]):
 
     def __init__(self, calls: ManyCalls) -> None:
         self._calls = calls
-        self._left = BATCH
+        self._left = CHUNK
         self._is_read = False
         self._last: Slot | None = None
 
@@ -407,7 +407,7 @@ class ScatterResults(AsyncIterator[_R], Generic[_T, _R]):
                 await self._calls.wait()
             finally:
                 self._is_read = False
-            self._left = BATCH
+            self._left = CHUNK
             slot = self._calls.take()
             if slot is None:
                 self._calls.raise_error()

@@ -218,7 +218,7 @@ def in_task(
     index, streams_results = definition.requests_index, definition.shape.streams_results
 
     async def run(call: IncomingCall, arguments: list[object]) -> object:
-        stream = call.open_channel(window if index is not None else 0)
+        stream = call.open_stream(window if index is not None else 0)
         if index is not None:
             arguments.insert(index, wrap_requests(ReceivedValues(stream, codec.decode_request)))
         outcome = function(*arguments)

@@ -67,7 +67,7 @@ class Role(enum.Enum):
 
 
 class CallQueue:
-    """The calls that have arrived and that no worker has taken; bounded by the limit of calls per connection."""
+    """The calls that have arrived and that have not been started; bounded by the limit of calls per connection."""
 
     def __init__(self) -> None:
         self.waiting: deque[IncomingCall] = deque()

@@ -109,7 +109,7 @@ class Driver:
         limit = SMALL.stream_window_bytes + SMALL.max_message_bytes + 64
         for stream in self.session._streams.values():
             assert stream.reader.buffered_bytes <= (1 << 20) + 15
-            assert stream.channel is None or stream.channel.unread_bytes <= limit
+            assert stream.call_stream is None or stream.call_stream.unread_bytes <= limit
 
     # --- what is written
 
@@ -208,7 +208,7 @@ class Driver:
     def of_a_client(self, stream: InboundStream) -> tuple[bytes, ...]:
         """Return frames that a client might write on a stream now."""
         number = stream.call_id or 0
-        if stream.channel is not None:
+        if stream.call_stream is not None:
             end = encode_frame(FrameKind.END, number)
             return (*self.values(number), encode_frame(FrameKind.ERROR, number, 5, 0, BODIES[7]), end)
         if stream.kind is StreamKind.LANE:
@@ -229,7 +229,7 @@ class Driver:
         if stream.kind is StreamKind.STATE:
             return encode_frame(FrameKind.STATE, number, body=b"state"), error
         result = encode_frame(FrameKind.RESULT, number, body=cbor2.dumps(5))
-        return (result, error) if stream.channel is None else (*self.values(number), result, error)
+        return (result, error) if stream.call_stream is None else (*self.values(number), result, error)
 
     def values(self, number: int) -> tuple[bytes, ...]:
         """Return frames of a stream under way."""

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.traced
 
 SECURITY = rpcnet.Security.shared_secret("q8ZtL2vXk0Rw7mYpB4sNcHdG")
 OTHER_SECURITY = rpcnet.Security.shared_secret("Gq7_bYt2-VnXw5Zr9KdLm1sT")
-BATCH = 64
+CHUNK = 64
 """Datagrams sent before a call has to get through: they fit into any socket's buffer, so none is lost unseen."""
 
 
@@ -57,8 +57,8 @@ async def pelt(
 ) -> None:
     """Send datagrams to a node from an unknown address, with valid calls in between."""
     with socket.socket(type=socket.SOCK_DGRAM) as stranger:
-        for start in range(0, len(datagrams), BATCH):
-            for datagram in datagrams[start : start + BATCH]:
+        for start in range(0, len(datagrams), CHUNK):
+            for datagram in datagrams[start : start + CHUNK]:
                 stranger.sendto(datagram, to or parse_address(target.address))
             assert await friend.stub(Peer, node=target.name).who() == target.name  # read after everything above
         stranger.setblocking(False)

@@ -14,8 +14,8 @@ from _worker_apps import Work
 import rpcnet
 from rpcnet._clients.stubs import MADE_OF
 from rpcnet._handlers.processes import supervisor
-from rpcnet._handlers.processes.channel import Message
 from rpcnet._handlers.processes.process import WorkerProcess
+from rpcnet._handlers.processes.worker_socket import Message
 
 pytestmark = [needs_workers, pytest.mark.slow]
 

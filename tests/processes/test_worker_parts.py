@@ -19,8 +19,8 @@ from _pki import Files, root
 from rpcnet import processes
 from rpcnet._core.calls.framing import RESULT
 from rpcnet._handlers.processes import reaper
-from rpcnet._handlers.processes.channel import Channel
-from rpcnet._handlers.processes.tickets import TicketHolder, TicketIssuer
+from rpcnet._handlers.processes.claims import ClaimHolder, ClaimIssuer
+from rpcnet._handlers.processes.worker_socket import WorkerSocket
 from rpcnet._net.security.identity import export_security, import_security
 from rpcnet.testing import run
 
@@ -90,15 +90,15 @@ async def test_windows_names_the_alternative():
 
 
 @needs_workers
-def test_each_ticket_goes_either_to_the_worker_or_back_to_the_node():
-    issuer = TicketIssuer()
-    holder = TicketHolder(issuer.pipe)
+def test_each_claim_goes_either_to_the_worker_or_back_to_the_node():
+    issuer = ClaimIssuer()
+    holder = ClaimHolder(issuer.pipe)
     try:
         assert [issuer.issue() for _ in range(4)] == [1, 2, 3, 4]
         holder.drop(2)  # refused before the call that waits in front of it has started
         assert (issuer.unclaimed, issuer.take_back()) == (2, [3, 4])
         assert issuer.issue() == 5
-        assert [holder.claim(ticket) for ticket in (1, 3, 4, 5)] == [True, False, False, True]
+        assert [holder.take(claim) for claim in (1, 3, 4, 5)] == [True, False, False, True]
         issued = list(iter(issuer.issue, None))
         assert issuer.take_back() == issued
     finally:
@@ -110,7 +110,7 @@ async def test_a_channel_sends_what_its_socket_did_not_take_and_survives_the_end
     bodies, received = [os.urandom(size) for size in (10, 3 << 20, 0, 70_000)], []
     ours, theirs = socket.socketpair()
     with ours, theirs, trio.fail_after(PATIENCE):
-        sender, receiver = Channel(ours, waits=False), Channel(theirs, waits=False)
+        sender, receiver = WorkerSocket(ours, waits=False), WorkerSocket(theirs, waits=False)
         for body in bodies:
             sender.send(RESULT, 1, body=body)
         assert sender.unsent_bytes

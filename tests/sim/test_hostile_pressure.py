@@ -22,7 +22,7 @@ from rpcnet._core.calls.framing import FrameKind
 from rpcnet._net.environment import current_environment
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.quic.engines import engine_name
-from rpcnet._net.rpc.stream_values import BATCH
+from rpcnet._net.rpc.stream_values import CHUNK
 
 MIB = 1 << 20
 SMALL = rpcnet.RpcConfig(
@@ -66,7 +66,7 @@ def test_unread_results_are_buffered_only_slightly_above_the_watermark(rpc: rpcn
         await trio.sleep(15)
         assert rpc.send_watermark_bytes < link.buffered_bytes
         # A turn lies between a batch and the flush that counts it, in which each stream may write another one.
-        batches = 2 * 4 * BATCH * min(size + 20, 16 << 10)
+        batches = 2 * 4 * CHUNK * min(size + 20, 16 << 10)
         assert link.buffered_bytes <= rpc.send_watermark_bytes + 4 * min(size + 100, MIB) + batches
         made = scene.taps.made
         await trio.sleep(20)
@@ -134,9 +134,9 @@ def test_flooding_a_slow_handler_fills_only_the_window_and_one_value() -> None:
                 connection.send(stream, item(bytes(size)))
                 sent += size + 5 + 64
             await trio.sleep(0.5)
-            (inbound,) = [each for each in scene.session._streams.values() if each.channel is not None]
-            assert inbound.channel is not None
-            most = max(most, inbound.channel.unread_bytes)
+            (inbound,) = [each for each in scene.session._streams.values() if each.call_stream is not None]
+            assert inbound.call_stream is not None
+            most = max(most, inbound.call_stream.unread_bytes)
         assert SMALL.stream_window_bytes < most <= SMALL.stream_window_bytes + SMALL.max_message_bytes + 64
         connection.reset(stream)
 

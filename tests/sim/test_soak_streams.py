@@ -197,7 +197,7 @@ class Soak:
             assert handle.node.statistics().active_calls == 0
             assert set(handle.node.statistics().restarts.values()) == {0}
             for session in handle.node._running.endpoint.sessions():
-                assert not [stream for stream in session._streams.values() if stream.channel is not None]
+                assert not [stream for stream in session._streams.values() if stream.call_stream is not None]
         begun, ended = Counter[str](), Counter[str]()
         for mixer in self.mixers:
             begun += mixer.begun

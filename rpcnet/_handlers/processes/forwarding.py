@@ -2,11 +2,12 @@
 
 The rules of this file:
 
-* A stream is accepted when the worker has accepted it, so a call that goes to another worker has lost no request.
+* A stream is accepted when the worker process has accepted it, so a call that goes to another worker process has lost
+  no request.
 * Each value is read only when the next hop has room for the one before, so back-pressure reaches from end to end.
-* A worker's error reaches the caller unchanged, with its fields, its traceback and whether a handler ran.
-* A cancelled call counts as running until the worker's handler has ended, as it does without workers. So
-  does one that middleware has answered meanwhile.
+* A worker process's error reaches the caller unchanged, with its fields, its traceback and whether a handler ran.
+* A cancelled call counts as running until the worker process's handler has ended, as it does without worker processes.
+  So does one that middleware has answered meanwhile.
 """
 
 from __future__ import annotations
@@ -19,18 +20,17 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from rpcnet._core.addresses import format_address
 from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding
 from rpcnet._handlers.handlers import Invoke, Offload, Owner
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._net.rpc.stream_values import BATCH
+from rpcnet._net.rpc.stream_values import CHUNK
 from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape
 
-from .channel import CallHeader
 from .process import NotStarted, WorkerProcess
 from .supervisor import PoolSupervisor
+from .worker_socket import CallHeader
 
 T = TypeVar("T")
 _plain = str.__str__
@@ -138,24 +138,24 @@ class Forwarder:
                     with trio.CancelScope(shield=True), suppress(RpcNetError):
                         await stream.wait_end()
 
-    def _header(self, call: IncomingCall, ticket: int) -> CallHeader:
+    def _header(self, call: IncomingCall, claim: int) -> CallHeader:
         session, member = call.session, self._owner.member_of(call)
         return CallHeader(
-            ticket,
+            claim,
             call.deadline - trio.current_time() + time.monotonic(),
             call.metadata,
             _plain(session.peer_name or ""),
             "" if member is None else member.id,
             {} if member is None else {_plain(key): _plain(value) for key, value in member.tags.items()},
-            format_address(session.link.address),
+            session.peer_address,
             session.knows_unset,
             session.wants_tracebacks,
         )
 
     async def _relay(self, call: IncomingCall, worker: CallStream) -> None:
-        """Pass values on in both directions, until the worker has ended the call."""
+        """Pass values on in both directions, until the worker process has ended the call."""
         has_requests = self._method.shape.streams_requests
-        caller = call.open_channel(self._config.stream_window_bytes if has_requests else 0)
+        caller = call.open_stream(self._config.stream_window_bytes if has_requests else 0)
         failure: RpcNetError | None = None
         async with trio.open_nursery() as nursery:
             if has_requests:
@@ -182,5 +182,5 @@ async def _copy(source: CallStream, sink: CallStream) -> None:
     count = 0
     while (body := await source.receive()) is not None and await sink.send(bytes(body)):
         count += 1
-        if count % BATCH == 0:
+        if count % CHUNK == 0:
             await trio.lowlevel.checkpoint()

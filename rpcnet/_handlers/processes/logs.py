@@ -17,7 +17,7 @@ from typing import Any
 
 from rpcnet._util.logs import LogFields
 
-from .channel import Channel, Message
+from .worker_socket import Message, WorkerSocket
 
 
 def log_levels() -> dict[str, int]:
@@ -26,14 +26,14 @@ def log_levels() -> dict[str, int]:
     return {logger.name: logger.level for logger in loggers if isinstance(logger, logging.Logger) and logger.level}
 
 
-def send_log(channel: Channel, levels: Mapping[str, int]) -> None:
+def send_log(sock: WorkerSocket, levels: Mapping[str, int]) -> None:
     """Send the records of this process to its node."""
     if sys.platform == "win32":
         raise NotImplementedError
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
     os.register_at_fork(after_in_child=partial(setattr, logging, "lastResort", logging.lastResort))
-    logging.lastResort = _Sender(channel)
+    logging.lastResort = _Sender(sock)
 
 
 def log_received(fields: dict[str, Any]) -> None:
@@ -42,16 +42,16 @@ def log_received(fields: dict[str, Any]) -> None:
 
 
 class _Sender(logging.Handler):
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, sock: WorkerSocket) -> None:
         super().__init__()
-        self._channel = channel
+        self._socket = sock
         self.addFilter(LogFields())
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
             self.format(record)  # sets the message, and the text of the traceback
             fields = {**vars(record), "msg": record.message, "args": None, "exc_info": None}
-            self._channel.tell(Message.LOG, {name: _plain(value) for name, value in fields.items()})
+            self._socket.tell(Message.LOG, {name: _plain(value) for name, value in fields.items()})
         except Exception:  # noqa: BLE001 - as in every handler of the standard library
             self.handleError(record)
 

@@ -2,12 +2,12 @@
 
 The rules of this file:
 
-* A worker is spawned, in a session of its own. So Ctrl-C only reaches the node, which drains first, and the processes
-  that a handler has started are killed together with their worker.
-* The command line has only the name of the application and descriptors. Settings and secrets go through the channel.
-* A call counts until the worker has answered it, even if it was cancelled.
-* When a worker ends, its answers are read first. Calls that it has not started end with :class:`NotStarted`, and the
-  others with ``Unavailable``.
+* A worker process is spawned, in a session of its own. So Ctrl-C only reaches the node, which drains first, and the
+  processes that a handler has started are killed together with their worker process.
+* The command line has only the name of the application and descriptors. Settings and secrets go through the socket.
+* A call counts until the worker process has answered it, even if it was cancelled.
+* When a worker process ends, its answers are read first. Calls that it has not started end with :class:`NotStarted`,
+  and the others with ``Unavailable``.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, 
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 
-from .channel import CallHeader, Channel, Message, message_of
+from .claims import ClaimIssuer
 from .counters import Batches, read_batches
 from .logs import log_received
-from .tickets import TicketIssuer
+from .worker_socket import CallHeader, Message, WorkerSocket, message_of
 
-_MAIN = "rpcnet.cli._worker"
+_MAIN = "rpcnet._assembly.run_worker"
 _CALL_IDS = 1 << 32
 _EXIT_TIMEOUT = 5.0
-"""Seconds for which a worker may live on after it has closed its channel without being asked to."""
+"""Seconds for which a worker process may live on after it has closed its socket without being asked to."""
 
 
 class NotStarted(RpcNetError):
-    """The worker has not started the call and never will, so another one can run it."""
+    """The worker process has not started the call and never will, so another one can run it."""
 
 
 class State(enum.Enum):
-    """The states of a worker, in their order."""
+    """The states of a worker process, in their order."""
 
     STARTING = "starting"
     READY = "ready"
@@ -62,7 +62,7 @@ class WorkerProcess:
 
     Args:
         app: the name of the application.
-        index: the number of the worker in its pool.
+        index: the number of the worker process in its pool.
         window: bytes of results that a stream may buffer here.
         on_message: takes the messages about the process.
     """
@@ -74,8 +74,8 @@ class WorkerProcess:
         self._window = window
         self._on_message = on_message
         self._process: trio.Process | None = None
-        self._channel: Channel
-        self._tickets: TicketIssuer
+        self._socket: WorkerSocket
+        self._claims: ClaimIssuer
         self._first_unclaimed = 0
         self._service_of: dict[int, str] = {}
         self._waiting_inside: Mapping[str, int] = {}
@@ -84,7 +84,7 @@ class WorkerProcess:
         """The calls that it has not answered, by id."""
         self.cancelled: dict[int, float] = {}
         """When some of them were cancelled, the earliest first."""
-        self._hosts: Sequence[int] = ()
+        self._batch_owners: Sequence[int] = ()
         """The calls that run a batch for others, as last reported."""
         self.has_entered = False
         """Whether it has entered its services."""
@@ -123,7 +123,7 @@ class WorkerProcess:
     # --- its life
 
     async def run(self, settings: Mapping[str, object], reap: Callable[[int], None]) -> None:
-        """Spawn the process, and serve its channel until it has ended. Cancelling kills it.
+        """Spawn the process, and serve its socket until it has ended. Cancelling kills it.
 
         Args:
             settings: the argument of ``Message.START``.
@@ -131,19 +131,19 @@ class WorkerProcess:
         """
         with contextlib.ExitStack() as stack:
             try:
-                process, log_channel = await self._spawn(stack)
+                process, log_socket = await self._spawn(stack)
             except OSError as error:
                 self.state, self.failure = State.ENDED, f"could not be spawned: {error}"
                 return
-            reap(process.pid)  # before the settings, without which the worker exits by itself
+            reap(process.pid)  # before the settings, without which the worker process exits by itself
             try:
                 if self.failure:  # it was killed while it was spawned
                     return
                 self.tell(Message.START, settings)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._channel.keep_sending)
-                    nursery.start_soon(self._receive, self._channel)
-                    nursery.start_soon(self._receive, log_channel)
+                    nursery.start_soon(self._socket.keep_sending)
+                    nursery.start_soon(self._receive, self._socket)
+                    nursery.start_soon(self._receive, log_socket)
                     await process.wait()
                     nursery.cancel_scope.cancel()
             finally:
@@ -152,38 +152,38 @@ class WorkerProcess:
                     code = await process.wait()
                 reap(-process.pid)
                 with contextlib.suppress(ProtocolError):
-                    log_channel.receive_rest(self._take)
-                    self._channel.receive_rest(self._take)
+                    log_socket.receive_rest(self._take)
+                    self._socket.receive_rest(self._take)
                 self._end(code)
 
-    async def _spawn(self, stack: contextlib.ExitStack) -> tuple[trio.Process, Channel]:
+    async def _spawn(self, stack: contextlib.ExitStack) -> tuple[trio.Process, WorkerSocket]:
         with contextlib.ExitStack() as inherited:
-            channels, descriptors = [], []
+            sockets, descriptors = [], []
             for _ in ("calls", "log"):
                 ours, theirs = socket.socketpair()
-                channels.append(Channel(stack.enter_context(ours), waits=False))
+                sockets.append(WorkerSocket(stack.enter_context(ours), waits=False))
                 descriptors.append(inherited.enter_context(theirs).fileno())
-            self._channel, self._tickets = channels[0], TicketIssuer()
-            stack.callback(self._tickets.close)
-            descriptors.append(self._tickets.pipe)
+            self._socket, self._claims = sockets[0], ClaimIssuer()
+            stack.callback(self._claims.close)
+            descriptors.append(self._claims.pipe)
             command = [sys.executable, "-P", "-m", _MAIN, self.app, *map(str, descriptors)]
             self._process = await spawn(
                 command, stdin=subprocess.DEVNULL, env=_environment(self.index), pass_fds=descriptors
             )
-        return self._process, channels[1]
+        return self._process, sockets[1]
 
-    async def _receive(self, channel: Channel) -> None:
+    async def _receive(self, sock: WorkerSocket) -> None:
         try:
-            await channel.keep_receiving(self._take)
+            await sock.keep_receiving(self._take)
         except ProtocolError as error:
-            self.kill(f"wrote something else to its channel: {error}")
+            self.kill(f"wrote something else to its socket: {error}")
         await trio.sleep(_EXIT_TIMEOUT)
         if not self.was_told_to_stop:
-            self.kill("closed its channel")
+            self.kill("closed its socket")
 
     def tell(self, message: Message, argument: object = None) -> None:
         """Send a message to a process that was spawned."""
-        self._channel.tell(message, argument)
+        self._socket.tell(message, argument)
 
     def kill(self, reason: str) -> None:
         """Kill the process, and those that it has started."""
@@ -211,52 +211,52 @@ class WorkerProcess:
     def start_call(
         self, service: str, number: int, header: Callable[[int], CallHeader], body: bytes, room: int
     ) -> CallStream | None:
-        """Send a call and return this side's end of it; None if too much waits for the worker already.
+        """Send a call and return this side's end of it; None if too much waits for the worker process already.
 
         Args:
             service: the name of the service.
-            number: of the method in the worker's table.
-            header: returns the header for a ticket.
+            number: of the method in the worker process's table.
+            header: returns the header for a claim.
             body: the encoded arguments.
             room: how many bytes may wait to be sent.
         """
-        while (self._tickets.issued + 1) % _CALL_IDS in self.calls:  # a stream has outlasted all ids
-            self._tickets.issued += 1
-        ticket = None if self._channel.unsent_bytes > room else self._tickets.issue()
-        if ticket is None:
+        while (self._claims.issued + 1) % _CALL_IDS in self.calls:  # a stream has outlasted all ids
+            self._claims.issued += 1
+        claim = None if self._socket.unsent_bytes > room else self._claims.issue()
+        if claim is None:
             return None
-        call_id = ticket % _CALL_IDS
-        self._channel.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=header(ticket).encode())
-        stream = self.calls[call_id] = self._channel.open_stream(call_id, credit=0, window=self._window)
+        call_id = claim % _CALL_IDS
+        self._socket.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=header(claim).encode())
+        stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
         self._service_of[call_id] = service
         return stream
 
     def cancel(self, stream: CallStream) -> None:
         """Cancel the handler of a call that has not ended."""
         self.cancelled[stream.call_id] = trio.current_time()
-        self._channel.send(FrameKind.CANCEL, stream.call_id)
+        self._socket.send(FrameKind.CANCEL, stream.call_id)
 
     def has_overdue_handler(self, cancelled_before: float) -> bool:
         """Return whether a call that was cancelled before a time goes on, and not for the other calls of its batch."""
-        since = (at for call_id, at in self.cancelled.items() if call_id not in self._hosts)
+        since = (at for call_id, at in self.cancelled.items() if call_id not in self._batch_owners)
         return next(since, math.inf) <= cancelled_before
 
     @property
     def has_backlog(self) -> bool:
         """Whether there are calls that it has not started."""
-        return bool(self.calls) and self._tickets.unclaimed > 0
+        return bool(self.calls) and self._claims.unclaimed > 0
 
     def waiting_calls(self) -> Counter[str]:
         """Return by service how many calls it has not started, or has last reported as waiting."""
         if not self.calls:
             return Counter()
-        unclaimed = islice(reversed(self._service_of.values()), self._tickets.unclaimed)
+        unclaimed = islice(reversed(self._service_of.values()), self._claims.unclaimed)
         return Counter(unclaimed) + Counter(self._waiting_inside)
 
     def check_progress(self, now: float) -> None:
         """Note a stall if a call that waited at the last check is still the next one."""
-        unclaimed = self._tickets.unclaimed
-        first = self._tickets.issued - unclaimed + 1 if unclaimed else 0
+        unclaimed = self._claims.unclaimed
+        first = self._claims.issued - unclaimed + 1 if unclaimed else 0
         if first and first != self._first_unclaimed:
             self.stalled_since = None
         elif first and self.stalled_since is None:
@@ -265,8 +265,8 @@ class WorkerProcess:
 
     def take_back(self) -> None:
         """End the calls that it has not started. It answers them when it runs again, which ends a stall."""
-        for ticket in self._tickets.take_back():
-            if (stream := self._forget(ticket % _CALL_IDS)) is not None:
+        for claim in self._claims.take_back():
+            if (stream := self._forget(claim % _CALL_IDS)) is not None:
                 stream.fail(NotStarted())
 
     def _forget(self, call_id: int) -> CallStream | None:
@@ -303,12 +303,12 @@ class WorkerProcess:
         else:
             self._on_message(self, message, argument)
 
-    def _take_counters(self, waiting: Mapping[str, int], batches: Mapping[str, Any], hosts: Sequence[int]) -> None:
-        for call_id in self._hosts:  # the time to stop only begins when nobody waits for its batch
+    def _take_counters(self, waiting: Mapping[str, int], batches: Mapping[str, Any], owners: Sequence[int]) -> None:
+        for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()
-        self._waiting_inside, self.batches, self._hosts = waiting, read_batches(batches), hosts
-        if self.stalled_since is not None and not self._tickets.unclaimed:
+        self._waiting_inside, self.batches, self._batch_owners = waiting, read_batches(batches), owners
+        if self.stalled_since is not None and not self._claims.unclaimed:
             self.stalled_since = None
 
 

@@ -1,10 +1,10 @@
-"""The worker's side of calls: turns frames into incoming calls for the usual dispatcher.
+"""The worker process's side of calls: turns frames into incoming calls for the usual dispatcher.
 
 The rules of this file:
 
 * Every call is answered, even a cancelled one, when its handler has ended. The node waits for that.
-* The ticket of a call is claimed just before its handler starts, so that a handler that blocks the event loop does not
-  keep the calls behind it from going to another worker.
+* The claim of a call is taken just before its handler starts, so that a handler that blocks the event loop does not
+  keep the calls behind it from going to another worker process.
 * The node has checked everything that concerns it as a whole, such as draining.
 """
 
@@ -28,23 +28,25 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.call_stream import CallStream
-from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
+from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, StatusError, Unavailable
 
-from .channel import CallHeader, Channel, Message, message_of
-from .tickets import TicketHolder
+from .claims import ClaimHolder
+from .worker_socket import CallHeader, Message, WorkerSocket, message_of
 
 _REPORT_INTERVAL = 0.25
 
 
 class ForwardedSession:
-    """Stands for the connection on which the node has received one call; see ``ServerSession``."""
+    """Stands for the connection on which the node has received one call; see ``CallSession``."""
+
+    heard_at = 0.0  # only the node measures the latency of calls
 
     def __init__(self, server: WorkerServer, header: CallHeader) -> None:
         self._server = server
         self.header = header
-        self.peer_name = header.peer_name
+        self.peer_name, self.peer_id, self.peer_address = header.peer_name, header.peer_id, header.peer_address
         self.knows_unset = header.knows_unset
         self.wants_tracebacks = header.wants_tracebacks
 
@@ -54,31 +56,31 @@ class ForwardedSession:
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""
-        channel = self._server.end(call)
-        body = encode_error(error, channel.message_limit)
-        channel.send(FrameKind.ERROR, call.call_id, error.status, int(error.never_ran), body)
+        sock = self._server.end(call)
+        body = encode_error(error, sock.message_limit)
+        sock.send(FrameKind.ERROR, call.call_id, error.status, int(error.never_ran), body)
 
     def forget(self, call: IncomingCall) -> None:
         """Report that the handler of a cancelled call has ended."""
         self.refuse(call, CallCancelled("cancelled by the caller"))
 
-    def open_channel(self, call: IncomingCall, window: int) -> CallStream:
+    def open_stream(self, call: IncomingCall, window: int) -> CallStream:
         """Accept a streaming call."""
-        call.channel = stream = self._server.open_stream(call.call_id, window)
+        call.stream = stream = self._server.open_stream(call.call_id, window)
         stream.accept(window)
         return stream
 
 
 def header_of(call: IncomingCall) -> CallHeader:
-    """Return what the node knows about a call that this worker serves."""
+    """Return what the node knows about a call that this worker process serves."""
     return cast("ForwardedSession", call.session).header
 
 
-class _ChannelPump:
-    """Stands for ``PortPump``: reading is a role that the dispatcher's leader takes, and answers need no flush."""
+class _SocketPump:
+    """The ``Pump`` of a worker process: the dispatcher's leader may read, and answers need no flush."""
 
-    def __init__(self, channel: Channel, take: Callable[[list[Frame]], None]) -> None:
-        self._channel, self._take = channel, take
+    def __init__(self, sock: WorkerSocket, take: Callable[[list[Frame]], None]) -> None:
+        self._socket, self._take = sock, take
         self._reader = trio.lowlevel.ParkingLot()
         self._is_offered = False
         self._scope = trio.CancelScope()
@@ -86,18 +88,18 @@ class _ChannelPump:
         self.thread = get_ident()
 
     async def run(self, on_calls: Callable[[], None]) -> None:
-        """Read whenever no worker has the role, until the node has closed the channel."""
+        """Read whenever no task has the role, until the node has closed the socket."""
         with self._scope:
             while True:
                 await self.wait_and_read()
                 self._is_offered = True
                 on_calls()
-                if not self.take_reading():  # a worker has taken it
+                if not self.take_reading():  # the leader has taken it
                     await self._reader.park()
 
     async def wait_and_read(self) -> None:
-        await self._channel.wait_and_receive(self._take)
-        if self._channel.has_ended:
+        await self._socket.wait_and_receive(self._take)
+        if self._socket.has_ended:
             self._scope.cancel()
 
     def take_reading(self) -> bool:
@@ -115,8 +117,8 @@ class WorkerServer:
     """Serves the calls that a node passes on.
 
     Args:
-        channel: the connection with the node.
-        tickets: says which calls the node has taken back.
+        sock: the connection with the node.
+        claims: says which calls the node has taken back.
         table: the methods that are served.
         config: the node's limits.
         on_message: takes the messages about this process.
@@ -124,14 +126,14 @@ class WorkerServer:
 
     def __init__(
         self,
-        channel: Channel,
-        tickets: TicketHolder,
+        sock: WorkerSocket,
+        claims: ClaimHolder,
         table: HandlerTable,
         config: RpcConfig,
         on_message: Callable[[Message, Any], None],
     ) -> None:
-        self._channel = channel
-        self._tickets = tickets
+        self._socket = sock
+        self._claims = claims
         self._table = table
         self._config = config
         self._on_message = on_message
@@ -140,12 +142,12 @@ class WorkerServer:
         self._idle = trio.lowlevel.ParkingLot()
 
     async def run(self) -> None:
-        """Serve until the node closes the channel, or until cancelled; then end the handlers."""
+        """Serve until the node closes the socket, or until cancelled; then end the handlers."""
         async with trio.open_nursery() as nursery:
-            pump = _ChannelPump(self._channel, self._take_all)
+            pump = _SocketPump(self._socket, self._take_all)
             dispatcher = self._dispatcher(nursery, pump)
             try:
-                nursery.start_soon(self._channel.keep_sending)
+                nursery.start_soon(self._socket.keep_sending)
                 nursery.start_soon(self._report_counters)
                 await pump.run(dispatcher.on_calls)
             finally:
@@ -164,11 +166,11 @@ class WorkerServer:
     def _send_counters(self) -> None:
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
-        hosts = [call.call_id for batcher in batchers.values() if (call := batcher.owner) is not None]
+        owners = [call.call_id for batcher in batchers.values() if (call := batcher.owner) is not None]
         waiting = self._table.waiting_calls(())  # the node counts the queue
-        self._channel.tell(Message.COUNTERS, (waiting, batches, hosts))
+        self._socket.tell(Message.COUNTERS, (waiting, batches, owners))
 
-    def _dispatcher(self, nursery: trio.Nursery, pump: _ChannelPump) -> Dispatcher:
+    def _dispatcher(self, nursery: trio.Nursery, pump: _SocketPump) -> Dispatcher:
         return Dispatcher(
             nursery,
             pump=pump,
@@ -182,7 +184,7 @@ class WorkerServer:
         )
 
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
-        if not self._tickets.claim(header_of(call).ticket):
+        if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker")
 
     def _take_all(self, frames: list[Frame]) -> None:
@@ -200,13 +202,14 @@ class WorkerServer:
         elif kind == FrameKind.CANCEL:
             call.cancel()
         else:
-            _take_for_stream(cast("CallStream", call.channel), frame)
+            _take_for_stream(cast("CallStream", call.stream), frame)
 
     def _accept(self, frame: Frame) -> None:
         encoded, body = split_metadata(frame.body)
         header = CallHeader.decode(encoded)
-        session = cast("ServerSession", ForwardedSession(self, header))
-        call = self._calls[frame.call_id] = IncomingCall(session, 0, frame.call_id, frame.a, body)
+        call = self._calls[frame.call_id] = IncomingCall(
+            ForwardedSession(self, header), 0, frame.call_id, frame.a, body
+        )
         call.own_stream, call.metadata = True, header.metadata
         call.deadline = header.deadline - time.monotonic() + trio.current_time()
         self._queue.accept((call,))
@@ -215,15 +218,15 @@ class WorkerServer:
 
     def open_stream(self, call_id: int, window: int) -> CallStream:
         """Return this side's end of a streaming call."""
-        return self._channel.open_stream(call_id, credit=self._config.stream_window_bytes, window=window)
+        return self._socket.open_stream(call_id, credit=self._config.stream_window_bytes, window=window)
 
-    def end(self, call: IncomingCall) -> Channel:
-        """Forget a call, and return the channel for its answer."""
+    def end(self, call: IncomingCall) -> WorkerSocket:
+        """Forget a call, and return the socket for its answer."""
         del self._calls[call.call_id]
-        self._tickets.drop(header_of(call).ticket)
-        if call.channel is not None:
-            call.channel.abort()
-        return self._channel
+        self._claims.drop(header_of(call).claim)
+        if call.stream is not None:
+            call.stream.abort()
+        return self._socket
 
 
 def _take_for_stream(stream: CallStream, frame: Frame) -> None:

@@ -35,11 +35,11 @@ from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
 
 from . import reaper
-from .channel import Message
 from .counters import Batches, total, without_waiting
 from .described import Described, changes
 from .logs import log_levels
 from .process import State, WorkerProcess, spawn
+from .worker_socket import Message
 
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05

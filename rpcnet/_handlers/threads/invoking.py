@@ -59,12 +59,12 @@ def in_thread(
             threads.release(use)
 
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        stream = call.open_channel(window if index is not None else 0)
+        stream = call.open_stream(window if index is not None else 0)
         requests = ReceivedValues(stream, codec.decode_request)
 
         def start(portal: Portal) -> object:
             if index is not None:
-                arguments.insert(index, ValuesForThread(portal, requests.batch))
+                arguments.insert(index, ValuesForThread(portal, requests.chunk))
             return function(*arguments)
 
         if not method.shape.streams_results:

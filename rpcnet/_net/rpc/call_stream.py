@@ -22,22 +22,25 @@ from rpcnet._core.calls.bodies import encode_error, size_error
 from rpcnet._core.calls.flow import GrowthBudget, ReceiveWindow, SendCredit
 from rpcnet._core.calls.framing import ITEM, Frame, FrameKind, encode_frame, encode_head
 from rpcnet._core.typed_arrays import strings_of
-from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet.errors import CallCancelled, RpcNetError, StatusError
-
-from .send_queue import SendQueue
 
 LARGE_BYTES = 4096
 """Larger data is sent separately: copying it into one buffer with its neighbours costs more than another call."""
 
 
-class StreamHost(Protocol):
-    """What a stream needs from its session."""
+class Backlog(Protocol):
+    """The unacknowledged output of a connection."""
+
+    @property
+    def buffered_at_most(self) -> int:
+        """An upper bound of its bytes that is fast to read."""
+
+
+class StreamOwner(Protocol):
+    """What a stream needs from its connection: a session, or the socket of a worker process."""
 
     message_limit: int
     """The largest body that both sides accept."""
-    senders: SendQueue
-    """The senders that wait on the connection."""
     growth: GrowthBudget
     """Limits the growth of the connection's windows."""
 
@@ -46,10 +49,20 @@ class StreamHost(Protocol):
         """The verified name of the peer."""
 
     @property
-    def link(self) -> QuicLink:
-        """The QUIC connection underneath."""
+    def link(self) -> Backlog:
+        """The connection underneath."""
 
-    def write(self, stream_id: int, data: bytes) -> None:
+    @property
+    def round_trip(self) -> float:
+        """Its smoothed round-trip time."""
+
+    def is_congested(self) -> bool:
+        """Return whether a sender has to wait for its turn."""
+
+    async def wait_for_turn(self) -> None:
+        """Wait until one value may be sent."""
+
+    def write(self, stream_id: int, data: bytes, /) -> None:
         """Queue bytes for the next flush."""
 
     def write_out(self) -> None:
@@ -60,7 +73,7 @@ class CallStream:
     """One end of a streaming call.
 
     Args:
-        host: the session.
+        owner: the connection.
         stream_id: the QUIC stream that carries both directions.
         call_id: the call's number on the connection.
         credit: bytes that this end may send initially.
@@ -76,8 +89,8 @@ class CallStream:
         "_credit",
         "_ended",
         "_has_received",
-        "_host",
         "_link",
+        "_owner",
         "_receiver",
         "_sender",
         "_watermark",
@@ -93,14 +106,14 @@ class CallStream:
     )
 
     def __init__(
-        self, host: StreamHost, stream_id: int, call_id: int, *, credit: int, window: int, watermark: int
+        self, owner: StreamOwner, stream_id: int, call_id: int, *, credit: int, window: int, watermark: int
     ) -> None:
-        self._host = host
-        self._link = host.link
+        self._owner = owner
+        self._link = owner.link
         self.stream_id: int = stream_id
         self.call_id: int = call_id
         self._credit = SendCredit(credit)
-        self._window = ReceiveWindow(window, host.growth)
+        self._window = ReceiveWindow(window, owner.growth)
         self._watermark = watermark
         self._receiver: Task | None = None
         self._sender: Task | None = None
@@ -151,20 +164,20 @@ class CallStream:
         Raises:
             ResourceExhausted: the value is above the other side's limit.
         """
-        host, size = self._host, len(body)
-        if size > host.message_limit:
-            raise size_error("value", size, host.message_limit, host.peer_name)
-        if self._link.buffered_at_most > self._watermark and not has_turn and host.senders.is_full(self._link):
+        owner, size = self._owner, len(body)
+        if size > owner.message_limit:
+            raise size_error("value", size, owner.message_limit, owner.peer_name)
+        if self._link.buffered_at_most > self._watermark and not has_turn and owner.is_congested():
             return False
         if not self.may_send or not self._credit.spend(size):
             return False
         if size <= LARGE_BYTES:
-            host.write(self.stream_id, encode_frame(ITEM, self.call_id, 0, 0, body))
+            owner.write(self.stream_id, encode_frame(ITEM, self.call_id, 0, 0, body))
         else:
-            host.write(self.stream_id, encode_head(ITEM, self.call_id, 0, 0, size))
+            owner.write(self.stream_id, encode_head(ITEM, self.call_id, 0, 0, size))
             for part in strings_of(body):
-                host.write(self.stream_id, part)
-            host.write_out()  # the watermark does not count bytes that wait for a flush
+                owner.write(self.stream_id, part)
+            owner.write_out()  # the watermark does not count bytes that wait for a flush
         return True
 
     async def send(self, body: bytes) -> bool:
@@ -175,7 +188,7 @@ class CallStream:
                 return False
             has_turn = not self._credit.is_spent
             if has_turn:
-                await self._host.senders.wait(self._link)
+                await self._owner.wait_for_turn()
                 continue
             if self._sender is not None:
                 raise trio.BusyResourceError("another task is sending on this stream")
@@ -185,14 +198,14 @@ class CallStream:
 
     def send_end(self) -> None:
         if self.may_send:
-            self._host.write(self.stream_id, encode_frame(FrameKind.END, self.call_id))
+            self._owner.write(self.stream_id, encode_frame(FrameKind.END, self.call_id))
             self.may_send = False
 
     def send_error(self, error: StatusError) -> None:
         """Send the error that ended the requests."""
         if self.may_send:
-            body = encode_error(error, self._host.message_limit)
-            self._host.write(self.stream_id, encode_frame(FrameKind.ERROR, self.call_id, error.status, 0, body))
+            body = encode_error(error, self._owner.message_limit)
+            self._owner.write(self.stream_id, encode_frame(FrameKind.ERROR, self.call_id, error.status, 0, body))
             self.may_send = False
             self.requests_failed = True
 
@@ -204,8 +217,8 @@ class CallStream:
         if body is not None:
             granted = self._window.take_grant()
             if granted and not self._ended and not self.is_over:
-                granted += self._window.grow(granted, trio.current_time(), self._link.engine.smoothed_rtt)
-                self._host.write(self.stream_id, encode_frame(FrameKind.CREDIT, self.call_id, 0, granted))
+                granted += self._window.grow(granted, trio.current_time(), self._owner.round_trip)
+                self._owner.write(self.stream_id, encode_frame(FrameKind.CREDIT, self.call_id, 0, granted))
         return body
 
     async def receive(self) -> bytes | None:
@@ -293,7 +306,7 @@ class CallStream:
     def accept(self, credit: int) -> None:
         """Accept the call, and grant the other end its first credit."""
         self._accepted = True
-        self._host.write(self.stream_id, encode_frame(FrameKind.CREDIT, self.call_id, 0, credit))
+        self._owner.write(self.stream_id, encode_frame(FrameKind.CREDIT, self.call_id, 0, credit))
 
     def end(self, error: RpcNetError | None = None, result: bytes = b"") -> None:
         """Record the end of the other side's values; only the first call counts."""

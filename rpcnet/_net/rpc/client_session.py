@@ -3,7 +3,7 @@
 The rules of this file:
 
 * A small call is one frame on a lane; the lanes take turns. A large call has its own stream.
-* An answer goes directly to its :class:`PendingCall`, without an event or a channel per call.
+* An answer goes directly to its :class:`PendingCall`, without an event or a call_stream per call.
 * A caller that stops waiting tells the server, with CANCEL on a lane or a reset of the call's own stream.
 * When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent.
 
@@ -285,7 +285,7 @@ class ClientSession(Session):
                 return
             stream.stream_id = stream_id
             inbound = self.expect(stream_id, StreamKind.CALL)
-            inbound.call_id, inbound.channel = stream.call_id, stream
+            inbound.call_id, inbound.call_stream = stream.call_id, stream
             self.write(stream_id, data)
 
         self.with_stream(begin)
@@ -524,16 +524,16 @@ class ClientSession(Session):
 
     def _on_own_stream(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Handle a frame on a call's own stream, up to its answer."""
-        kind, channel = frame.kind, stream.channel
+        kind, call_stream = frame.kind, stream.call_stream
         if stream.call_id is None:
             raise ProtocolError(f"{FrameKind(kind).name} frame after the answer")
-        if channel is not None and kind == FrameKind.ITEM:
-            channel.put(frame.body)
-            if channel.is_over:
-                self._cancel_call(channel)
+        if call_stream is not None and kind == FrameKind.ITEM:
+            call_stream.put(frame.body)
+            if call_stream.is_over:
+                self._cancel_call(call_stream)
             return
-        if channel is not None and kind == FrameKind.CREDIT:
-            channel.grant(frame.b)
+        if call_stream is not None and kind == FrameKind.CREDIT:
+            call_stream.grant(frame.b)
             return
         error = None
         if kind == FrameKind.ERROR:
@@ -548,7 +548,7 @@ class ClientSession(Session):
             else:
                 waiter.fail(error)
             self._free_slot()
-        if channel is not None and not channel.is_over:
+        if call_stream is not None and not call_stream.is_over:
             self.write_last(stream_id, b"")
 
     def on_stream_end(self, stream_id: int, stream: InboundStream) -> None:

@@ -1,4 +1,4 @@
-"""The serving side of a connection: accepts calls, passes them to workers and sends the answers.
+"""The serving side of a connection: accepts calls, queues them and sends the answers.
 
 The rules of this file:
 
@@ -27,6 +27,7 @@ One connection carries the calls of both nodes, whichever side has dialled it:
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -35,6 +36,7 @@ from typing import Protocol
 import attrs
 import trio
 
+from rpcnet._core.addresses import format_address
 from rpcnet._core.calls.bodies import Hello, encode_error, size_error, split_metadata
 from rpcnet._core.calls.calls import IncomingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
@@ -60,7 +62,6 @@ from .call_stream import CallStream
 from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
 
-_NEVER = float("inf")
 _CALLS = (CALL, CALL_WITH_METADATA)
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
 _CONTROL_STREAM = 0
@@ -81,6 +82,27 @@ class HandlerScope(Protocol):
     def cancel(self) -> None: ...
 
 
+class CallSession(Protocol):
+    """What a call needs from the connection on which it arrived, here or at the node of this worker process."""
+
+    @property
+    def peer_name(self) -> str | None: ...
+    @property
+    def peer_id(self) -> str: ...
+    @property
+    def peer_address(self) -> str: ...
+    @property
+    def heard_at(self) -> float: ...
+    @property
+    def knows_unset(self) -> bool: ...
+    @property
+    def wants_tracebacks(self) -> bool: ...
+    def answer(self, call: IncomingCall, body: bytes) -> None: ...
+    def refuse(self, call: IncomingCall, error: StatusError) -> None: ...
+    def forget(self, call: IncomingCall) -> None: ...
+    def open_stream(self, call: IncomingCall, window: int) -> CallStream: ...
+
+
 class IncomingCall:
     """A peer's call. The code that takes it from the sink answers it through its session.
 
@@ -97,12 +119,12 @@ class IncomingCall:
     size: int = 0
     """The bytes that it counts for, if it has its own stream."""
     metadata: bytes = b""
-    deadline: float = _NEVER
+    deadline: float = math.inf
     scope: HandlerScope | None = None
     is_cancelled: bool = False
     is_early: bool = False
     """Whether it arrived before the handshake was complete."""
-    channel: CallStream | None = None
+    stream: CallStream | None = None
     forwarded: CallStream | None = None
     """Its cancelled stream to a worker process, whose handler may go on after the answer."""
     final_error: StatusError | None = None
@@ -111,16 +133,16 @@ class IncomingCall:
     waits_since: float | None = None
     arrived_at: float | None = None
 
-    def __init__(self, session: ServerSession, stream_id: int, call_id: int, number: int, body: bytes) -> None:
-        self.session: ServerSession = session
+    def __init__(self, session: CallSession, stream_id: int, call_id: int, number: int, body: bytes) -> None:
+        self.session: CallSession = session
         self.stream_id: int = stream_id
         self.call_id: int = call_id
         self.number: int = number
         self.body: bytes = body
 
-    def open_channel(self, window: int) -> CallStream:
+    def open_stream(self, window: int) -> CallStream:
         """Accept a streaming call: allow the client to send ``window`` bytes of requests, and return the stream."""
-        return self.session.open_channel(self, window)
+        return self.session.open_stream(self, window)
 
     def cancel(self) -> None:
         """Cancel the handler, or prevent it from starting."""
@@ -221,6 +243,16 @@ class ServerSession(Session):
         return len(self._incoming)
 
     @property
+    def peer_id(self) -> str:
+        """The id in the cluster that the peer claims to have; empty if it has none."""
+        return "" if self.peer_hello is None else self.peer_hello.node_id
+
+    @property
+    def peer_address(self) -> str:
+        """The source address of its datagrams."""
+        return format_address(self.link.address)
+
+    @property
     def carries_both(self) -> bool:
         """Whether both sides make calls on the connection."""
         if self.reverse is not None:
@@ -273,21 +305,21 @@ class ServerSession(Session):
         elif call.is_cancelled:
             self.write(call.stream_id, encode_frame(FrameKind.ERROR, call.call_id, Status.CANCELLED, 0, _CANCELLED))
 
-    def open_channel(self, call: IncomingCall, window: int) -> CallStream:
+    def open_stream(self, call: IncomingCall, window: int) -> CallStream:
         credit = 0 if self.peer_hello is None else self.peer_hello.stream_window_bytes
-        call.channel = CallStream(
+        call.stream = CallStream(
             self, call.stream_id, call.call_id, credit=credit, window=window, watermark=self._watermark
         )
         inbound = self._streams.get(call.stream_id)
         if inbound is not None:
-            inbound.channel = call.channel
-            call.channel.accept(window)
+            inbound.call_stream = call.stream
+            call.stream.accept(window)
         elif call.is_cancelled:  # by a reset, or with its connection
-            call.channel.fail(CallCancelled("cancelled by the caller"))
+            call.stream.fail(CallCancelled("cancelled by the caller"))
         else:  # the client has already closed its half
-            call.channel.accept(0)
-            call.channel.end()
-        return call.channel
+            call.stream.accept(0)
+            call.stream.end()
+        return call.stream
 
     def _end(self, call: IncomingCall) -> None:
         self._incoming.end(call.call_id)
@@ -295,8 +327,8 @@ class ServerSession(Session):
             self._own_streams.pop(call.stream_id, None)
             self._request_bytes -= call.size
             call.size = 0
-        if call.channel is not None:
-            call.channel.abort()
+        if call.stream is not None:
+            call.stream.abort()
 
     def _send(self, call: IncomingCall, head: bytes, body: bytes) -> None:
         if call.is_cancelled or self._closed is not None:
@@ -305,7 +337,7 @@ class ServerSession(Session):
         if call.own_stream:
             self._end(call)
             self.write_last(call.stream_id, head, body)
-            if call.channel is not None and not call.channel.has_ended:
+            if call.stream is not None and not call.stream.has_ended:
                 self.link.stop(call.stream_id, STREAM_DONE)
         elif len(body) <= self._config.lane_limit_bytes:
             self._end(call)
@@ -433,7 +465,7 @@ class ServerSession(Session):
 
     def count_partial(self, stream: InboundStream, size: int) -> None:
         """Count the bytes of an incomplete request; the values of streams are limited one by one."""
-        if stream.channel is not None:
+        if stream.call_stream is not None:
             self._request_bytes -= stream.counted
             size = 0
         elif stream.kind is not _CONTROL:
@@ -455,8 +487,8 @@ class ServerSession(Session):
                 running.cancel()
             elif frame.call_id in self._long_results:
                 self._stop_result(*self._long_results.pop(frame.call_id))
-        elif stream.channel is not None:
-            self._on_channel(stream.channel, frame)
+        elif stream.call_stream is not None:
+            self._on_call_stream(stream.call_stream, frame)
         elif is_call and stream.kind is StreamKind.CALL and stream.call_id is None:
             stream.call_id = frame.call_id
             call = self._call_of(stream_id, frame)
@@ -470,16 +502,16 @@ class ServerSession(Session):
         else:
             raise refuse_unexpected(frame, stream.kind.name.lower())
 
-    def _on_channel(self, channel: CallStream, frame: Frame) -> None:
+    def _on_call_stream(self, call_stream: CallStream, frame: Frame) -> None:
         kind = frame.kind
-        if kind == FrameKind.ITEM and not channel.has_ended:
-            channel.put(frame.body)
+        if kind == FrameKind.ITEM and not call_stream.has_ended:
+            call_stream.put(frame.body)
         elif kind == FrameKind.CREDIT:
-            channel.grant(frame.b)
-        elif kind == FrameKind.END and not channel.has_ended:
-            channel.end()
-        elif kind == FrameKind.ERROR and not channel.has_ended:
-            channel.end(status_error_of(frame))
+            call_stream.grant(frame.b)
+        elif kind == FrameKind.END and not call_stream.has_ended:
+            call_stream.end()
+        elif kind == FrameKind.ERROR and not call_stream.has_ended:
+            call_stream.end(status_error_of(frame))
         else:
             raise refuse_unexpected(frame, "call")
 
@@ -562,8 +594,8 @@ class ServerSession(Session):
             raise ProtocolError("the client closed the CONTROL stream")
         if stream.kind in (StreamKind.CALL, StreamKind.STATE) and stream.call_id is None:
             raise ProtocolError(f"{stream.kind.name} stream without a frame")
-        if stream.channel is not None:
-            stream.channel.end()
+        if stream.call_stream is not None:
+            stream.call_stream.end()
 
     def on_stream_reset(self, stream_id: int, stream: InboundStream | None) -> None:
         """Cancel the call of a stream that was reset."""
@@ -586,8 +618,8 @@ class ServerSession(Session):
         self._own_streams.clear()
         for call in self._incoming.end_all():
             call.cancel()
-            if call.channel is not None:
-                call.channel.fail(Unavailable(f"connection with {self.peer_name} ended: {reason.message}"))
+            if call.stream is not None:
+                call.stream.fail(Unavailable(f"connection with {self.peer_name} ended: {reason.message}"))
         self._on_end(self)
 
 

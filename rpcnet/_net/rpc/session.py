@@ -74,7 +74,7 @@ def check_versions(ours: Hello, theirs: Hello) -> None:
 class InboundStream:
     """The receiving half of one stream: its purpose, and the reader of its frames."""
 
-    __slots__ = ("call_id", "channel", "counted", "kind", "reader", "since")
+    __slots__ = ("call_id", "call_stream", "counted", "kind", "reader", "since")
 
     def __init__(self, kind: StreamKind, max_body_bytes: int, since: float) -> None:
         self.kind: StreamKind = kind
@@ -85,7 +85,7 @@ class InboundStream:
         """Bytes of the incomplete frame that the session has counted."""
         self.call_id: int | None = None
         """The call that the stream carries, if any."""
-        self.channel: CallStream | None = None
+        self.call_stream: CallStream | None = None
         """Receives the values of a streaming call."""
 
 
@@ -145,6 +145,19 @@ class Session(ABC):
         if self._link is None:
             raise RuntimeError("the session has no link yet")
         return self._link
+
+    @property
+    def round_trip(self) -> float:
+        """The smoothed round-trip time."""
+        return self.link.engine.smoothed_rtt
+
+    def is_congested(self) -> bool:
+        """Return whether the sender of a stream has to wait for its turn."""
+        return self.senders.is_full(self.link)
+
+    async def wait_for_turn(self) -> None:
+        """Wait until the sender of a stream may send one value."""
+        await self.senders.wait(self.link)
 
     @property
     def progress(self) -> int:
@@ -389,8 +402,8 @@ class Session(ABC):
         frames = reader.feed(data)
         if reader.buffered_bytes != stream.counted:  # before a complete request is counted
             self.count_partial(stream, reader.buffered_bytes)
-        if stream.channel is not None:
-            frames = stream.channel.take_values(frames)
+        if stream.call_stream is not None:
+            frames = stream.call_stream.take_values(frames)
         for frame in frames:
             take(stream_id, stream, frame)
         if end:

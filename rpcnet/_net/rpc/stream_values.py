@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* Reading and writing are checkpoints at least once every ``BATCH`` values, so that a fast stream does not starve others
+* Reading and writing are checkpoints at least once every ``CHUNK`` values, so that a fast stream does not starve others
   and one value does not cost a turn of the scheduler. Large values count more, so that some are sent, and credit is
   granted for them, while others are processed.
 * The function that sends values closes their iterator, in the same task, however sending ended. The iterator has
@@ -43,11 +43,11 @@ from .codec_threads import decode_in_thread, encode_in_thread
 
 T = TypeVar("T")
 
-BATCH = 64
+CHUNK = 64
 """Values that may be read or written between two checkpoints."""
 SMALL_BYTES = 4 << 10
 """A value counts once more for each time that it contains so many bytes."""
-_BATCH_BYTES = 64 << 10
+_CHUNK_BYTES = 64 << 10
 """Bytes of values that a thread gets at once, apart from the first and the last."""
 
 
@@ -80,7 +80,7 @@ class ReceivedValues(Generic[T]):
         self._explain = explain
         self._failure: Exception | None = None
         self._bulky: bytes | None = None
-        self._left = BATCH
+        self._left = CHUNK
         self._thread = get_ident()
         self.was_cut_short = False
         """Whether the values ended because this side had closed the stream; there may have been more."""
@@ -103,7 +103,7 @@ class ReceivedValues(Generic[T]):
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
             await trio.lowlevel.checkpoint()  # before taking a value, which a cancellation would lose
-        self._left = BATCH
+        self._left = CHUNK
         return await self._receive()
 
     def arrived(self) -> Iterator[T]:
@@ -124,7 +124,7 @@ class ReceivedValues(Generic[T]):
         self._bulky, self._left = body, 0
         return True
 
-    async def batch(self) -> Sequence[T]:
+    async def chunk(self) -> Sequence[T]:
         """Return the values that have arrived, for a thread; wait for the first, and return none after the last."""
         if self._failure is not None:
             raise self._failure
@@ -133,7 +133,7 @@ class ReceivedValues(Generic[T]):
         except StopAsyncIteration:
             return []
         size = 0
-        while len(values) < BATCH and size < _BATCH_BYTES and (body := self._next_light()) is not None:
+        while len(values) < CHUNK and size < _CHUNK_BYTES and (body := self._next_light()) is not None:
             size += len(body)
             try:
                 values.append(self._decode(body))
@@ -211,7 +211,7 @@ async def send_from_thread(
 
 
 async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
-    left = BATCH
+    left = CHUNK
     async with iterating(values) as iterator:
         async for value in iterator:
             try:
@@ -222,7 +222,7 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
                 return
             left -= 1 + len(body) // SMALL_BYTES
             if left <= 0:
-                left = BATCH
+                left = CHUNK
                 await trio.lowlevel.checkpoint()
     check_complete(values)
 

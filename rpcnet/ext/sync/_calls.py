@@ -175,7 +175,7 @@ class _StreamJob(Job):
 
     async def _stay(self) -> None:
         async with self._open_block() as results:
-            receive = results.batch if isinstance(results, ReceivedValues) else one_by_one(results)
+            receive = results.chunk if isinstance(results, ReceivedValues) else one_by_one(results)
             self.is_accepted = True
             batch: Sequence[Any] = ()
             while True:

@@ -15,7 +15,7 @@ from rpcnet._core.calls.framing import Frame, FrameKind
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.rpc.call_stream import LARGE_BYTES, CallStream
 from rpcnet._net.rpc.send_queue import SendQueue
-from rpcnet._net.rpc.stream_values import BATCH, ReceivedValues
+from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
 from rpcnet.errors import NotFound
 
 WINDOW = 1 << 20
@@ -31,6 +31,14 @@ class Host:
     growth: GrowthBudget = attrs.field(factory=lambda: GrowthBudget(0))
     queued: list[bytes] = attrs.field(factory=list)
     written: list[bytes] = attrs.field(factory=list)
+
+    round_trip: float = 0.0
+
+    def is_congested(self) -> bool:
+        return self.senders.is_full(self.link)
+
+    async def wait_for_turn(self) -> None:
+        await self.senders.wait(self.link)
 
     def write(self, stream_id: int, data: bytes) -> None:
         self.queued.append(data)
@@ -82,7 +90,7 @@ async def test_cancelling_a_read_loses_no_value() -> None:
             cancelled += 1
             read.append(await anext(values))
     assert read == list(range(500))
-    assert cancelled == 500 // (BATCH + 1)
+    assert cancelled == 500 // (CHUNK + 1)
 
 
 async def test_cancelling_a_waiting_read_loses_no_value() -> None:
@@ -103,11 +111,11 @@ async def test_cancelling_a_waiting_read_loses_no_value() -> None:
 
 async def test_a_fast_stream_yields_to_other_tasks_every_64_values() -> None:
     stream, values = open_stream()
-    put(stream, range(10 * BATCH))
+    put(stream, range(10 * CHUNK))
     stream.end()
 
     async def read() -> None:
-        assert [value async for value in values] == list(range(10 * BATCH))
+        assert [value async for value in values] == list(range(10 * CHUNK))
 
     assert 7 <= await run_beside(read) <= 11
 
@@ -123,7 +131,7 @@ async def test_waiting_for_a_value_costs_one_scheduler_turn() -> None:
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(consume)
-        for number in range(3 * BATCH):
+        for number in range(3 * CHUNK):
             await trio.testing.wait_all_tasks_blocked()
             put(stream, range(number, number + 1))
             await trio.lowlevel.checkpoint()

@@ -1,12 +1,12 @@
-"""The main program of a worker process: ``python -m rpcnet.cli._worker APP CHANNEL LOG TICKETS``.
+"""The main program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS``.
 
 The rules of this file:
 
-* Only the node ends a worker. SIGTERM, SIGINT and SIGHUP do nothing, because systemd sends them to every process of a
-  service, and the node needs its workers while it drains.
-* A worker calls other services as a client of the cluster, with the name and the id of its node. So they see the node
-  as the caller, with its tags. It follows the node's registry before it takes its first call.
-* An error before the worker is ready goes to the node, which decides what follows.
+* Only the node ends a worker process. SIGTERM, SIGINT and SIGHUP do nothing, because systemd sends them to every
+  process of a service, and the node needs its worker processes while it drains.
+* A worker process calls other services as a client of the cluster, with the name and the id of its node. So they see
+  the node as the caller, with its tags. It follows the node's registry before it takes its first call.
+* An error before the worker process is ready goes to the node, which decides what follows.
 """
 
 from __future__ import annotations
@@ -20,11 +20,10 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-import rpcnet
 from rpcnet._assembly.worker import WorkerAssembly
-from rpcnet._handlers.processes.channel import Channel, Message, message_of
+from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.logs import printable, send_log
-from rpcnet._handlers.processes.tickets import TicketHolder
+from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket, message_of
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -34,6 +33,7 @@ from rpcnet._services.application import (
     users_traceback,
 )
 from rpcnet._util.middleware import sole_error
+from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.node")
 
@@ -44,28 +44,28 @@ def main(arguments: Sequence[str]) -> int:
     app, descriptors = arguments[0], list(map(int, arguments[1:]))
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
-    channel, log_channel = (Channel(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
-    settings = _receive_settings(channel)
+    sock, log_socket = (WorkerSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
+    settings = _receive_settings(sock)
     if settings is None:
         return 1
     sys.path[:] = settings["path"]
-    send_log(log_channel, settings["log_levels"])
+    send_log(log_socket, settings["log_levels"])
     try:
         found = import_named(app)
-        run_serving(partial(_serve, app, found, settings, channel, TicketHolder(descriptors[2])), found)
-    except (ApplicationConfigError, rpcnet.ConfigError) as error:
-        channel.tell(Message.FAILED, (True, printable(error)))
+        run_serving(partial(_serve, app, found, settings, sock, ClaimHolder(descriptors[2])), found)
+    except (ApplicationConfigError, ConfigError) as error:
+        sock.tell(Message.FAILED, (True, printable(error)))
     except Exception as error:  # noqa: BLE001 - from the application
         text = str(error) if isinstance(error, ApplicationFailure) else users_traceback(sole_error(error))
-        channel.tell(Message.FAILED, (False, f"has failed:\n{printable(text)}"))
+        sock.tell(Message.FAILED, (False, f"has failed:\n{printable(text)}"))
     else:
         return 0
     return 1
 
 
-async def _serve(app: str, found: object, settings: Mapping[str, Any], channel: Channel, tickets: TicketHolder) -> None:
+async def _serve(app: str, found: object, settings: Mapping[str, Any], sock: WorkerSocket, claims: ClaimHolder) -> None:
     services = await make_services(app, found)
-    await WorkerAssembly(services, settings, channel, tickets).run()
+    await WorkerAssembly(services, settings, sock, claims).run()
 
 
 def _disregard_signals() -> None:
@@ -77,8 +77,8 @@ def _disregard_signals() -> None:
         os.register_at_fork(after_in_child=partial(signal.signal, number, before))
 
 
-def _receive_settings(channel: Channel) -> Mapping[str, Any] | None:
-    while (frames := channel.receive(waits=True)) is not None:
+def _receive_settings(sock: WorkerSocket) -> Mapping[str, Any] | None:
+    while (frames := sock.receive(waits=True)) is not None:
         if frames:
             settings: Mapping[str, Any] = message_of(frames[0])[1]
             return settings

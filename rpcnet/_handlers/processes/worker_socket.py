@@ -3,8 +3,8 @@
 The rules of this file:
 
 * The pair has no address, so no other process can connect to it.
-* The node never waits for its socket; what does not fit is sent by a task. A worker does wait, so that an answer has
-  left before the next handler can block its event loop.
+* The node never waits for its socket; what does not fit is sent by a task. A worker process does wait, so that an
+  answer has left before the next handler can block its event loop.
 * Streams have credit as on a QUIC connection, which bounds what both sides buffer.
 * A STATE frame is a message about the process itself: a :class:`Message` and its argument.
 """
@@ -16,8 +16,7 @@ import marshal
 import socket
 from collections import deque
 from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self
 
 import cbor2
 import trio
@@ -25,15 +24,13 @@ import trio
 from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
 from rpcnet._core.typed_arrays import strings_of
-from rpcnet._net.rpc.call_stream import CallStream, StreamHost
+from rpcnet._net.rpc.call_stream import CallStream
 
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
 _JOIN_BYTES = 64 << 10
 _DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
 _MAX_FRAME_BYTES = (1 << 32) - 1
 """The node has checked the size of requests, and checks that of results when it passes them on."""
-_NO_NETWORK = SimpleNamespace(buffered_at_most=0, engine=SimpleNamespace(smoothed_rtt=0.0))
-"""What a stream reads of its QUIC connection: here nothing is unacknowledged, and there is no delay."""
 
 
 class Message(enum.IntEnum):
@@ -48,13 +45,13 @@ class Message(enum.IntEnum):
     NODE_RUNS = 3
     """To the worker: the node's name and address, and what a client needs."""
     READY = 4
-    """To the node: the worker takes calls."""
+    """To the node: the worker process takes calls."""
     HEALTH = 5
     """To the node: the services that the application has marked as not ready."""
     LOG = 6
     """To the node: the fields of a log record."""
     COUNTERS = 7
-    """To the node: the waiting calls by service, the statistics of batches by method, and the calls that host one."""
+    """To the node: the waiting calls by service, the statistics of batches by method, and the calls that own one."""
     DRAIN = 8
     """To the worker: no further calls follow."""
     STOP = 9
@@ -64,8 +61,8 @@ class Message(enum.IntEnum):
 class CallHeader(NamedTuple):
     """What the node knows about a call; it takes the place of the metadata in the call's frame."""
 
-    ticket: int
-    """See ``tickets.py``."""
+    claim: int
+    """See ``claims.py``."""
     deadline: float
     """On the clock of ``time.monotonic``, which all processes of a machine share."""
     metadata: bytes
@@ -95,11 +92,11 @@ def message_of(frame: Frame) -> tuple[Message, Any]:
     return Message(frame.a), cbor2.loads(bytes(frame.body))
 
 
-class Channel:
+class WorkerSocket:
     """One end of the socket pair.
 
     Args:
-        sock: the socket, which the channel closes.
+        sock: the socket, which this object closes.
         waits: whether sending blocks until the other side has taken everything.
     """
 
@@ -113,14 +110,30 @@ class Channel:
         """What was written and has not been sent."""
         self.has_ended = False
         """Whether the other side has closed its end, and everything before that was read."""
-        # The rest is for the streams; see ``StreamHost``.
-        self.message_limit = _MAX_FRAME_BYTES
         self.growth = GrowthBudget(0)
-        self.link = _NO_NETWORK
+
+    # --- for the streams; see ``StreamOwner``
+
+    message_limit = _MAX_FRAME_BYTES
+    peer_name = None
+    buffered_at_most = 0  # nothing is unacknowledged here, and there is no delay
+    round_trip = 0.0
+
+    @property
+    def link(self) -> Self:
+        """Counts the unacknowledged bytes."""
+        return self
+
+    def is_congested(self) -> bool:
+        """Return False: only credit limits a stream here."""
+        return False
+
+    async def wait_for_turn(self) -> None:
+        """Return at once, for the same reason."""
 
     def open_stream(self, call_id: int, *, credit: int, window: int) -> CallStream:
         """Return this side's end of a call."""
-        return CallStream(cast("StreamHost", self), 0, call_id, credit=credit, window=window, watermark=0)
+        return CallStream(self, 0, call_id, credit=credit, window=window, watermark=0)
 
     # --- sending
 
@@ -135,7 +148,7 @@ class Channel:
         """Send a message about the process now."""
         self.send(FrameKind.STATE, 0, message, 0, cbor2.dumps(argument))
 
-    def write(self, _stream_id: int, data: bytes) -> None:
+    def write(self, _stream_id: int, data: bytes, /) -> None:
         """Queue bytes; they are sent in the next turn of the scheduler, together with others."""
         self._queue(data)
         if self._sender:
