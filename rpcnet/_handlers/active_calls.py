@@ -29,7 +29,15 @@ from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import HandlerScope, IncomingCall
 from rpcnet._util.middleware import sole_error
 from rpcnet.config import RpcConfig
-from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Status, StatusError, Unavailable, Unimplemented
+from rpcnet.errors import (
+    CallCancelled,
+    DeadlineExceeded,
+    ResourceExhausted,
+    Status,
+    StatusError,
+    Unavailable,
+    Unimplemented,
+)
 from rpcnet.service import Kind, Shape
 
 from .asyncio.hints import add_hint
@@ -46,6 +54,7 @@ from .shedding import Shedder
 log = logging.getLogger("rpcnet.rpc")
 _NEARLY_ALL = 0.9
 """A caller's cancellation can arrive just before the deadline; after this share of the time, it counts as a timeout."""
+_STOPPED = "the node stopped while the handler was running"
 
 Gate = Callable[[IncomingCall, Handler | None], None]
 """Raises a status if the server as a whole does not start a call, for example because it drains."""
@@ -243,7 +252,7 @@ class ActiveCalls:
 
     def end_stopped(self, running: RunningCall) -> None:
         """End a call because its server stops."""
-        self._end(running, Unavailable("the node stopped while the handler was running"))
+        self._end(running, Unavailable(_STOPPED))
 
     def _finish_offloaded(self, running: RunningCall, captured: Captured[bytes]) -> None:
         pump = self._pump
@@ -265,6 +274,8 @@ class ActiveCalls:
             return final
         if answer is error:
             return answer
+        if isinstance(answer, CallCancelled) and self._table.asyncio is not None and not self._table.asyncio.is_open:
+            return Unavailable(_STOPPED)  # so that it can be repeated on another node
         if answer is None:
             call_id, name = f"{self._rng.getrandbits(48):012x}", running.handler.definition.full_name
             fields = {"method": name, "peer": session.peer_name, "call_id": call_id}

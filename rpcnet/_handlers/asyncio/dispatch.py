@@ -78,7 +78,7 @@ class AsyncioDispatcher:
     def takes(self, call: IncomingCall) -> bool:
         """Return whether a call is for this dispatcher."""
         handler = self._handler_of(call.number)
-        if handler is None or handler.in_asyncio is None or self._has_stopped:
+        if handler is None or handler.in_asyncio is None or self._has_stopped or self._loop.is_closed():
             return False
         return len(call.body) <= BULKY_BYTES or not is_bulky(call.body)
 

@@ -78,6 +78,11 @@ class AsyncioLoop:
         self._bridge: Bridge | None = None
 
     @property
+    def is_open(self) -> bool:
+        """Whether handlers can run. A service object that fails closes the loop before its node has stopped."""
+        return self._bridge is not None
+
+    @property
     def bridge(self) -> Bridge:
         """The bridge to the loop.
 
