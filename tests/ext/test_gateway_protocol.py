@@ -147,9 +147,9 @@ def test_nothing_is_read_while_a_pipelined_request_waits(node):
 
 
 def test_a_connection_is_used_again_after_an_early_answer_and_after_head(url):
-    with Client(url, head("/Store/missing", JSON, "Content-Length: 4") + b"{") as client:
+    with Client(url, head("/Store/missing", JSON, "Content-Length: 200003") + bytes(200_000)) as client:
         assert client.answer()[0] == 404
-        client.socket.sendall(b"  }" + request("/Types/customer", name="Ann"))
+        client.socket.sendall(b"end" + request("/Types/customer", name="Ann"))
         assert client.answer()[0] == 200
     with client_of(url) as pooled:
         assert [pooled.head("/livez").status_code, pooled.get("/livez").text] == [200, "live\n"]

@@ -113,9 +113,12 @@ class Guard:
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
             if message["type"] == "http.response.start":
-                own = dict(message["headers"])
-                message["headers"] = [*message["headers"], *[one for one in _RESPONSE_HEADERS if one[0] not in own]]
                 has_deadline = scope["method"] == "POST" and message["status"] == 200  # the result of a call
+                own = message["headers"]
+                added = (
+                    _RESPONSE_HEADERS if has_deadline else [one for one in _RESPONSE_HEADERS if one[0] not in dict(own)]
+                )
+                message["headers"] = [*own, *added]
             return send(message) if has_deadline else send_in_time(send, message)
 
         error = self._check_source(scope)

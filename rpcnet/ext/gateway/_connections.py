@@ -1,5 +1,8 @@
 """Accepts the connections of ``rpcnet gateway``, and limits their number and their idle time.
 
+uvicorn provides the settings, the signals and the drain. Its ``ServerState`` is not public, so its version has an
+upper bound.
+
 The rules of this file:
 
 * A connection counts from the moment it is accepted. uvicorn only sees it after the TLS handshake, and its own limit
@@ -19,10 +22,11 @@ import socket
 from collections.abc import Callable
 
 import uvicorn
+from uvicorn.server import ServerState
 
 from ._access import PERMITTED
 from ._errors import log
-from ._protocol import HttpProtocol
+from ._protocol import HttpConnection
 from ._responses import RESETS
 
 IDLE_TIMEOUT = 30.0
@@ -30,47 +34,60 @@ _ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
 
-class _Connection(HttpProtocol):
-    """Closes itself if the client sends its headers too slowly or stops reading; uvicorn has no limit for either."""
+class _Connection(HttpConnection):
+    """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request."""
 
     _is_made = False
 
+    def __init__(self, config: uvicorn.Config, server: ServerState) -> None:
+        self._permitted, self._lost = asyncio.Event(), asyncio.Event()
+        super().__init__(config.loaded_app, server, {PERMITTED: self._permitted, RESETS: True})
+        self._config = config
+
     async def run(self, client: socket.socket) -> None:
         """Serve a socket until it is closed. Cancelling closes it."""
-        self._lost = asyncio.Event()
         with contextlib.suppress(OSError):  # the TLS handshake has failed
-            transport, _ = await self.loop.connect_accepted_socket(lambda: self, client, ssl=self.config.ssl)
+            await self.loop.connect_accepted_socket(lambda: self, client, ssl=self._config.ssl)
             try:
                 await self._lost.wait()
             finally:
                 if not self._lost.is_set():
-                    transport.abort()
+                    self.abort()
 
     @property
     def is_idle(self) -> bool:
         """Whether it has neither a request in progress nor a response to send, or has never passed the guard."""
-        is_permitted = self._is_made and self.app_state[PERMITTED].is_set()
+        is_permitted = self._is_made and self._permitted.is_set()
         return not is_permitted or not (self.is_running or self.transport.get_write_buffer_size())
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._is_made = True
         self._check_progress(None)
+        self._check_keep_alive()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost.set()
         if self._is_made:
             self._is_made = False
-            self._timer.cancel()
-            super().connection_lost(exc)
+            self._progress_timer.cancel()
+            self._keep_alive_timer.cancel()
+        super().connection_lost(exc)
 
     def _check_progress(self, before: object) -> None:
         unsent = self.transport.get_write_buffer_size()
         is_kept_alive = self.idle_since is not None and not unsent and not self.transport.is_closing()
-        state = None if self.is_running or is_kept_alive else (self.cycle, unsent)
-        self._timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
+        state = None if self.is_running or is_kept_alive else (self.answered, unsent)
+        self._progress_timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
         if state is not None and state == before:
-            self.transport.abort()
+            self.abort()
+
+    def _check_keep_alive(self) -> None:
+        idle_for = 0.0 if self.idle_since is None else self.loop.time() - self.idle_since
+        if (left := self._config.timeout_keep_alive - idle_for) > 0:
+            self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)
+        else:
+            self.close()
 
 
 class LimitedServer(uvicorn.Server):
@@ -126,8 +143,7 @@ class LimitedServer(uvicorn.Server):
         if len(self._open) >= self._max_connections and not self._close_idle():
             client.close()
             return
-        state = {PERMITTED: asyncio.Event(), RESETS: True}
-        connection = _Connection(config=self.config, server_state=self.server_state, app_state=state)
+        connection = _Connection(self.config, self.server_state)
         task = self._open[connection] = asyncio.create_task(connection.run(client))
         task.add_done_callback(lambda _: self._open.pop(connection, None))
 

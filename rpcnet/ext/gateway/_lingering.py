@@ -19,13 +19,9 @@ _SILENCE_TIMEOUT = 5.0
 
 def closes_after_a_body(scope: Scope) -> bool:
     """Return whether a request has a body, and is the last one on its connection."""
-    is_last, has_body = scope.get("http_version") == "1.0", False
-    for name, value in scope["headers"]:
-        if name == b"connection":
-            is_last = is_last or b"close" in value.lower()
-        elif name in (b"content-length", b"transfer-encoding"):
-            has_body = True
-    return is_last and has_body
+    headers = dict(scope["headers"])
+    is_last = scope.get("http_version") == "1.0" or b"close" in headers.get(b"connection", b"").lower()
+    return is_last and (b"content-length" in headers or b"transfer-encoding" in headers)
 
 
 async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:

@@ -1,6 +1,6 @@
-"""One HTTP connection of ``rpcnet gateway``: uvicorn's protocol for httptools, with the checks that it lacks.
+"""One HTTP connection of ``rpcnet gateway``: httptools parses its requests, and an ASGI application answers them.
 
-This file and ``_connections.py`` use names of uvicorn that are not public, so ``pyproject.toml`` bounds its version.
+uvicorn's own protocol for httptools keeps none of the first four rules, nor the last.
 
 The rules of this file:
 
@@ -8,8 +8,9 @@ The rules of this file:
   become headers.
 * A request needs HTTP/1.0 or 1.1, one ``Host``, and no transfer coding but ``chunked`` (RFC 9112, 3.2 and 6.1).
 * An offer to upgrade the protocol is ignored, and the request keeps its body. curl and Java make one for HTTP/2.
-* While a pipelined request waits, nothing further is read or parsed.
+* Nothing further is read while a pipelined request waits, or while the application does not take a body.
 * Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
+* The head of a response is sent together with the start of its body, which must follow at once.
 * HTTP/1.0 gets no chunks, so the end of the connection ends a body without a length. Unless that body was sent
   completely, the connection ends with a reset, even if the process is killed.
 """
@@ -18,237 +19,362 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import http
 import socket
 import struct
 import sys
 from collections import deque
-from collections.abc import Awaitable
 from typing import Any, cast
+from urllib.parse import unquote
 
 import httptools
-from starlette.types import Message, Receive, Scope, Send
-from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+from starlette.types import ASGIApp, Message, Scope
+from uvicorn.server import ServerState
 
-from ._errors import ResponseAborted
+from ._errors import ResponseAborted, log
 
 MAX_HEAD_BYTES = 64 << 10
 """As in uvicorn with h11."""
+_UNREAD_BYTES = 64 << 10
+"""Reading pauses when so much of a body waits for the application."""
 _SLICE_BYTES = 4 << 10
 """The parser cannot be paused, so it gets little at a time."""
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
 _RESET_ON_CLOSE, _FLUSH_ON_CLOSE = _LINGER.pack(1, 0), _LINGER.pack(0, 0)
+_PHRASES = {status.value: status.phrase.encode() for status in http.HTTPStatus}
+_ASGI = {"version": "3.0"}
+
+Headers = list[tuple[bytes, bytes]]
 
 
-class _Transport:
-    """A transport that sends the head of a response together with the start of its body, which saves a system call.
+class _Request:
+    """One request and its response, as the application sees them."""
 
-    It may also be closed twice, as uvicorn does. asyncio's own for TLS could not be aborted after that.
+    task: asyncio.Task[None]
+    has_more = True
+    """Whether more of the body is to come."""
+    has_news = False
+    """Whether :meth:`receive` has something to return."""
+    is_over = False
+    """Whether the response is complete, or the client is gone."""
+    has_started = False
+    _waiter: asyncio.Future[None] | None = None
+    _head = b""
+    _is_chunked = False
+
+    def __init__(self, connection: HttpConnection, scope: Scope, *, is_last: bool, expects_continue: bool) -> None:
+        self._connection = connection
+        self.scope = scope
+        self.unread = bytearray()
+        self.is_last = is_last
+        """Whether the connection is closed after its response."""
+        self._expects_continue = expects_continue
+
+    def wake(self) -> None:
+        self.has_news = True
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def receive(self) -> Message:
+        if self._expects_continue and not (self.has_started or self.is_over):
+            self._expects_continue = False
+            self._connection.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        while not (self.has_news or self.is_over):
+            self._waiter = self._connection.loop.create_future()
+            await self._waiter
+        if self.is_over:
+            return {"type": "http.disconnect"}
+        message = {"type": "http.request", "body": bytes(self.unread), "more_body": self.has_more}
+        self.unread.clear()
+        self.has_news = False
+        if self._connection.is_paused:
+            self._connection.read_on()
+        return message
+
+    async def send(self, message: Message) -> None:
+        connection = self._connection
+        if connection.drained is not None:
+            await connection.drained.wait()
+        if self.is_over:
+            return
+        if message["type"] == "http.response.start":
+            self._start(message["status"], message["headers"])
+            return
+        data, has_more = message.get("body", b""), message.get("more_body", False)
+        if self.scope["method"] == "HEAD":
+            data = b""
+        elif self._is_chunked:
+            data = (b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + (b"" if has_more else b"0\r\n\r\n")
+        if not connection.transport.is_closing():
+            connection.transport.write(self._head + data)
+            self._head = b""
+            if not has_more:
+                connection.on_answered()
+
+    def _start(self, status: int, headers: Headers) -> None:
+        self.has_started = True
+        if b"content-length" not in dict(headers):
+            if self.scope["http_version"] == "1.0":
+                self._connection.reset_unless_answered()
+            else:
+                self._is_chunked, headers = True, [*headers, (b"transfer-encoding", b"chunked")]
+        self._head = self._connection.head(status, headers, is_last=self.is_last)
+
+
+class HttpConnection(asyncio.Protocol):
+    """Parses the requests of one connection, and runs the application for one after the other.
+
+    Args:
+        app: the application.
+        server: where uvicorn keeps its connections and tasks, and the date.
+        state: each request gets a copy.
     """
 
-    def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport = transport
-        self._held = b""
-        self.is_closing = transport.is_closing
-        self.is_holding = self.is_aborted = False
+    transport: asyncio.Transport
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._transport, name)
-
-    def write(self, data: bytes) -> None:
-        if self.is_holding:
-            self._held += data
-        elif self._held:
-            held, self._held = self._held, b""
-            self._transport.writelines((held, data))
-        else:
-            self._transport.write(data)
-
-    def close(self) -> None:
-        if not self.is_closing():
-            self._transport.close()
-
-    def abort(self) -> None:
-        self.is_aborted = True
-        self._transport.abort()
-
-
-class _Flow(FlowControl):
-    is_held = False
-    """Whether a pipelined request waits. uvicorn would read on whenever the running one asks for its body."""
-
-    def resume_reading(self) -> None:
-        if self.read_paused and not self.is_held:
-            super().resume_reading()
-
-
-class HttpProtocol(HttpToolsProtocol):
-    """Parses the requests of one connection, and runs the application for one after the other."""
-
-    flow: _Flow
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        self._transport = _Transport(transport)
-        super().connection_made(cast(asyncio.Transport, self._transport))
-        self.flow = _Flow(transport)
-        self._application, self.app = self.app, self._run_application
-        self._unanswered: deque[RequestResponseCycle] = deque()
-        self._unparsed = b""
+    def __init__(self, app: ASGIApp, server: ServerState, state: dict[str, Any]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._app, self._server, self._state = app, server, state
+        self._unanswered: deque[_Request] = deque()
+        """The first one runs, and the others wait."""
+        self._incoming: _Request | None = None
+        """The request whose body is arriving."""
+        self._headers: Headers = []
+        self._unparsed = self._target = self._head_without_upgrade = b""
         self._head_bytes = 0
-        self._head_without_upgrade = b""
-        self._is_invalid = False
+        self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
+        """None once no further request is accepted."""
         self._resetting: socket.socket | None = None
         """A second handle of the socket while a body without a length is sent, so that it is closed here."""
+        self._is_aborted = False
+        self.is_paused = False
+        self.drained: asyncio.Event | None = None
+        """While the client does not read, the event for when it does again."""
+        self.answered = 0
         self.idle_since: float | None = None
-        """When the last response ended, if nothing has arrived since."""
-        self._check_keep_alive()
+        """When the last request and its response had ended, if nothing has arrived since."""
+
+    # --- the connection
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._server.connections.add(cast(Any, self))
+        self._scope = {
+            "type": "http",
+            "asgi": _ASGI,
+            "scheme": "https" if transport.get_extra_info("sslcontext") else "http",
+            "client": (transport.get_extra_info("peername") or ("", 0))[:2],
+        }
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._server.connections.discard(cast(Any, self))
         if self._resetting is not None:
             with self._resetting, contextlib.suppress(OSError):
-                if exc is None and not self._unanswered and not self._transport.is_aborted:
+                if exc is None and not self._unanswered and not self._is_aborted:
                     self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
-        self._disconnect_requests()
-        self._keep_alive_timer.cancel()
-        super().connection_lost(exc)
-        self.app = self._application  # a reference cycle
+        self._end_requests()
+        self._unanswered.clear()
+        self.resume_writing()
+
+    def eof_received(self) -> None:
+        self.close()
 
     @property
     def is_running(self) -> bool:
         """Whether a request is in progress."""
         return bool(self._unanswered) and not self.transport.is_closing()
 
-    def _disconnect_requests(self) -> None:
-        """Tell all requests that their client is gone; uvicorn only tells the last one that it has parsed."""
-        for cycle in self._unanswered:
-            cycle.disconnected = True
-            cycle.message_event.set()
+    def shutdown(self) -> None:
+        """Close the connection after the running request; uvicorn calls this."""
+        if self._unanswered:
+            self._unanswered[0].is_last = True
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection when all that has been written is sent."""
+        self._end_requests()
+        if not self.transport.is_closing():  # after a second time, asyncio could not abort a connection with TLS
+            self.transport.close()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        self._end_requests()
+        self._is_aborted = True
+        self.transport.abort()
+
+    def _end_requests(self) -> None:
+        self._parser = self._incoming = None
+        for request in self._unanswered:
+            request.is_over = True
+            request.wake()
+
+    def pause_writing(self) -> None:
+        self.drained = self.drained or asyncio.Event()
+
+    def resume_writing(self) -> None:
+        if self.drained is not None:
+            self.drained.set()
+            self.drained = None
 
     # --- requests
 
     def data_received(self, data: bytes) -> None:
         self.idle_since = None
-        self._parse(self._unparsed + data)
-        if not self._unanswered and not self._head_bytes and not self.cycle.more_body:  # it was answered early
-            self.idle_since = self.loop.time()
+        self._unparsed += data
+        self.read_on()
 
-    def _parse(self, data: bytes) -> None:
-        start = 0
-        while start < len(data) and not self.pipeline and not self._is_invalid:
-            self._feed(data[start : start + _SLICE_BYTES])
+    def read_on(self) -> None:
+        """Parse what has arrived, and pause or resume reading."""
+        data, start = self._unparsed, 0
+        while start < len(data) and len(self._unanswered) < 2 and self._parser is not None:
+            self._feed(self._parser, data[start : start + _SLICE_BYTES])
             start += _SLICE_BYTES
-        self._unparsed = b"" if self._is_invalid else data[start:]
-        self.flow.is_held = bool(self.pipeline)
-        if self.pipeline:
-            self.flow.pause_reading()
+        self._unparsed = b"" if self._parser is None else data[start:]
+        incoming = self._incoming
+        is_full = len(self._unanswered) > 1 or (incoming is not None and len(incoming.unread) > _UNREAD_BYTES)
+        if is_full is not self.is_paused and not self.transport.is_closing():
+            self.is_paused = is_full
+            (self.transport.pause_reading if is_full else self.transport.resume_reading)()
 
-    def _feed(self, data: bytes) -> None:
+    def _feed(self, parser: httptools.HttpRequestParser, data: bytes) -> None:
         self._head_bytes += len(data)
         while data:
             try:
-                self.parser.feed_data(data)
+                parser.feed_data(data)
                 break
             except httptools.HttpParserUpgrade as upgrade:  # the parser has taken the body for the other protocol
                 data, self._head_without_upgrade = self._head_without_upgrade + data[upgrade.args[0] :], b""
-                self.parser = httptools.HttpRequestParser(self)
+                parser = self._parser = httptools.HttpRequestParser(self)
             except httptools.HttpParserError:
-                self._refuse("Invalid HTTP request received.")
+                self._refuse(b"Invalid HTTP request received.")
                 return
         if self._head_bytes > MAX_HEAD_BYTES:
-            self._refuse(f"The headers are larger than the limit of {MAX_HEAD_BYTES} bytes.")
+            self._refuse(b"The headers are larger than the limit of %d bytes." % MAX_HEAD_BYTES)
 
-    def _refuse(self, reason: str) -> None:
+    def _refuse(self, reason: bytes) -> None:
         """End the connection because of invalid HTTP, after the answers to the complete requests before it."""
-        self._is_invalid, self._head_bytes = True, MAX_HEAD_BYTES
-        if self._unanswered and not self.cycle.more_body:
-            self.cycle.keep_alive = False
-        elif self.pipeline or (self._unanswered and self.cycle.response_started):
-            self.transport.abort()
-        elif not self.transport.is_closing():
-            self._disconnect_requests()
-            self.send_400_response(reason)
+        if self._unanswered and self._incoming is None:
+            self._parser, self._unanswered[-1].is_last = None, True
+        elif len(self._unanswered) > 1 or (self._unanswered and self._unanswered[0].has_started):
+            self.abort()
+        else:
+            if (self._incoming is None or not self._incoming.is_over) and not self.transport.is_closing():
+                headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(reason))]
+                self.transport.write(self.head(400, headers, is_last=True) + reason)
+            self.close()
+
+    def on_url(self, part: bytes) -> None:
+        self._target += part
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
-        version = self.parser.get_http_version()
-        _check_head(version, self.headers)
-        if self.parser.should_upgrade():
-            self._head_without_upgrade = _without_upgrade(self.parser.get_method(), self.url, version, self.headers)
+        parser: Any = self._parser
+        headers, version, method = self._headers, parser.get_http_version(), parser.get_method()
+        by_name = _checked(version, headers)
+        if parser.should_upgrade():
+            self._head_without_upgrade = _without_upgrade(method, self._target, version, headers)
             return
-        super().on_headers_complete()
-        self._unanswered.append(self.cycle)
-        self._head_bytes, self.headers = 0, []  # uvicorn adds the trailers to this list
+        path, _, query = self._target.partition(b"?")
+        scope = {
+            **self._scope,
+            "http_version": version,
+            "method": method.decode(),
+            "path": unquote(path.decode("ascii")),
+            "query_string": query,
+            "headers": headers,
+            "state": self._state.copy(),
+        }
+        is_last = version == "1.0" or not parser.should_keep_alive()
+        expects_continue = version == "1.1" and by_name.get(b"expect", b"").lower() == b"100-continue"
+        request = self._incoming = _Request(self, scope, is_last=is_last, expects_continue=expects_continue)
+        self._head_bytes, self._headers, self.idle_since = 0, [], None  # the new list gets the trailers
+        self._unanswered.append(request)
+        if len(self._unanswered) == 1:
+            self._start(request)
 
-    def on_body(self, body: bytes) -> None:
-        self._head_bytes = 0
-        super().on_body(body)
+    def on_body(self, block: bytes) -> None:
+        self._head_bytes, request = 0, self._incoming
+        if request is not None and not request.is_over:  # the rest of a body that was answered early is dropped
+            request.unread += block
+            request.wake()
 
     def on_message_complete(self) -> None:
-        if not self._head_without_upgrade:
-            self._head_bytes, self.cycle.more_body = 0, False
-            self.cycle.message_event.set()
+        request, self._incoming = self._incoming, None
+        self._head_bytes, self._headers, self._target = 0, [], b""
+        if request is not None:
+            request.has_more = False
+            request.wake()
+            if request.is_over:
+                self.idle_since = self.loop.time()
 
     # --- responses
 
-    async def _run_application(self, scope: Scope, receive: Receive, _: Send) -> None:
-        cycle = self._unanswered[0]
+    def _start(self, request: _Request) -> None:
+        request.task = self.loop.create_task(self._answer(request))
+        self._server.tasks.add(request.task)
+
+    async def _answer(self, request: _Request) -> None:
         try:
-            await self._application(scope, receive, self._send)
+            await self._app(request.scope, request.receive, request.send)
         except ResponseAborted:
             pass
+        except Exception:  # noqa: BLE001 - it ends only this connection
+            log.exception("%r has failed", request.scope["path"])
         finally:
-            if not cycle.response_complete:
-                self._disconnect_requests()  # or uvicorn would log an error
-                (self.transport.close if self._resetting is None else self.transport.abort)()
+            self._server.tasks.discard(request.task)
+            if not request.is_over:
+                (self.close if self._resetting is None else self.abort)()
 
-    def _send(self, message: Message) -> Awaitable[None]:
-        cycle, is_head = self._unanswered[0], message["type"] == "http.response.start"
-        self._transport.is_holding = is_head and cycle.scope["method"] != "HEAD"  # the body always follows at once
-        if is_head and cycle.scope["http_version"] == "1.0" and b"content-length" not in dict(message["headers"]):
-            self._end_by_closing(cycle)
-        elif self._resetting is not None:
-            cycle.expected_content_length = len(message.get("body", b""))
-        return cycle.send(message)  # type: ignore[arg-type]  # Starlette's type is wider
+    def head(self, status: int, headers: Headers, *, is_last: bool) -> bytes:
+        """Return the head of a response."""
+        headers = [*self._server.default_headers, *headers]
+        if is_last:
+            headers.append((b"connection", b"close"))
+        lines = b"\r\n".join(map(b": ".join, headers))
+        if not lines.count(b"\r") == lines.count(b"\n") == len(headers) - 1:
+            raise ValueError("a header of the response has a line break")
+        return b"HTTP/1.1 %d %b\r\n%b\r\n\r\n" % (status, _PHRASES.get(status, b""), lines)
 
-    def _end_by_closing(self, cycle: RequestResponseCycle) -> None:
-        if not cycle.disconnected:
-            self._resetting = self.transport.get_extra_info("socket").dup()
-            self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
-            cycle.chunked_encoding = False
+    def reset_unless_answered(self) -> None:
+        """Make the connection end with a reset, unless the running request is answered completely."""
+        self._resetting = self.transport.get_extra_info("socket").dup()
+        self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
 
-    def on_response_complete(self) -> None:
-        self._unanswered.popleft()
-        if self.pipeline:
-            super().on_response_complete()  # starts the next request
-            if not self.transport.is_closing():
-                self._parse(self._unparsed)
-        else:
+    def on_answered(self) -> None:
+        """Go on after the response to the running request has been written."""
+        request = self._unanswered.popleft()
+        request.is_over = True
+        request.unread.clear()
+        request.wake()
+        self.answered += 1
+        if request.is_last:
+            self.close()
+        elif self._unanswered:
+            self._start(self._unanswered[0])
+        elif self._incoming is None:
             self.idle_since = self.loop.time()
-        if not self.transport.is_closing():
-            self.flow.resume_reading()
-
-    def _check_keep_alive(self) -> None:
-        """Close the connection if it has been idle for long. uvicorn would set a timer for each request."""
-        left = self.timeout_keep_alive - (0 if self.idle_since is None else self.loop.time() - self.idle_since)
-        if left > 0:
-            self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)
-        else:
-            self.transport.close()
+        if self.is_paused:
+            self.read_on()
 
 
-def _check_head(version: str, headers: list[tuple[bytes, bytes]]) -> None:
-    hosts = codings = 0
-    for name, value in headers:
-        if name == b"host":
-            hosts += 1
-        elif name == b"transfer-encoding":
-            codings += 1
-            if codings > 1 or value.lower() != b"chunked":
-                raise httptools.HttpParserError("unknown transfer coding")
-    if version not in ("1.1", "1.0") or hosts > 1 or (not hosts and version == "1.1"):
-        raise httptools.HttpParserError("wrong version or host")
+def _checked(version: str, headers: Headers) -> dict[bytes, bytes]:
+    """Return the headers by name, unless a proxy may have read the request differently."""
+    by_name = dict(headers)
+    if len(by_name) < len(headers):
+        names = [name for name, _ in headers]
+        if names.count(b"host") > 1 or names.count(b"transfer-encoding") > 1:
+            raise httptools.HttpParserError("a header is repeated")
+    if not (version == "1.0" or (version == "1.1" and b"host" in by_name)):
+        raise httptools.HttpParserError("wrong version, or no host")
+    if by_name.get(b"transfer-encoding", b"chunked").lower() != b"chunked":
+        raise httptools.HttpParserError("unknown transfer coding")
+    return by_name
 
 
-def _without_upgrade(method: bytes, target: bytes, version: str, headers: list[tuple[bytes, bytes]]) -> bytes:
+def _without_upgrade(method: bytes, target: bytes, version: str, headers: Headers) -> bytes:
     kept = [b"%b: %b\r\n" % header for header in headers if header[0] != b"upgrade"]
     if len(kept) == len(headers):
         raise httptools.HttpParserError("CONNECT is not supported")
