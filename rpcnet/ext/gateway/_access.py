@@ -106,7 +106,7 @@ class Guard:
             allowed = (*_PROTOCOL_HEADERS, *headers)
             self._next = CORSMiddleware(self._next, self._origins, ("GET", "POST"), allowed)
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Answer an HTTP request."""
         has_deadline = False
 
@@ -122,7 +122,7 @@ class Guard:
             return send(message) if has_deadline else send_in_time(send, message)
 
         error = self._check_source(scope)
-        await (self._next if error is None else self._refusal(error))(scope, receive, send_with_headers)
+        return (self._next if error is None else self._refusal(error))(scope, receive, send_with_headers)
 
     def _refusal(self, error: HttpError) -> ASGIApp:
         self._on_refusal(error.status)
@@ -150,7 +150,7 @@ class Guard:
                 return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
         return None
 
-    async def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> None:
+    def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         if self._digest is not None:
             scheme, _, token = (header_values(scope, b"authorization") or [""])[0].partition(" ")
             if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
@@ -158,11 +158,10 @@ class Guard:
                 error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
                 refusal = self._refusal(error)
                 is_page = scope["method"] == "GET" and own_path(scope) == PAGE
-                await (page(401, challenge) if is_page else refusal)(scope, receive, send)
-                return
+                return (page(401, challenge) if is_page else refusal)(scope, receive, send)
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()
-        await self._app(scope, receive, send)
+        return self._app(scope, receive, send)
 
 
 def _digest(token: str) -> bytes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Iterable
 from contextlib import asynccontextmanager
 from typing import Literal
 
@@ -37,6 +37,7 @@ from ._statistics import GatewayStatistics
 from ._waiting import WaitingRoom
 
 _MAX_COUNTED_METHODS = 1000
+_OK, _CANCELLED = Status.OK, Status.CANCELLED  # looking up the member of an enum is slow
 _HEADER = re.compile(r"[a-z0-9_-]+")
 
 
@@ -152,12 +153,12 @@ class Gateway:
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = IncomingRequest(scope, receive, self._backend.limits)
         response = OutgoingResponse(scope, send, self._spools)
-        exchange, status = Exchange(self._backend, request, response), Status.CANCELLED
+        exchange, status = Exchange(self._backend, request, response), _CANCELLED
         self._running.add(exchange)
         try:
             await self._route(scope, exchange)
             if not exchange.has_disconnected:
-                status = Status.OK
+                status = _OK
         except ResponseAborted:
             raise
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
@@ -171,25 +172,30 @@ class Gateway:
             self._running.remove(exchange)
             self._meter.end(exchange.method_name, time.monotonic() - exchange.started_at, status)
 
-    async def _route(self, scope: Scope, exchange: Exchange) -> None:
+    def _route(self, scope: Scope, exchange: Exchange) -> Awaitable[None]:
         if len(self._running) > (limit := self._backend.limits.max_requests):
             self._backend.shed += 1
             raise overloaded(f"the gateway is at its limit of {limit} requests in progress")
         path = own_path(scope)
         service, _, name = path.removeprefix("/").partition("/")
+        is_method = name.isidentifier() and self._exposure.includes(service, name)
+        if not is_method or scope["method"] != "POST":
+            return self._send_page(scope, path, exchange.response, is_method=is_method)
+        return exchange.call(service, name, self._metadata(scope) if self._headers else {})
+
+    def _metadata(self, scope: Scope) -> dict[str, str]:
+        return {name: ", ".join(values) for name in self._headers if (values := header_values(scope, name.encode()))}
+
+    async def _send_page(self, scope: Scope, path: str, response: OutgoingResponse, *, is_method: bool) -> None:
+        """Answer a request that is not a call."""
         if path in PATHS and scope["method"] == "GET":
-            await exchange.response.send_whole(await response_for(path))
-            return
-        is_document = path == "/openapi.json"
-        if not is_document and not (name.isidentifier() and self._exposure.includes(service, name)):
-            raise not_found()
-        allowed = "GET" if is_document else "POST"
-        if scope["method"] != allowed:
+            await response.send_whole(await response_for(path))
+        elif path == "/openapi.json" and scope["method"] == "GET":
+            methods, root = await self._backend.require_catalog().newest(), scope.get("root_path", "")
+            document = openapi_document(methods, root, self._headers, has_token=self._has_token)
+            await response.send_json(to_json_bytes(document))
+        elif is_method or path == "/openapi.json":
+            allowed = "POST" if is_method else "GET"
             raise HttpError(Status.UNIMPLEMENTED, f"the HTTP method must be {allowed}", 405, {"allow": allowed})
-        if is_document:
-            catalog, root = self._backend.require_catalog(), scope.get("root_path", "")
-            document = openapi_document(await catalog.newest(), root, self._headers, has_token=self._has_token)
-            await exchange.response.send_json(to_json_bytes(document))
-            return
-        metadata = {key: ", ".join(values) for key in self._headers if (values := header_values(scope, key.encode()))}
-        await exchange.call(service, name, metadata)
+        else:
+            raise not_found()

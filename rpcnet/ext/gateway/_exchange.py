@@ -15,7 +15,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, cast
+from typing import Any
 
 import rpcnet
 import rpcnet.ext.asyncio
@@ -107,13 +107,13 @@ class Exchange:
     async def call(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
         """Answer the request with a call, unless the client disconnects first."""
         self._allowed = self.request.timeout()
-        task = self._task = cast("asyncio.Task[Any]", asyncio.current_task())
-        cancelling = task.cancelling()
+        task: asyncio.Task[Any] = asyncio.current_task()  # type: ignore[assignment]
+        self._task, cancelling, backend = task, task.cancelling(), self._backend
         self.request.on_disconnect = self._on_disconnect
-        self._backend.unwatched.add(self)
-        self._backend.watch_soon(task.get_loop())
+        backend.unwatched.add(self)
+        backend.watch_soon(task.get_loop())
         try:
-            await self._wait_for_worker(service, name, metadata)
+            await (self._wait_for_worker if backend.waiting.seconds else self._try_versions)(service, name, metadata)
         except asyncio.CancelledError:
             if not self._is_interrupted or task.cancelling() > cancelling + 1:
                 raise  # it is not, or not only, an interruption
@@ -127,7 +127,7 @@ class Exchange:
             if self._is_interrupted:
                 task.uncancel()
             self._task = None
-            self._backend.unwatched.discard(self)
+            backend.unwatched.discard(self)
             self.request.stop_watching()
 
     def interrupt(self, reason: HttpError | None) -> None:

@@ -36,6 +36,7 @@ JSON, JSON_LINES, BYTES = "application/json", "application/x-ndjson", "applicati
 _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
+_RARE_HEADERS = (b"content-encoding", b"connect-protocol-version")
 _TIMEOUT = re.compile(rb"[0-9]{1,10}")
 _CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
 """UTF-8, and ASCII as its subset."""
@@ -127,7 +128,8 @@ class IncomingRequest:
         content_type = request_type(description)
         if self._headers.get(b"content-type") != content_type.encode():
             self._check_content_type(content_type)
-        self._check_headers(content_type)
+        if not self._headers.keys().isdisjoint(_RARE_HEADERS):
+            self._check_rare_headers(content_type)
         if content_type != JSON:
             self._check_length(self._limits.max_upload_bytes)
             args = method.arguments_from_query(self._query, max_depth)
@@ -151,7 +153,7 @@ class IncomingRequest:
             message = f"Content-Type: must be {expected}" + (" in UTF-8" if media_type == expected.encode() else "")
             raise HttpError(Status.INVALID_ARGUMENT, message, 415, {"accept-post": expected})
 
-    def _check_headers(self, expected: str) -> None:
+    def _check_rare_headers(self, expected: str) -> None:
         encodings = ("gzip", "identity") if expected == JSON else ("identity",)
         if self._encoding not in encodings:
             message, accepted = f"Content-Encoding: must be {' or '.join(encodings)}", ", ".join(encodings)

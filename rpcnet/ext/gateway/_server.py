@@ -35,6 +35,7 @@ from ._connections import LimitedServer
 from ._errors import send_in_time
 
 _RETRY_INTERVAL = 1.0
+_YOUNG_OBJECTS = 20_000
 _ERROR_TIMEOUT = 2
 """Seconds after the drain in which clients may read their errors."""
 
@@ -122,7 +123,7 @@ class GatewayServer:
                     await stack.enter_async_context(self._gateway.serving(cluster))
                     if missing := [name for name, count in self._gateway.workers().items() if not count]:
                         waiting(f"{url} waits: no worker offers {', '.join(missing)}")
-                    gc.freeze()  # or each full collection would walk through all modules, while requests wait
+                    _calm_collector()
                     started(url)
                     await asyncio.Event().wait()
             finally:
@@ -196,6 +197,12 @@ class GatewayServer:
         if not self._needs_worker or any(self._gateway.workers().values()):
             return PlainTextResponse("ready\n")
         return PlainTextResponse("waiting for a worker\n", 503)
+
+
+def _calm_collector() -> None:
+    """Keep the garbage collector from walking through all modules, and through the requests in progress."""
+    gc.freeze()
+    gc.set_threshold(_YOUNG_OBJECTS)
 
 
 async def _wait_for_cluster(
