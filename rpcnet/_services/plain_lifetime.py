@@ -5,7 +5,7 @@ The rules of this file:
 * Both methods run in the same thread, because a database connection may have to be closed where it was opened.
 * An object that also has ``__aenter__`` is only entered in that way.
 * An object that the application enters itself is left alone: one that is inside a ``with`` block already, and one whose
-  methods use ``with self``, as for a lock or a transaction.
+  methods or their decorators use ``with self``, as for a lock or a transaction.
 """
 
 from __future__ import annotations
@@ -64,10 +64,16 @@ def count_entries(cls: Any) -> None:
 
 
 def _enters_self(member: object) -> bool:
-    """Return whether a method contains ``with self``."""
+    """Return whether a method, or a decorator around it, contains ``with self``."""
     if not inspect.isfunction(member):
         return False
-    code = getattr(inspect.unwrap(member), "__code__", member.__code__)
+    return _has_with_self(inspect.unwrap(member, stop=_has_with_self))
+
+
+def _has_with_self(function: object) -> bool:
+    code = getattr(function, "__code__", None)
+    if code is None:
+        return False
     steps = [step for step in dis.get_instructions(code) if step.opname != "COPY"]
     return any(
         (then.opname == "BEFORE_WITH" or (then.opname == "LOAD_SPECIAL" and then.argrepr == "__exit__"))  # 3.14

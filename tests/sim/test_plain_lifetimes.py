@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sqlite3
 import threading
 
@@ -126,6 +127,27 @@ async def test_an_object_whose_methods_enter_it_is_left_alone():
         def ask(self) -> int:
             with self:
                 self.log.append("call")
+            return 1
+
+    log = []
+    await serve(Transactional(log))
+    assert log == ["enter a", "call", "exit a"]
+
+
+async def test_an_object_that_a_decorator_enters_is_left_alone():
+    def in_transaction(method):
+        @functools.wraps(method)
+        def wrapper(self):
+            with self:
+                return method(self)
+
+        return wrapper
+
+    class Transactional(Model):
+        @rpcnet.rpc
+        @in_transaction
+        def ask(self) -> int:
+            self.log.append("call")
             return 1
 
     log = []
