@@ -71,8 +71,10 @@ def convert_argument(
     Raises:
         InvalidInput: there is no such parameter, or the value does not match it.
     """
-    parameter = next((parameter for parameter in method.parameters if parameter.name == name), None)
-    if parameter is None:
+    for parameter in method.parameters:
+        if parameter.name == name:
+            break
+    else:
         raise InvalidInput(f"the method has no parameter {name!r}; it is {signature(method)}")
     try:
         return convert(value, parameter.type)
@@ -91,6 +93,8 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription], gap:
     Raises:
         InvalidInput: one is missing; the message names it.
     """
+    if len(given) == len(parameters):
+        return [given[parameter.name] for parameter in parameters]
     last = max((number for number, parameter in enumerate(parameters) if parameter.name in given), default=-1)
     ordered: list[Any] = []
     for number, parameter in enumerate(parameters):

@@ -157,6 +157,11 @@ class Values:
         self._has_bare_unions = has_bare_unions
         self._side = Side("server", method)
         self._for_programs = for_programs
+        self._fields = {
+            name: ({one.name: one.type for one in named.fields}, {one.name for one in named.fields if one.required})
+            for name, named in method.definitions.items()
+        }
+        """The types of the fields of each class, and the names of the required ones."""
         self._attempts: dict[tuple[int, int], tuple[Any, list[Any]]] | None = None
         if any(found.exact_type == "array" for found in every_type(method)):
             with contextlib.suppress(ImportError):  # an array that arrives is an error then
@@ -201,6 +206,10 @@ class Values:
 
     def _from_json(self, value: Any, kind: TypeDescription) -> Any:
         match kind.type:
+            case "class":
+                return self._class_from_json(value, kind)
+            case "float":
+                return _float(value, kind)
             case "list" | "set":
                 items = _of_type(list, value, kind)
                 items = [_at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)]
@@ -219,8 +228,6 @@ class Values:
                 return int(value)
             case "str" if kind.format == "array":
                 return _array(value, kind, rounds=self._for_programs)
-            case "class":
-                return self._class_from_json(value, kind)
             case "enum" | "literal":
                 return self._choice(value, kind)
             case _:
@@ -246,14 +253,25 @@ class Values:
 
     def _class_from_json(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
         found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
-        fields = {field.name: field for field in self._side.named(kind).fields}
-        for name in found:
-            if name not in fields:
-                raise InvalidInput(f"{kind.name} has no field {name!r}; it has {', '.join(fields) or 'none'}")
-        for name, field in fields.items():
-            if field.required and name not in found:
-                raise InvalidInput(f"{kind.name} needs the field {name!r}: {show(field.type)}")
-        return {name: _at(f".{name}", self._from_json, item, fields[name].type) for name, item in found.items()}
+        types, required = self._fields[kind.name]
+        if not required <= found.keys() <= types.keys():
+            raise self._wrong_fields(found, kind)
+        converted, name = {}, ""
+        try:
+            for name, item in found.items():
+                inner = types[name]
+                is_unchanged = type(item) is _UNCHANGED.get(inner.type) and not inner.format
+                converted[name] = item if is_unchanged else self._from_json(item, inner)
+        except InvalidInput as invalid:
+            raise invalid.inside(f".{name}") from None
+        return converted
+
+    def _wrong_fields(self, found: dict[str, Any], kind: TypeDescription) -> InvalidInput:
+        types, required = self._fields[kind.name]
+        if unknown := [name for name in found if name not in types]:
+            return InvalidInput(f"{kind.name} has no field {unknown[0]!r}; it has {', '.join(types) or 'none'}")
+        name = next(name for name in types if name in required and name not in found)
+        return InvalidInput(f"{kind.name} needs the field {name!r}: {show(types[name])}")
 
     def _by_name(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
         """Return the fields of an object by their names, however its class allows them to be written."""
@@ -427,6 +445,8 @@ _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefi
 """An element of an array that is text: a date or time without a zone, or a complex number."""
 _LOOSE = {"str": 1, "float": 2, "bytes": 3, "any": 4}
 """Members of a union to try last, in this order, because they accept almost any text, or change the value."""
+_UNCHANGED = {"str": str, "int": int, "bool": bool}
+"""The types whose JSON values are sent as they are."""
 _EXACT = {int: "int", float: "float", decimal.Decimal: "float", str: "str"}
 """The member of a union that has exactly the type of a JSON value."""
 
@@ -599,7 +619,6 @@ _SCALARS: dict[str, Callable[[Any, TypeDescription], Any]] = {
     "none": _exactly(type(None)),
     "bool": _exactly(bool),
     "int": _exactly(int),
-    "float": _float,
     "str": _exactly(str),
     "bytes": _bytes,
     "datetime": _read_with(lambda value, kind: dt.datetime.fromisoformat(_of_type(str, value, kind)).isoformat()),
