@@ -19,11 +19,10 @@ from typing import Annotated, Any
 import attrs
 
 from rpcnet._services.aliases import QUALIFIERS, alias_value, filled, is_alias
-from rpcnet._services.annotations import Description, Form, parts
+from rpcnet._services.annotations import Description, Form, parts, written_hints
 from rpcnet._services.arrays import is_array
 from rpcnet._services.constraints import is_field_info
 from rpcnet._services.custom_types import custom_type_of
-from rpcnet._services.fields import Unsupported, type_hints
 
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
@@ -88,10 +87,7 @@ def written_fields(described: Description) -> dict[str, Any]:
     if hasattr(cls, "__pydantic_serializer__"):
         found = {name: Annotated[info.annotation, info] for name, info in cls.__pydantic_fields__.items()}
     else:
-        try:
-            found = type_hints(cls, include_extras=True)
-        except Unsupported:  # it got the name of another module after its fields were read
-            found = {}
+        found = dict(written_hints(cls))
         for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
             if is_field_info(field.default) and field.name in found:
                 found[field.name] = Annotated[found[field.name], field.default]

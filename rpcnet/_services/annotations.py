@@ -64,6 +64,7 @@ __all__ = [
     "union_members",
     "union_tags",
     "wire_types",
+    "written_hints",
 ]
 
 
@@ -520,6 +521,19 @@ def fields_of(described: Description) -> Mapping[str, Field]:
     return {name: attrs.evolve(field, annotation=filled(field.annotation, types_of)) for name, field in fields.items()}
 
 
+_WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+
+def written_hints(cls: type) -> Mapping[str, Any]:
+    """Return the annotations of a class with their metadata, as they were when it was first used; none for a model."""
+    if cls not in _WRITTEN:
+        try:
+            _WRITTEN[cls] = {} if hasattr(cls, "__pydantic_validator__") else type_hints(cls, include_extras=True)
+        except Unsupported:  # it got the name of another module after its fields were read
+            _WRITTEN[cls] = {}
+    return _WRITTEN[cls]
+
+
 _CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
 
 
@@ -527,14 +541,11 @@ def _constrained(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
     """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
     if cls not in _CONSTRAINED:
         is_checked = hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__struct_fields__")
-        try:
-            hints = {} if is_checked else type_hints(cls, include_extras=True)
-        except Unsupported:  # it got the name of another module after its fields were read
-            hints = {}
+        hints = written_hints(cls)
         _CONSTRAINED[cls] = {
             name: with_constraints(hint, f"{cls.__name__}.{name}", converts=False, default=fields[name].default)
             for name, hint in hints.items()
-            if name in fields
+            if name in fields and not is_checked
         }
     found = _CONSTRAINED[cls]
     return {name: attrs.evolve(one, annotation=found[name]) if found.get(name) else one for name, one in fields.items()}
