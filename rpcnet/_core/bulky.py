@@ -32,6 +32,8 @@ BULKY_PART_BYTES = 4 << 20
 MAX_VALUES = 1 << 25
 """The default limit on the values of a message, which bounds its memory: one byte can become a list of 88."""
 
+_WITH_JSON = (b"\x42", b"\xd9\x01\x06")
+"""How messages start that may have JSON, whose many values look like one string; see ``_json/bodies.py``."""
 _FEW_VALUES = 2048
 _STEP = 512
 _PACE = 4096
@@ -90,6 +92,8 @@ def is_bulky(body: bytes | bytearray | ReceivedParts) -> bool:
     """Return whether a message that has not been decoded yet should be decoded in a thread."""
     if len(body) <= BULKY_BYTES:
         return False
+    if bytes(body[:3]).startswith(_WITH_JSON):
+        return True
     if isinstance(body, ReceivedParts):
         return not body.is_one_string and is_bulky(body.joined())
     return has_more_values(body.readable if isinstance(body, LongBody) else body, _FEW_VALUES)

@@ -134,6 +134,8 @@ def whole_adapter(annotation: Any, written: Any) -> Any | None:
     )
     if not is_used or any(map(_is_beyond_pydantic, found)) or any(comes_from(one, "msgspec") for one in pieces):
         return None
+    if tuple(map(int, pydantic().VERSION.split(".")[:2])) < (2, 11):  # it cannot take both names and aliases
+        return None
     try:
         return adapter_of(written)
     except pydantic().PydanticUserError:  # such as typing.TypedDict before Python 3.12

@@ -7,6 +7,7 @@ mutations of them. Both must accept the same ones, give the handler the same obj
 from __future__ import annotations
 
 import copy
+import json
 import random
 import sys
 import types
@@ -14,8 +15,15 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jsonschema
+import pydantic
 import pytest
 from _sites import client_of, in_asyncio, site
+
+from rpcnet._json.bodies import embedded
+from rpcnet._json.describing import describe_json
+from rpcnet._json.node_codec import NodeCodec
+from rpcnet._json.styles import Style
+from rpcnet.service import definition_of
 
 HEAD = """
 import dataclasses, datetime, decimal, enum, ipaddress, math, uuid
@@ -294,3 +302,28 @@ async def test_values_outside_models_have_the_same_json(seed):
     program = Program(rng)
     methods = [[program.type(3, PLAIN) for _ in range(rng.randint(1, 3))] for _ in range(8)]
     await compare(program.serve(methods), methods, rng, mutates=False)
+
+
+def keys_in(value):
+    """Return the paths of all keys, without the names of the members of unions, and without those of Point."""
+    if isinstance(value, dict):
+        return {(key, *path) for key, inner in value.items() if key not in "xy" for path in [(), *keys_in(inner)]}
+    return {path for inner in value for path in keys_in(inner)} if isinstance(value, list) else set()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_default_style_shows_the_same_fields_by_their_names(seed):
+    rng = random.Random(seed)
+    program = Program(rng)
+    kinds = [program.pydantic_type(3) for _ in range(6)]
+    definition = definition_of(program.serve([[kind] for kind in kinds]).Echo)
+    described = describe_json(definition, Style.RPCNET)
+    for kind, (name, method) in zip(kinds, definition.methods.items(), strict=True):
+        codec = NodeCodec(method, Style.RPCNET, max_depth=64, max_bytes=1 << 20, engine=None)
+        adapter = pydantic.TypeAdapter(method.written("return"))
+        for _ in range(4):
+            value = adapter.validate_python(kind.make(rng))
+            text = embedded(codec.encode_result(value))
+            assert keys_in(json.loads(text)) == keys_in(adapter.dump_python(value, mode="json", by_alias=False))
+            assert b"hunter2" not in text
+            jsonschema.validate(json.loads(text), {**described["methods"][name]["result"], "components": described})

@@ -6,9 +6,11 @@ from collections.abc import AsyncIterator
 from typing import Annotated
 
 import attrs
+import cbor2
 from pydantic import Field
 
 import rpcnet
+from rpcnet._core.bulky import BULKY_BYTES, is_bulky
 from rpcnet._core.contracts.contracts import contract_of
 from rpcnet._core.contracts.schema import TypeDescription, class_names, describe_service, describe_type
 from rpcnet._core.typed_arrays import ReceivedParts
@@ -54,3 +56,10 @@ def test_looking_at_the_start_of_a_long_message_does_not_join_it():
     body = ReceivedParts([b"\x5a\x00\x01\x00\x00", bytes(1 << 16)])
     assert (body[:1], body.is_one_string) == (b"\x5a", True)
     assert (body[:6], body.is_one_string) == (b"\x5a\x00\x01\x00\x00\x00", False)
+
+
+def test_long_json_is_decoded_in_a_thread_although_it_is_one_string():
+    text = "[" + "0," * BULKY_BYTES + "0]"
+    assert not is_bulky(cbor2.dumps([text]))
+    assert is_bulky(cbor2.dumps(b"\1\1") + cbor2.dumps([text]))
+    assert is_bulky(cbor2.dumps(cbor2.CBORTag(262, text.encode())))
