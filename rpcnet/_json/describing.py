@@ -145,6 +145,8 @@ class _Describer:
         if default is attrs.NOTHING or isinstance(default, attrs.Factory) or comes_from(default, "msgspec"):  # type: ignore[arg-type]
             return {}
         try:
+            if type(default) in (list, dict) and not default:  # quicker than going through all classes in it
+                return {"default": default.copy()} if customising_adapter(written) is None else {}
             if may_hide(annotation, written) or (self._style is Style.FASTAPI and _has_bytes(annotation, written)):
                 return {}
             data = json_data(Writers(self._style).of(annotation, written)(default), self._style)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -66,6 +67,7 @@ class Layout:
     """Whether the library of the class leaves out fields that have their defaults."""
 
 
+@functools.lru_cache(maxsize=4096)
 def layout_of(described: Description, style: Style) -> Layout:
     """Return the layout of a class."""
     cls, fields, hints = described.type, fields_of(described), written_fields(described)

@@ -19,7 +19,7 @@ import enum
 import functools
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import attrs
@@ -183,28 +183,28 @@ class MethodDescription:
 
 def describe_method(definition: MethodDefinition) -> dict[str, Any]:
     """Describe a method as JSON-compatible data; see :class:`MethodDescription`."""
-    described: dict[str, Any] = _plain(_Describer({}).method(definition))
+    described: dict[str, Any] = _plain(_Describer(_Shared()).method(definition))
     return described
 
 
 def describe_service(definition: ServiceDefinition) -> dict[str, Any]:
     """Describe a service as plain data: its name, its version and its methods by name."""
-    names: dict[Description, str] = {}
-    methods = {name: _plain(_Describer(names).method(method)) for name, method in definition.methods.items()}
+    shared = _Shared()
+    methods = {name: _plain(_Describer(shared).method(method)) for name, method in definition.methods.items()}
     return {"name": definition.name, "version": definition.version, "methods": methods}
 
 
 def class_names(definition: ServiceDefinition) -> dict[Description, str]:
     """Return the name that the description of a service has for each class and enum."""
-    names: dict[Description, str] = {}
+    shared = _Shared()
     for method in definition.methods.values():
-        _Describer(names).method(method)
-    return names
+        _Describer(shared).method(method)
+    return shared.names
 
 
 def describe_type(annotation: Any) -> TypeDescription:
     """Describe an annotation, without the definitions of its classes and enums."""
-    return _Describer({}).read(annotation)
+    return _Describer(_Shared()).read(annotation)
 
 
 def read_description(description: Mapping[str, Any]) -> MethodDescription:
@@ -291,11 +291,24 @@ def _omitted(default: Any) -> Any:
     return {} if isinstance(default, attrs.Factory) else default  # type: ignore[arg-type]
 
 
-class _Describer:
-    """Describes one method and collects the classes and enums that it uses; ``names`` is shared by a whole service."""
+@attrs.frozen
+class _Shared:
+    """What the methods of a service have in common."""
 
-    def __init__(self, names: dict[Description, str]) -> None:
-        self._names = names
+    names: dict[Description, str] = attrs.field(factory=dict)
+    conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
+    """For defaults. Compiling them again for each field would take minutes if many classes refer to each other."""
+    fields: dict[Description, tuple[FieldDescription, ...]] = attrs.field(factory=dict)
+    """The fields of the classes that have been described, whose defaults need not be converted again."""
+
+
+class _Describer:
+    """Describes one method and collects the classes and enums that it uses."""
+
+    def __init__(self, shared: _Shared) -> None:
+        self._names = shared.names
+        self._default = functools.partial(_default, shared.conversions)
+        self._known = shared.fields
         self._definitions: dict[str, NamedDescription] = {}
 
     def method(self, definition: MethodDefinition) -> MethodDescription:
@@ -367,7 +380,8 @@ class _Describer:
     def _define(self, described: Description) -> NamedDescription:
         cls = described.type
         if described.form is Form.CLASS:
-            return NamedDescription("class", fields=self._fields(fields_of(described)))
+            fields = self._known[described] = self._fields(fields_of(described), self._known.get(described, ()))
+            return NamedDescription("class", fields=fields)
         values = {name: member.value for name, member in cls.__members__.items()}
         if not issubclass(cls, enum.Flag):
             return NamedDescription("enum", values=values)
@@ -375,19 +389,21 @@ class _Describer:
 
     def _parameter(self, parameter: Parameter) -> FieldDescription:
         default = parameter.default
-        default_value = ABSENT if default is Requirement.REQUIRED else _default(parameter.annotation, default)
+        default_value = ABSENT if default is Requirement.REQUIRED else self._default(parameter.annotation, default)
         return FieldDescription(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
 
-    def _fields(self, fields: Mapping[str, Field]) -> tuple[FieldDescription, ...]:
+    def _fields(
+        self, fields: Mapping[str, Field], known: Sequence[FieldDescription] = ()
+    ) -> tuple[FieldDescription, ...]:
         return tuple(
             FieldDescription(
                 field.name,
                 self.read(field.annotation),
                 required=not field.is_optional,
-                default=_default(field.annotation, field.default),
+                default=known[at].default if known else self._default(field.annotation, field.default),
                 may_be_absent=field.may_be_absent,
             )
-            for field in fields.values()
+            for at, field in enumerate(fields.values())
         )
 
 
@@ -401,14 +417,14 @@ def _describe_array(array: ArrayType) -> TypeDescription:
     return TypeDescription("str", format="array", elements=array.elements, shape=array.shape)
 
 
-def _default(annotation: Any, default: Any) -> Any:
+def _default(conversions: Conversions, annotation: Any, default: Any) -> Any:
     """Return a default as it would be sent; ``ABSENT`` if there is none, it is secret, or JSON cannot express it."""
     if default is attrs.NOTHING or isinstance(default, attrs.Factory):  # type: ignore[arg-type]
         return ABSENT
     if default is not None and any(map(is_secret, parts(annotation))):
         return ABSENT
     try:
-        packed = Conversions(_MAX_DEPTH).of(annotation).pack(default)
+        packed = conversions.of(annotation).pack(default)
     except (Mismatch, RecursionError):
         return ABSENT
     return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT  # without subclasses of builtins
