@@ -79,11 +79,14 @@ class Value:
         _overwrite(value, self.make(JUNK))
 
 
-def _array(size):
-    return lambda number: np.arange(number, number + size, dtype=np.int64)
+def _small(number):
+    return np.arange(number, number + 5, dtype=np.int64)
 
 
-_small, _large = _array(5), _array(40_000)
+def _large(number):
+    """Return more than 1 MiB, which is not copied. With this shape it is not aligned in its message, and gets moved."""
+    return np.arange(number, number + 132_000, dtype=np.int64).reshape(132, 1000)
+
 
 VALUES = {
     "number": Value(int, lambda number: number),
