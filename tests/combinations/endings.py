@@ -40,6 +40,8 @@ def declared_error(scene):
 
 def other_error(scene):
     _fail_beside_others(scene, "INTERNAL", raises="other")
+    scene.expect(scene.start(raises="exit"), "INTERNAL")
+    scene.expect(scene.start(returns_junk=True), "INTERNAL")
     if scene.stage.setup.has_tracebacks:
         scene.wait_until_idle()
         scene.connect(wants_tracebacks=False)
@@ -184,6 +186,23 @@ def killed_worker(scene):
     scene.wait_for("the caller knows of the worker", lambda: scene.answers(scene.probe())[0].status == "OK", 0.05)
 
 
+def _cut_off(scene, end_the_node):
+    plans = [scene.hold(stops_at=scene.middle), scene.hold_bystanders()]
+    end_the_node()
+    for plan in plans:
+        scene.expect(plan, "UNAVAILABLE")
+
+
+def stopped_node(scene):
+    """The node's block ends, and its drain times out."""
+    _cut_off(scene, scene.stage.stop)
+
+
+def failed_service(scene):
+    """A task of another service fails, and with it the node or the worker process."""
+    _cut_off(scene, scene.stage.fail_service)
+
+
 @dataclasses.dataclass(frozen=True)
 class Ending:
     play: Callable[[Scene], None]
@@ -210,6 +229,8 @@ ENDINGS = {
         Ending(over_limit),
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
+        Ending(stopped_node, {"drain_timeout": 0}),
+        Ending(failed_service, {"drain_timeout": 0, "is_fragile": True}),
         Ending(killed_worker),
     ]
 }
@@ -228,9 +249,10 @@ def play(scene):
         scene.wait_until_ended(plan)
         scene.wait_until_idle()
     ENDINGS[scene.case.ending].play(scene)
-    scene.wait_until_idle()
-    setup = scene.stage.setup
-    if not scene.stage.is_drained:
+    setup, state = scene.stage.setup, scene.stage.state
+    if state != "ended":
+        scene.wait_until_idle()
+    if state == "serving":
         scene.finish(scene.hold_probes(LIMIT if setup.has_method_limits and not setup.has_short_queues else 1))
         scene.wait_until_idle()
     scene.disconnect()

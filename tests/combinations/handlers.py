@@ -8,12 +8,15 @@ import dataclasses
 import functools
 from collections.abc import AsyncIterator, Iterator, Sequence
 
+import trio
+
 import rpcnet
 
+from .ledger import shared
 from .plans import ITEMS
-from .runtimes import RUNTIMES, Thread
+from .runtimes import RUNTIMES, Thread, Trio
 from .values import VALUES, Trap
-from .work import Work
+from .work import SECRET, Work
 
 BATCH_SIZE = 3
 NUMBER = VALUES["number"]
@@ -44,6 +47,29 @@ class Inner:
     @rpcnet.rpc(allow="role=server")
     async def find(self, call: int) -> int:
         raise rpcnet.NotFound(f"there is no {call}")
+
+
+@rpcnet.service
+class Fragile:
+    """Has a task that fails when the test says so."""
+
+    async def __aenter__(self):
+        self._block = trio.open_nursery()
+        self._nursery = await self._block.__aenter__()
+        self._nursery.start_soon(self._fail)
+        return self
+
+    async def __aexit__(self, *error):
+        self._nursery.cancel_scope.cancel()
+        return await self._block.__aexit__(*error)
+
+    async def _fail(self):
+        await Trio.until(lambda: shared().find("order", to="fragile"))
+        raise KeyError(SECRET)
+
+    @rpcnet.rpc
+    async def ping(self) -> None:
+        pass
 
 
 def async_methods(runtime, kind, declared):

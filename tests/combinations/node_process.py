@@ -1,7 +1,9 @@
-"""The process of a node. It serves until it is killed, and obeys the orders in the ledger."""
+"""The process of a node. It obeys the orders in the ledger."""
 
 import asyncio
+import contextlib
 import dataclasses
+import functools
 import json
 import os
 
@@ -10,7 +12,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 
-from .handlers import HANDLERS, Inner, service_class, service_name
+from .handlers import HANDLERS, Fragile, Inner, service_class, service_name
 from .ledger import shared
 from .middleware import IN_SERVER
 from .values import VALUES
@@ -34,6 +36,8 @@ class Setup:
     has_tracebacks: bool = False
     has_short_queues: bool = False
     allow: str = ""
+    drain_timeout: float = 300
+    is_fragile: bool = False
 
     def services(self):
         handlers = [name for name, handler in HANDLERS.items() if handler.runtime == self.runtime]
@@ -46,14 +50,15 @@ class Setup:
             settings["method_limits"] = dict.fromkeys(self.services(), LIMIT + extra)
         if self.has_short_queues:
             settings |= {"queue_timeout": 0.05, "max_threads": 1, "max_running_handlers": LIMIT}
-        return rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(**settings))
+        return rpcnet.NodeConfig(drain_timeout=self.drain_timeout, rpc=rpcnet.RpcConfig(**settings))
 
 
 def application():
     """Return the service objects, in the node or in a worker process."""
     setup = Setup(**json.loads(os.environ[_VARIABLE]))
     shared().note("loaded")
-    return [(service_class(name, setup.allow) if setup.allow else service_class(name))() for name in setup.services()]
+    classes = [service_class(name, setup.allow) if setup.allow else service_class(name) for name in setup.services()]
+    return [each() for each in classes] + ([Fragile()] if setup.is_fragile else [])
 
 
 def _in_worker(setup):
@@ -69,7 +74,7 @@ def _options(setup, services):
 
 async def _serve_in_trio(options):
     async with rpcnet.Node("server", bind="127.0.0.1:0", **options) as node, trio.open_nursery() as nursery:
-        await _obey(node, trio.to_thread.run_sync, nursery.start_soon)
+        await _obey(node, functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True), nursery.start_soon)
 
 
 async def _serve_in_asyncio(options):
@@ -96,6 +101,8 @@ async def _obey(node, in_thread, start):
     orders = shared().follow("order", to="node")
     while True:
         order = await in_thread(next, orders)
+        if order.verb == "stop":
+            return
         if order.verb == "drain":
             start(drain)
         else:
@@ -118,4 +125,5 @@ def _report(statistics):
 
 def main(setup):
     os.environ[_VARIABLE] = json.dumps(setup)
-    PLACES[setup["place"]](Setup(**setup))
+    with contextlib.suppress(*[rpcnet.NodeCrashed] * setup["is_fragile"]):
+        PLACES[setup["place"]](Setup(**setup))

@@ -43,7 +43,9 @@ class Plan:
     server_middleware: str = "none"
     timeout: float | None = None
     raises: str | None = None
-    """What the handler raises, after one item if it has a stream: "declared", "other" or "nested"."""
+    """What the handler raises, after one item if it has a stream: "declared", "other", "exit" or "nested"."""
+    returns_junk: bool = False
+    """Whether its results cannot be encoded."""
     stops_at: int | None = None
     """After how many items the call stops, until the test releases it. If there are requests, their sender stops."""
     is_stubborn: bool = False

@@ -6,7 +6,7 @@ from collections import Counter
 from .caller_process import CALLERS
 from .work import SECRET
 
-STATUS_OF = {"declared": "FAILED_PRECONDITION", "other": "INTERNAL", "nested": "NOT_FOUND"}
+STATUS_OF = {"declared": "FAILED_PRECONDITION", "other": "INTERNAL", "exit": "INTERNAL", "nested": "NOT_FOUND"}
 """What a caller gets for each value of `Plan.raises`."""
 
 
@@ -43,7 +43,7 @@ def values_arrive_as_they_were_handed_over(scene, call):
 
 
 def every_handler_ends(scene, call):
-    if scene.case.ending != "killed_worker":
+    if scene.case.ending != "killed_worker" and scene.stage.state != "ended":
         assert len(call.find("end")) == len(call.starts), "a handler still runs, but is not counted"
 
 
@@ -88,8 +88,8 @@ def errors_keep_their_cause_and_hide_their_traceback(scene, call):
     if not may_see:
         assert answer.traceback is None, "a traceback has reached a caller who may not see it"
         assert not re.search(f'{SECRET}|Traceback|File \\\\?"', answer.text), "the message has parts of a traceback"
-    if plan.raises == "other":
-        assert is_http or "KeyError" in answer.text, "the error does not name its cause"
+    if plan.raises in ("other", "exit"):
+        assert is_http or re.search("KeyError|SystemExit", answer.text), "the error does not name its cause"
         assert not may_see or SECRET in (answer.traceback or ""), "the traceback is missing"
         [call_id] = re.findall(r"\[call (\w+)\]", answer.text)
         records = scene.wait_for(
@@ -113,13 +113,16 @@ RULES_FOR_EACH_CALL = [
 ]
 
 
-def nothing_else_has_failed(scene, report):
-    kills = scene.case.ending == "killed_worker"
-    assert report.restarts - scene.before.restarts == kills, "a task or a worker process was restarted"
+def nothing_else_is_logged(scene):
+    causes = [SECRET, "got object", *(["SIGKILL"] if scene.case.ending == "killed_worker" else [])]
     for entry in scene.ledger.find("log"):
         is_alarming = entry.level in ("ERROR", "CRITICAL") or entry.logger == "py.warnings"
-        is_planned = SECRET in entry.text or (kills and "SIGKILL" in entry.text)
-        assert entry.at < scene.before.at or is_planned or not is_alarming, f"{entry.logger} has logged: {entry.text}"
+        if is_alarming and entry.at > scene.before.at:
+            assert any(cause in entry.text for cause in causes), f"{entry.logger} has logged: {entry.text}"
+
+
+def nothing_else_has_restarted(scene, report):
+    assert report.restarts - scene.before.restarts == (scene.case.ending == "killed_worker")
 
 
 def metrics_count_each_call(scene, report, calls):
@@ -134,7 +137,6 @@ def metrics_count_each_call(scene, report, calls):
 
 
 def check(scene):
-    report = scene.stage.report()
     calls = [Record(scene, plan, number) for plan in scene.plans for number in plan.calls]
     for call in calls:
         for rule in RULES_FOR_EACH_CALL:
@@ -143,5 +145,8 @@ def check(scene):
             except AssertionError as error:
                 error.add_note(f"{call.plan}\n{call.answer}")
                 raise
-    nothing_else_has_failed(scene, report)
-    metrics_count_each_call(scene, report, calls)
+    nothing_else_is_logged(scene)
+    if scene.stage.state != "ended":
+        report = scene.stage.report()
+        nothing_else_has_restarted(scene, report)
+        metrics_count_each_call(scene, report, calls)

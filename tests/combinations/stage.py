@@ -64,7 +64,8 @@ class NodeStage(Stage):
         super().__init__(launcher, ledger_path)
         self.setup = setup
         self.kills = 0
-        self.is_drained = False
+        self.state = "serving"
+        """Or "drained", or "ended"."""
         self.pid = self.start("node", setup.engine, setup=dataclasses.asdict(setup))
 
     @property
@@ -78,16 +79,27 @@ class NodeStage(Stage):
         return self.wait_for("the node reports", lambda: self.ledger.find("report", ticket=ticket))[0]
 
     def drain(self):
-        self.is_drained = True
+        self.state = "drained"
         self.ledger.note("order", to="node", verb="drain")
 
-    def worker(self):
-        return self.wait_for("a worker process is ready", lambda: self.report().workers)[0]
+    def stop(self):
+        self.state = "ended"
+        self.ledger.note("order", to="node", verb="stop")
+
+    def fail_service(self):
+        self.state = "ended"
+        self.ledger.note("order", to="fragile")
 
     def kill_worker(self):
         self.kills += 1
         os.kill(pid := self.worker(), signal.SIGKILL)
         return pid
+
+    def can_serve(self, setup):
+        return self.setup == setup and self.state == "serving" and self.kills < MAX_KILLS
+
+    def worker(self):
+        return self.wait_for("a worker process is ready", lambda: self.report().workers)[0]
 
 
 class Stages:
@@ -100,7 +112,7 @@ class Stages:
 
     @contextlib.contextmanager
     def use(self, setup):
-        if self._stage and (self._stage.setup != setup or self._stage.is_drained or self._stage.kills >= MAX_KILLS):
+        if self._stage and not self._stage.can_serve(setup):
             self.close()
         self._stage = self._stage or NodeStage(self._launcher, next(self._paths), setup)
         try:

@@ -48,6 +48,19 @@ MEANINGLESS = {
 """What cannot happen."""
 
 ALWAYS = [
+    "trio-none-none-def-worker-upload-plain-cancelled_on_arrival-default-native",
+    "trio-none-reads-def-worker-unary-large_array-result-default-native",
+    "trio-none-none-def-node-unary-plain-result-default-native",
+    "trio-none-none-trio-node-download-large_in_object-result-default-native",
+    "trio-none-none-asyncio-asyncio_node-unary-any-result-default-native",
+    "trio-none-passes-asyncio-asyncio_node-unary-plain-result-default-native",
+    "asyncio-passes-none-trio-node-unary-plain-result-default-native",
+    "asyncio-none-none-trio-node-unary-large_array-result-default-aioquic",
+    "asyncio-none-none-batched_trio-node-unary-small_in_object-result-default-native",
+    "asyncio-none-waits-batched_def-asyncio_node-unary-small_in_object-result-default-native",
+    "trio-none-times_out-def-worker-unary-number-over_limit-custom-native",
+    "gateway-none-none-trio-node-unary-number-bad_arguments-default-native",
+    "trio-none-none-def-worker-unary-number-bad_arguments-default-native",
     "gateway-none-none-trio-node-chat-number-broken_requests-default-native",
     "fastapi_style-times_out-none-trio-node-download-number-result-default-native",
 ]

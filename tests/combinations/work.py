@@ -68,12 +68,14 @@ class Work:
         self._note("requests_ended")
 
     def result(self, index=0):
-        return self._hand_over(self.plan.results(self.call)[index])
+        return object() if self.plan.returns_junk else self._hand_over(self.plan.results(self.call)[index])
 
     def error(self, declared):
         """Return the error of the plan, given the class of the declared one."""
         if self.plan.raises == "declared":
             return declared(self._hand_over(self.plan.field(self.call)))
+        if self.plan.raises == "exit":
+            raise SystemExit(SECRET)  # which a batch cannot return
         return KeyError(SECRET)
 
     def _hand_over(self, number):
