@@ -137,6 +137,9 @@ def deadline(scene):
 
 def over_limit(scene):
     """`method_limits` is reached, and stays so while a handler goes on whose call has ended."""
+    if scene.case.place == "worker":
+        scene.wait_for("both worker processes are ready", lambda: len(scene.stage.report().workers) == 2)
+        scene.watchers = scene.stage.report().active
     by = next(iter(scene.case.sides_that_time_out), "caller")
     stubborn = scene.hold(is_stubborn=True, interrupted_by=by)
     others = scene.hold_probes(LIMIT - 1)
@@ -226,7 +229,7 @@ ENDINGS = {
         Ending(cancelled_in_stream),
         Ending(cancelled_at_answer),
         Ending(deadline),
-        Ending(over_limit),
+        Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
         Ending(stopped_node, {"drain_timeout": 0}),

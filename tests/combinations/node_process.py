@@ -38,6 +38,7 @@ class Setup:
     allow: str = ""
     drain_timeout: float = 300
     is_fragile: bool = False
+    workers: int = 1
 
     def services(self):
         handlers = [name for name, handler in HANDLERS.items() if handler.runtime == self.runtime]
@@ -63,7 +64,7 @@ def application():
 
 def _in_worker(setup):
     middleware = "combinations.middleware:IN_SERVER" if setup.has_middleware else None
-    return [rpcnet.ProcessPool(f"{__name__}:application", workers=1, middleware=middleware, kill_after=300)]
+    return [rpcnet.ProcessPool(f"{__name__}:application", workers=setup.workers, middleware=middleware, kill_after=300)]
 
 
 def _options(setup, services):

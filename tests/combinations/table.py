@@ -48,21 +48,27 @@ MEANINGLESS = {
 """What cannot happen."""
 
 ALWAYS = [
-    "trio-none-none-def-worker-upload-plain-cancelled_on_arrival-default-native",
-    "trio-none-reads-def-worker-unary-large_array-result-default-native",
+    # An object is reused: by a thread, an asyncio handler, a batch, or the caller.
     "trio-none-none-def-node-unary-plain-result-default-native",
-    "trio-none-none-trio-node-download-large_in_object-result-default-native",
     "trio-none-none-asyncio-asyncio_node-unary-any-result-default-native",
     "trio-none-passes-asyncio-asyncio_node-unary-plain-result-default-native",
-    "asyncio-passes-none-trio-node-unary-plain-result-default-native",
-    "asyncio-none-none-trio-node-unary-large_array-result-default-aioquic",
     "asyncio-none-none-batched_trio-node-unary-small_in_object-result-default-native",
     "asyncio-none-waits-batched_def-asyncio_node-unary-small_in_object-result-default-native",
-    "trio-none-times_out-def-worker-unary-number-over_limit-custom-native",
-    "gateway-none-none-trio-node-unary-number-bad_arguments-default-native",
-    "trio-none-none-def-worker-unary-number-bad_arguments-default-native",
+    "asyncio-passes-none-trio-node-unary-plain-result-default-native",
+    "asyncio-none-none-trio-node-unary-large_array-result-default-aioquic",
+    # The node reads an array that it passes on.
+    "trio-none-reads-def-worker-unary-large_array-result-default-native",
+    # A broken stream looks complete.
+    "trio-none-none-def-worker-upload-plain-cancelled_on_arrival-default-native",
     "gateway-none-none-trio-node-chat-number-broken_requests-default-native",
     "fastapi_style-times_out-none-trio-node-download-number-result-default-native",
+    # An argument ends a worker process.
+    "trio-none-none-def-worker-unary-number-bad_arguments-default-native",
+    # A limit is released too early, or a queue has none.
+    "trio-none-times_out-def-worker-unary-number-over_limit-custom-native",
+    "trio-none-none-batched_def-node-unary-number-queue_timeout-default-native",
+    # The end of a node looks like a cancellation.
+    "trio-none-none-asyncio-node-unary-plain-failed_service-default-native",
 ]
 """Faults that took more than two values to show."""
 
