@@ -79,7 +79,7 @@ def from_scatter(client):
 def from_asyncio(client):
     async def make(method, call):
         with call.recorded():
-            async with rpcnet.ext.asyncio.timeout(call.plan.timeout or math.inf):
+            async with rpcnet.ext.asyncio.timeout(call.plan.timeout):
                 await _perform(Asyncio, method, call)
 
     async def carry_out(cluster, plan):

@@ -4,11 +4,14 @@ import contextlib
 import functools
 import queue
 import signal
+import sys
 import threading
+import time
 
 import rpcnet.ext.sync
 
 from .calls import calls_of, keywords_of, scattered
+from .ledger import POLL_INTERVAL, shared
 from .runtimes import Thread
 
 
@@ -26,24 +29,39 @@ def _ctrl_c_as_planned(plan):
     if plan.interrupted_by != "caller":
         yield
         return
-    has_ended = threading.Event()
+    may_raise = is_pressed = False  # not an Event, whose lock a signal handler must not take
 
     def interrupt(*_):
-        if not has_ended.is_set():
-            has_ended.set()
+        nonlocal may_raise
+        if may_raise and is_pressed:
+            may_raise = False
             raise KeyboardInterrupt
 
+    def on_dropped(failure):
+        nonlocal may_raise
+        if failure.exc_type is KeyboardInterrupt:
+            may_raise = True
+        else:
+            usual_hook(failure)
+
     def press():
+        """Press it again and again: Python drops it in a finalizer, and misses it just before it waits for a lock."""
+        nonlocal is_pressed
         wait_until(plan.is_interrupted)
-        while not has_ended.wait(0.002):  # Python misses a signal that arrives just before it waits for a lock
+        is_pressed = True
+        while not shared().find("answer", plan.group):
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            time.sleep(POLL_INTERVAL)
 
     signal.signal(signal.SIGINT, interrupt)
+    usual_hook, sys.unraisablehook = sys.unraisablehook, on_dropped
+    start_thread(press)
     try:
-        start_thread(press)
+        may_raise = True
         yield
     finally:
-        has_ended.set()
+        may_raise = False
+        sys.unraisablehook = usual_hook
 
 
 def _serve(client, jobs_of):

@@ -156,6 +156,7 @@ def over_limit(scene):
 
 def queue_timeout(scene):
     """A call waits too long for a batch, for a thread, or for a handler to end."""
+    scene.wait_until_idle()
     running = [scene.hold()]
     if not scene.handler.is_batched and scene.handler.runtime != "thread":
         running.append(scene.hold_probes(LIMIT - 1))
@@ -184,8 +185,8 @@ def killed_worker(scene):
     scene.watchers += 1  # the node counts that of the killed process until its connection has timed out
     scene.wait_for("another worker process is ready", lambda: scene.stage.worker() != killed)
     scene.release(*plans)
-    for plan in plans:
-        scene.expect(plan, "UNAVAILABLE")
+    scene.expect(plans[0], "UNAVAILABLE")
+    scene.expect(plans[1], "UNAVAILABLE", *(["OK"] if scene.handler.is_batched else []))  # if it had not got them yet
     scene.wait_for("the caller knows of the worker", lambda: scene.answers(scene.probe())[0].status == "OK", 0.05)
 
 
@@ -255,7 +256,10 @@ def play(scene):
     setup, state = scene.stage.setup, scene.stage.state
     if state != "ended":
         scene.wait_until_idle()
-    if state == "serving":
-        scene.finish(scene.hold_probes(LIMIT if setup.has_method_limits and not setup.has_short_queues else 1))
-        scene.wait_until_idle()
+    if state == "serving" and setup.has_method_limits and not setup.has_short_queues:
+        scene.wait_for("the limit is free", scene.can_fill_the_limit)  # a cancelled call may still be on its way
+    elif state == "serving":
+        scene.finish(scene.hold_probes(1))
     scene.disconnect()
+    if state != "ended":
+        scene.wait_until_idle()

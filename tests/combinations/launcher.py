@@ -86,6 +86,7 @@ def _run(program, variables, arguments):
         logging.captureWarnings(capture=True)
         warnings.simplefilter("default")
         threading.excepthook = lambda failure: _note_crash(failure.exc_value)
+        sys.unraisablehook = lambda failure: _note_crash(failure.exc_value)
         PROGRAMS[program](**arguments)
     except BaseException as error:  # noqa: BLE001 - the test reports it
         _note_crash(error)

@@ -50,7 +50,7 @@ class Setup:
             extra = self.has_short_queues  # so that a call reaches the queue
             settings["method_limits"] = dict.fromkeys(self.services(), LIMIT + extra)
         if self.has_short_queues:
-            settings |= {"queue_timeout": 0.05, "max_threads": 1, "max_running_handlers": LIMIT}
+            settings |= {"queue_timeout": 0.2, "max_threads": 1, "max_running_handlers": LIMIT}
         return rpcnet.NodeConfig(drain_timeout=self.drain_timeout, rpc=rpcnet.RpcConfig(**settings))
 
 

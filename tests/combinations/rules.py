@@ -42,11 +42,6 @@ def values_arrive_as_they_were_handed_over(scene, call):
             assert any((each.side, each.call) == (side, call.number) for each in read), f"the {side} has read others"
 
 
-def every_handler_ends(scene, call):
-    if scene.case.ending != "killed_worker" and scene.stage.state != "ended":
-        assert len(call.find("end")) == len(call.starts), "a handler still runs, but is not counted"
-
-
 def streams_end_only_if_their_sender_ends_them(scene, call):
     plan, answer = call.plan, call.answer
     for ended in call.find("requests_ended"):
@@ -105,7 +100,6 @@ def errors_keep_their_cause_and_hide_their_traceback(scene, call):
 
 RULES_FOR_EACH_CALL = [
     values_arrive_as_they_were_handed_over,
-    every_handler_ends,
     streams_end_only_if_their_sender_ends_them,
     calls_run_at_most_once,
     context_is_the_same_everywhere,

@@ -55,6 +55,7 @@ class Scene(contextlib.ExitStack):
             self.ledger.note("order", to=name)
         for name in self.wants_tracebacks:
             self.wait_for("the caller has closed", functools.partial(self.ledger.find, "closed", caller=name))
+        self.watchers -= len(self.wants_tracebacks)
 
     def start(self, count=1, *, is_interrupted=False, **fields):
         """Start calls of the case's method; see `Plan` for the fields. Every other group has a distant deadline."""
@@ -83,6 +84,14 @@ class Scene(contextlib.ExitStack):
     def hold_probes(self, count, **fields):
         return self.wait_until_stopped(self.probe(count, stops_at=0, **fields))
 
+    def can_fill_the_limit(self):
+        """Return whether as many calls run at once as `method_limits` allows."""
+        plan = self.probe(LIMIT, stops_at=0)
+        find = functools.partial(self.ledger.find, group=plan.group)
+        self.wait_for("the probes have arrived", lambda: len(find("stopped")) + len(find("answer")) == LIMIT)
+        self.release(plan)
+        return all(answer.status == "OK" for answer in self.expect(plan, "OK", "RESOURCE_EXHAUSTED"))
+
     def hold_bystanders(self):
         """Start calls that must not notice what happens to another one. Those of a batched method wait in its queue."""
         if not self.handler.is_batched:
@@ -108,13 +117,21 @@ class Scene(contextlib.ExitStack):
         )
 
     def wait_until_idle(self):
-        """Wait until the node counts no call of this case."""
+        """Wait until the node counts no call of this case, and check that none was running then."""
 
         def is_idle():
-            report = self.stage.report()
-            return report.active <= self.watchers and not report.waiting and not report.forwarded
+            running, report = self.running(), self.stage.report()
+            if report.active > self.watchers or report.waiting or report.forwarded:
+                return False
+            assert not running & self.running(), "a handler still runs, but is not counted"
+            return True
 
         self.wait_for("no call is counted any more", is_idle)
+
+    def running(self):
+        """Return the calls whose handlers run."""
+        starts, ends = ({(one.call, one.pid) for one in self.ledger.find(event)} for event in ("start", "end"))
+        return {call for call, pid in starts - ends if pid not in self.stage.killed}
 
     def interrupt(self, plan):
         self.ledger.note("interrupt", plan.group)

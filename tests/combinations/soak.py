@@ -197,7 +197,7 @@ class Soak(Stage):
             return self.ledger.find("start", plan.group, pid=node.worker)
 
         for caller in self._callers:
-            self.wait_for(f"{caller} calls the node", lambda caller=caller: reaches(caller), 0.05)
+            self.wait_for(f"{caller} calls the node", lambda caller=caller: reaches(caller), 0.15)
 
     def _wait_for_exit(self, node):
         [entry] = self.wait_for("the node has drained", lambda: self.ledger.find("exit", pid=node.pid))

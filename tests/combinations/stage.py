@@ -63,7 +63,7 @@ class NodeStage(Stage):
     def __init__(self, launcher, ledger_path, setup):
         super().__init__(launcher, ledger_path)
         self.setup = setup
-        self.kills = 0
+        self.killed = []
         self.state = "serving"
         """Or "drained", or "ended"."""
         self.pid = self.start("node", setup.engine, setup=dataclasses.asdict(setup))
@@ -91,12 +91,12 @@ class NodeStage(Stage):
         self.ledger.note("order", to="fragile")
 
     def kill_worker(self):
-        self.kills += 1
-        os.kill(pid := self.worker(), signal.SIGKILL)
+        self.killed.append(pid := self.worker())
+        os.kill(pid, signal.SIGKILL)
         return pid
 
     def can_serve(self, setup):
-        return self.setup == setup and self.state == "serving" and self.kills < MAX_KILLS
+        return self.setup == setup and self.state == "serving" and len(self.killed) < MAX_KILLS
 
     def worker(self):
         return self.wait_for("a worker process is ready", lambda: self.report().workers)[0]
