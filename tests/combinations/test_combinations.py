@@ -33,13 +33,6 @@ def chosen_cases(*, has_native):
     return short, set(sample(dimensions, SEED, SAMPLE_SIZE)) - short
 
 
-def open_fault(case):
-    """Return the fault for which a case fails until it is fixed."""
-    if (case.ending, HANDLERS[case.handler].runtime) == ("failed_service", "asyncio") and case.place != "asyncio_node":
-        return "when a service fails, calls of asyncio handlers end with CallCancelled instead of Unavailable"
-    return None
-
-
 def parameters():
     named = {Case.parse(text) for text in os.environ.get("COMBINATIONS", "").split()}
     short, more = (named, []) if named else chosen_cases(has_native=HAS_NATIVE)
@@ -49,8 +42,6 @@ def parameters():
             marks.append(pytest.mark.skip(reason="the native engine is not built, which takes cargo"))
         if case.place == "node" and HANDLERS[case.handler].runtime == "asyncio":
             marks.append(needs_trio_asyncio)
-        if fault := open_fault(case):
-            marks.append(pytest.mark.xfail(reason=fault, strict=False))
         yield pytest.param(case, id=str(case), marks=marks)
 
 
