@@ -426,6 +426,15 @@ async def test_a_name_that_was_pointed_at_the_gateway_is_rejected(no_token):
 
 
 @in_asyncio
+async def test_a_second_header_cannot_hide_the_first_or_be_hidden_by_it():
+    async with client_of(Gateway(["Store"])) as http:
+        for name, good, bad in [("host", "localhost", "evil.example"), ("origin", URL, "https://evil.example")]:
+            assert (await http.get("/", headers={name: good})).status_code == 404
+            for values in ((good, bad), (bad, good)):
+                assert (await http.get("/", headers=[(name, value) for value in values])).status_code == 403
+
+
+@in_asyncio
 async def test_pages_of_other_origins_must_be_listed():
     listed, token = "https://app.example", {"authorization": f"Bearer {TOKEN}"}
     asks = {
@@ -655,6 +664,20 @@ async def test_other_requests_are_json_lines():
         assert error_of(await post(content=b'\n{"name": 1}'))[2] == "line 2: name: expected str, got 1"
         for blocks in ([b" " * 30, b" " * 30], [b" " * 41 + b"\n"]):
             assert error_of(await post(content=pieces(*blocks)))[2] == "a line is larger than the limit of 40 bytes"
+
+
+@in_asyncio
+async def test_a_stream_of_lines_has_the_limits_of_a_body_and_of_an_upload():
+    async def lines():
+        while True:
+            yield b"\n" * 30
+
+    async with site(limits=GatewayLimits(max_upload_bytes=100, max_depth=2)) as at:
+        post = functools.partial(at.http.post, "/Store/totals")
+        for content in (b"\n" * 101, lines()):
+            assert error_of(await post(content=content, headers=LINES))[2].endswith("limit of 100 bytes")
+        assert "the limit is 2 levels" in error_of(await post(content=b"[[[1]]]", headers=LINES))[2]
+        assert (await post(content=b"", headers={**LINES, "content-encoding": "gzip"})).status_code == 415
 
 
 @in_asyncio

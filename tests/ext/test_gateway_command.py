@@ -242,6 +242,14 @@ def test_a_signal_ends_it_while_it_waits_for_the_cluster():
 
 
 @slow
+def test_an_address_for_metrics_that_is_taken_is_reported(node):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        options = ("--bind=127.0.0.1:0", f"--seed={node}", f"--metrics=127.0.0.1:{taken.getsockname()[1]}")
+        done = run(sys.executable, "-m", "rpcnet", "gateway", "--expose=Store", *options)
+    assert (done.returncode, b"--metrics = " in done.stderr, b"Traceback" in done.stderr) == (1, True, False)
+
+
+@slow
 def test_it_does_not_wait_if_a_seed_is_invalid():
     done = run(sys.executable, "-m", "rpcnet", "gateway", "--expose=Store", "--bind=127.0.0.1:0", "--seed=127.0.0.1:x")
     assert done.returncode == 2
@@ -405,6 +413,24 @@ def test_https_goes_on_after_a_connection_that_is_closed_twice(node, https, prel
         assert http.post("/Types/customer", json={"name": "Ann"}).json()["name"] == "Ann"
 
 
+@slow
+@needs_program("openssl")
+@pytest.mark.parametrize("prelude", ["", "import sys; sys.modules['uvloop'] = None"], ids=["default", "asyncio"])
+def test_https_with_http_1_0_ends_in_order_only_after_a_complete_download(node, https, prelude):
+    def size_of_response(then: str) -> int:
+        body = json.dumps({"count": 100, "then": then})
+        head = f"POST /Store/download HTTP/1.0\r\n{AUTHORIZATION}\r\nContent-Type: application/json\r\n"
+        with trusted.wrap_socket(connect(url), server_hostname="127.0.0.1", suppress_ragged_eofs=False) as client:
+            client.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+            return len(b"".join(iter(lambda: client.recv(BLOCK), b"")).partition(b"\r\n\r\n")[2])
+
+    options, trusted = https
+    with gateway(node, *options, prelude=prelude) as (_, url):
+        assert size_of_response("end") == 100 * BLOCK
+        with pytest.raises((ConnectionResetError, ssl.SSLEOFError)):
+            size_of_response("fail")
+
+
 @pytest.fixture
 def refusal(monkeypatch):
     """Runs the command with a seed and an address that this test holds, and returns its complaint."""
@@ -426,6 +452,7 @@ def test_mistakes_are_reported_before_anything_is_served(refusal, monkeypatch, t
     assert "built-in services cannot be exposed" in refusal("--expose", "rpcnet.Admin")
     assert "set RPCNET_GATEWAY_TOKEN, or pass --no-token" in refusal("--expose", "Store", host="0.0.0.0")
     assert "--bind 127.0.0.1:" in refusal("--expose", "Store")
+    assert "wait_for_worker = -1" in refusal("--expose", "Store", "--wait-for-worker=-1")
     assert "belong together" in refusal("--expose", "Store", "--tls-cert", "a")
     missing = str(tmp_path / "missing")
     assert "cannot be used" in refusal("--expose", "Store", "--tls-cert", missing, "--tls-key", missing)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import http.client
 import json
@@ -9,7 +10,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from _gateway_processes import (
@@ -23,8 +24,11 @@ from _gateway_processes import (
     store_node,
     wait_for_history,
 )
+from uvicorn.server import ServerState
 
+from _stepping import run_program
 from rpcnet.cli.gateway import _Options
+from rpcnet.ext.gateway._protocol import HttpConnection
 
 JSON, BYTES = "Content-Type: application/json", "Content-Type: application/octet-stream"
 CHUNKED = "Transfer-Encoding: chunked"
@@ -144,6 +148,43 @@ def test_nothing_is_read_while_a_pipelined_request_waits(node):
         client.socket.settimeout(1)
         with pytest.raises(TimeoutError):
             client.socket.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 2_000_000)  # far more than the system buffers
+
+
+@slow
+def test_a_slow_side_slows_down_the_other_one():
+    with (
+        store_node() as (_, node),
+        gateway(node, "--drain-timeout", "1") as (_, url),
+        Client(url, head("/Store/ignore", BYTES, f"Content-Length: {1 << 30}")) as upload,
+    ):
+        wait_for_history(url, "waiting")
+        upload.socket.settimeout(1)
+        with pytest.raises(TimeoutError):  # noqa: PT012 - the time limit is for each block
+            for _ in range(256):
+                upload.socket.sendall(bytes(1 << 20))
+        with client_of(url) as other, Client(url, request("/Store/download", count=1500, then="wait")) as unread:
+            assert unread.socket.recv(12) == b"HTTP/1.1 200"
+            before = other.post("/Store/history", json={}).json().count("waiting")
+            for _ in range(2):
+                other.post("/Store/download", json={"count": 1500}).raise_for_status()
+            assert other.post("/Store/history", json={}).json().count("waiting") == before == 1
+
+
+def test_a_header_with_a_line_break_is_never_sent(caplog):
+    async def app(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"a", b"1\r\nset-cookie: b")]})
+        await send({"type": "http.response.body"})
+
+    async def main() -> bytes:
+        loop = asyncio.get_running_loop()
+        async with await loop.create_server(lambda: HttpConnection(app, ServerState(), {}), "127.0.0.1", 0) as server:
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            with closing(writer):
+                writer.write(head("/"))
+                return await reader.read()
+
+    assert run_program(main()) == b""
+    assert "line break" in caplog.text
 
 
 def test_a_connection_is_used_again_after_an_early_answer_and_after_head(url):
