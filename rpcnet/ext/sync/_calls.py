@@ -7,12 +7,13 @@ The rules of this file:
 * The requests of a call with a single result are taken in the calling thread, so they may come from a database cursor.
   Those of a bidirectional call are taken in another thread, because the calling one reads the results.
 * One task enters the block of a stream, reads values when the thread asks for them, and leaves the block.
+* If a middleware catches what has broken a stream, the reader still gets an error, and the end of its block drops it.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
@@ -25,6 +26,7 @@ from rpcnet._clients.remote_methods import RemoteMethod
 from rpcnet._clients.targets import Peer, Target
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet._services.thread_streams import is_in_memory, one_by_one
+from rpcnet.errors import CallCancelled
 from rpcnet.files import opened_file
 
 from ._jobs import CallTimeout, Job, Loop, Mailbox, TaskJob
@@ -148,7 +150,7 @@ class TakenByCaller(AsyncIterator[T]):
 
 
 class _StreamJob(Job):
-    """Keeps a call with a stream of results open, and reads a batch of them whenever the thread asks."""
+    """Keeps a call with a stream of results open, and reads a chunk of them whenever the thread asks."""
 
     def __init__(self, loop: Loop, remote: RemoteMethod, until: float, open_block: Callable[[], Any]) -> None:
         super().__init__(loop, remote.name, until)
@@ -157,6 +159,8 @@ class _StreamJob(Job):
         self._is_leaving = False
         self.values: deque[Any] = deque()
         self.is_accepted = self.is_reading = False
+        self.handled: Exception | None = None
+        """What has broken the stream, if a middleware has caught it."""
 
     def start(self) -> None:
         self.start_task(self._stay)
@@ -174,18 +178,27 @@ class _StreamJob(Job):
             self.stop()
 
     async def _stay(self) -> None:
+        failure: Exception | None = None
         async with self._open_block() as results:
-            receive = results.chunk if isinstance(results, ReceivedValues) else one_by_one(results)
-            self.is_accepted = True
-            batch: Sequence[Any] = ()
-            while True:
-                self._request, self.is_reading = trio.Event(), False
-                self.values.extend(batch)
-                self.mailbox.put(None)
-                await self._request.wait()
-                self.is_reading = True
-                if self._is_leaving or not (batch := await receive()):
-                    return
+            try:
+                await self._pass_on(results.chunk if isinstance(results, ReceivedValues) else one_by_one(results))
+            except BaseException as error:
+                cancelled = CallCancelled(f"a middleware has ended the call of {self.name}")
+                failure = error if isinstance(error, Exception) else cancelled
+                raise
+        self.handled = failure
+
+    async def _pass_on(self, receive: Callable[[], Awaitable[Sequence[Any]]]) -> None:
+        self.is_accepted = True
+        chunk: Sequence[Any] = ()
+        while True:
+            self._request, self.is_reading = trio.Event(), False
+            self.values.extend(chunk)
+            self.mailbox.put(None)
+            await self._request.wait()
+            self.is_reading = True
+            if self._is_leaving or not (chunk := await receive()):
+                return
 
 
 class Stream(Generic[T]):
@@ -228,11 +241,12 @@ class Stream(Generic[T]):
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """End the call."""
+    ) -> bool | None:
+        """End the call. An error of the stream that a middleware has handled ends here."""
         if self._results is None:
             raise RuntimeError("the stream was not entered")
         self._results.end(has_failed=error is not None and not isinstance(error, GeneratorExit))
+        return self._results.is_handled(error)
 
     if not TYPE_CHECKING:  # type checkers find this mistake themselves
 
@@ -264,7 +278,11 @@ class _Results(Iterator[T]):
             job.wait()
         if not job.values:
             job.result()
-            raise StopIteration
+            raise StopIteration if job.handled is None else job.handled
+
+    def is_handled(self, error: BaseException | None) -> bool:
+        """Return whether an error is one that a middleware has caught."""
+        return error is not None and error is self._job.handled
 
     def end(self, *, has_failed: bool) -> None:
         """Leave the block; raise the error of the requests if the reader has not seen it."""

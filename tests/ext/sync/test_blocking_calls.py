@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 import trio
@@ -342,6 +342,29 @@ def test_results_are_read_in_a_block(stub):
     with stub.count(1000) as numbers:
         assert list(numbers) == list(range(1000))
         assert list(numbers) == []
+
+
+@pytest.mark.parametrize(("then", "error"), [("fail", rpcnet.Aborted), ("hang", rpcnet.CallCancelled)])
+def test_a_broken_stream_does_not_end_normally_if_middleware_catches_the_cause(address, shop, then, error):
+    cancels = queue.SimpleQueue()
+
+    async def forgive(call, proceed):
+        with trio.CancelScope() as scope, suppress(rpcnet.Aborted):
+            cancels.put(functools.partial(trio.lowlevel.current_trio_token().run_sync_soon, scope.cancel))
+            await proceed()
+
+    with sync.connect(address, middleware=[forgive]) as connection:
+        with connection.stub(Shop).count(1, then) as numbers:
+            assert next(numbers) == 0
+            if then == "hang":
+                assert shop.events.get(timeout=PATIENCE) == "hangs"
+                cancels.get()()
+            with pytest.raises(error):
+                next(numbers)
+            list(numbers)
+            pytest.fail("the results have ended normally")
+        if then == "hang":
+            assert shop.events.get(timeout=PATIENCE) == "cancelled"
 
 
 def test_the_values_before_an_error_arrive(stub):
