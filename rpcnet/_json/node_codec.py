@@ -26,7 +26,7 @@ from rpcnet._core.contracts.scalars import Mismatch
 from rpcnet._core.contracts.schema import describe_type
 from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet._core.typed_arrays import Parts
-from rpcnet._services.annotations import class_fields, describe
+from rpcnet._services.annotations import Forwarded, class_fields, describe
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 
@@ -104,7 +104,7 @@ class NodeCodec(VariantCodec):
         adapter = whole_adapter(annotation, self.definition.written(name))
         if adapter is not None:
             return PydanticReader(annotation, adapter).read
-        if annotation is Any:  # a node shows its middleware what it passes on to a worker process
+        if annotation is Forwarded:  # a node shows its middleware what it passes on to a worker process
             return _untyped_json
         raise Mismatch("is JSON for pydantic, which this version of the method does not use")
 
