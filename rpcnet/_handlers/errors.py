@@ -28,8 +28,6 @@ from rpcnet.errors import (
 
 from .asyncio.hints import HINT, lacks_asyncio
 
-_MAX_CAUSES = 16
-
 
 def is_or_has(error: BaseException, kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
     """Return whether an error is of some classes, or is a group with such an error."""
@@ -75,15 +73,16 @@ def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
 
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
     """Return the path of the first failed call among the causes of an error."""
-    cause: BaseException | None = error
-    for _ in range(_MAX_CAUSES):
-        if cause is None:
-            break
+    left: list[BaseException | None] = [error]
+    seen = set[int]()  # an error that was raised out of its group has that group as its context
+    while left:
+        cause = left.pop()
+        if cause is None or id(cause) in seen:
+            continue
+        seen.add(id(cause))
         if isinstance(cause, StatusError) and cause.hops:
             return cause.hops
+        left.append(cause.__cause__ if cause.__suppress_context__ else cause.__context__)
         if isinstance(cause, BaseExceptionGroup):
-            found = next((hops for inner in cause.exceptions if (hops := _hops_behind(inner))), ())
-            if found:
-                return found
-        cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
+            left.extend(reversed(cause.exceptions))
     return ()

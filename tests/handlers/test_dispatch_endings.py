@@ -148,6 +148,22 @@ async def test_an_error_whose_message_fails_stays_in_its_call(caplog: pytest.Log
     assert "no words" in caplog.text
 
 
+@pytest.mark.parametrize(("raised", "answer"), [(ValueError, Internal), (NotFound, NotFound)])
+async def test_an_error_that_is_raised_out_of_its_group_stays_in_its_call(raised, answer) -> None:
+    async def child() -> None:
+        raise raised("in a child task")
+
+    async def unwrap() -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(child)
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from group
+
+    async with open_pool() as pool:
+        assert [type(outcome) for outcome in await pool.outcomes(unwrap, quick)] == [answer, str]
+
+
 async def test_running_handlers_are_cancelled_and_answered_when_the_pool_ends() -> None:
     cleaned = []
 
