@@ -18,6 +18,7 @@ import math
 import random
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any
@@ -32,6 +33,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import (
     CallCancelled,
     DeadlineExceeded,
+    Internal,
     ResourceExhausted,
     Status,
     StatusError,
@@ -265,7 +267,17 @@ class ActiveCalls:
             self._on_room()
 
     def _answer_to(self, running: RunningCall, failed: Failed) -> StatusError:
-        """Return what the caller gets for an error. One that the handler did not declare is logged under a call id."""
+        """Return what the caller gets for an error, even if the error's own code or a filter of the log fails."""
+        try:
+            return self._report(running, failed)
+        except Exception:
+            message = f"{running.handler.definition.full_name} failed with {type(sole_error(failed.error)).__name__}"
+            with suppress(Exception):
+                log.exception("%s, which could not be reported", message)
+            return Internal(message)
+
+    def _report(self, running: RunningCall, failed: Failed) -> StatusError:
+        """Return the answer to an error. One that the handler did not declare is logged under a call id."""
         error, answer, session = failed.error, failed.answer, running.call.session
         final, running.call.final_error = running.call.final_error, None  # its traceback refers to the call
         if final is not None and final is sole_error(error):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from random import Random
 
 import pytest
@@ -162,6 +163,24 @@ async def test_an_error_that_is_raised_out_of_its_group_stays_in_its_call(raised
 
     async with open_pool() as pool:
         assert [type(outcome) for outcome in await pool.outcomes(unwrap, quick)] == [answer, str]
+
+
+async def test_an_error_that_cannot_be_reported_stays_in_its_call(caplog, monkeypatch) -> None:
+    class Speechless:
+        def __str__(self) -> str:
+            raise LookupError("no words")
+
+    async def speechless() -> None:
+        raise RuntimeError(Speechless())
+
+    async def ordinary() -> None:
+        raise ValueError
+
+    async with open_pool() as pool:
+        assert [type(outcome) for outcome in await pool.outcomes(speechless, quick)] == [Internal, str]
+        assert "no words" in caplog.text
+        monkeypatch.setattr(logging.getLogger("rpcnet.rpc"), "filters", [lambda record: record.request_id])
+        assert [type(outcome) for outcome in await pool.outcomes(ordinary, quick)] == [Internal, str]
 
 
 async def test_running_handlers_are_cancelled_and_answered_when_the_pool_ends() -> None:
