@@ -27,6 +27,8 @@ from typing import Any, NoReturn, cast
 import attrs
 import cbor2
 
+from rpcnet._util.tally import Tally
+
 from .bulky import (
     BULKY_BYTES,
     BULKY_PART_BYTES,
@@ -137,18 +139,18 @@ class _PacedInput(io.BytesIO):
 class MessageSizer:
     """Measures a message while it is built.
 
-    Two threads may share an instance: the count only decides when to measure.
+    Threads may share an instance.
 
     Args:
         max_bytes: the size limit of a message.
     """
 
-    __slots__ = ("count", "is_for_bulky", "max_bytes", "max_count")
+    __slots__ = ("is_for_bulky", "max_bytes", "max_count", "tally")
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        self.count = 0
-        """The approximate number of values converted so far."""
+        self.tally = Tally()
+        """The approximate number of values that the current thread has converted so far."""
         self.max_count = sys.maxsize
         """A conversion raises ``Bulky`` instead of counting beyond this."""
         self.is_for_bulky = False
@@ -171,12 +173,12 @@ class MessageSizer:
             return cast(bytes, long_bytes(packed))
         if type(packed) is str and len(packed) > self.max_bytes:
             raise TooLarge
-        is_measured = self.count >= _FEW or self.is_for_bulky
+        is_measured = self.tally.count >= _FEW or self.is_for_bulky
         try:
             return self._measure(packed) if is_measured else cbor2.dumps(packed)
         except cbor2.CBOREncodeError:  # it may contain arrays, which is rare
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
-        is_copied = may_change or len(parts) <= LONG_MESSAGE or self.count >= LARGE
+        is_copied = may_change or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
         return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
 
     def size_of(self, packed: Any) -> int:
@@ -221,7 +223,7 @@ class MessageSizer:
         most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
         if size > most:
             raise Bulky
-        return self.count + int((self.count - start) * max(0.25, most / size - 1))
+        return self.tally.count + int((self.tally.count - start) * max(0.25, most / size - 1))
 
     def check_plain(self, value: Any) -> None:
         """Measure a value that is expected to be plain data; values that CBOR cannot encode are ignored here.

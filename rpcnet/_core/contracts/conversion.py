@@ -99,10 +99,10 @@ class Conversions:
         sizer = self.sizer
 
         def pack(value: Any) -> Any:
-            sizer.count += 1  # a tree can have any number of objects without a container
-            if sizer.count > sizer.max_count:
+            sizer.tally.count += 1  # a tree can have any number of objects without a container
+            if sizer.tally.count > sizer.max_count:
                 raise Bulky
-            if sizer.is_for_bulky and sizer.count % MEASURED == 0:
+            if sizer.is_for_bulky and sizer.tally.count % MEASURED == 0:
                 checkpoint()
             return self._made[key].pack(value)
 
@@ -163,7 +163,7 @@ def _elements(values: Collection[Any]) -> Iterable[Any]:
 def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer) -> list[Any]:
     packed: list[Any] = []
     pack = element.pack
-    if sizer.count + len(values) > sizer.max_count:
+    if sizer.tally.count + len(values) > sizer.max_count:
         raise Bulky
     if sizer.is_for_bulky:
         values = list(values)
@@ -173,19 +173,19 @@ def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer
         else:
             for value in values:
                 packed.append(pack(value))  # noqa: PERF401 - in case of an error, the length is the index
-            sizer.count += len(packed)
+            sizer.tally.count += len(packed)
     except Mismatch as mismatch:
         raise mismatch.inside(f"[{len(packed)}]") from None
     return packed
 
 
 def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: MessageSizer) -> None:
-    start = sizer.count
+    start = sizer.tally.count
     due = start + MEASURED
     for value in paced(values) if sizer.is_for_bulky else values:
         packed.append(pack(value))
-        sizer.count += 1
-        if sizer.count > due:
+        sizer.tally.count += 1
+        if sizer.tally.count > due:
             due = sizer.check(packed, start)
 
 
@@ -223,13 +223,13 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
             if not isinstance(value, accepted):
                 raise Mismatch.of(name, value)
             without_state(list if isinstance(value, list) else tuple, value)
-        count = sizer.count + len(value)
+        count = sizer.tally.count + len(value)
         if count > sizer.max_count:
             raise Bulky
         if sizer.is_for_bulky:
             value = list(value)
         if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
-            sizer.count = count
+            sizer.tally.count = count
             return value
         return _pack_each(value, element, sizer)
 
@@ -349,19 +349,19 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
             raise Mismatch.of(kind.__name__, mapping)
         if type(mapping) is not dict and isinstance(mapping, dict):
             without_state(dict, mapping)
-        start = sizer.count
+        start = sizer.tally.count
         if start + len(mapping) > sizer.max_count:
             raise Bulky
         mapping = dict(mapping) if sizer.is_for_bulky else mapping
         if _is_exact(mapping, key, value):
-            sizer.count += len(mapping)
+            sizer.tally.count += len(mapping)
             return dict(mapping)
         packed: dict[Any, Any] = {}
         due = start + MEASURED
         for name, inner in mapping.items():
             packed[_key(key.pack, name)] = _at(name, value.pack, inner)
-            sizer.count += 1
-            if sizer.count > due:
+            sizer.tally.count += 1
+            if sizer.tally.count > due:
                 due = sizer.check(packed, start)
         if len(packed) != len(mapping):
             raise Mismatch(f"expected {kind.__name__}, got two keys with the same encoding")

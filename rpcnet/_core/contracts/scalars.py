@@ -357,8 +357,8 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
         if is_sent:
-            sizer.count += len(value)
-            if sizer.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
+            sizer.tally.count += len(value)
+            if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
                 value = _large_plain(value, sizer)
         if kind is dict and not _PLAIN.issuperset(map(type, value if len(value) <= _LONG else paced(value))):
             value = _with_plain_keys(value)
@@ -386,7 +386,7 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
 
 def _large_plain(value: Any, sizer: MessageSizer) -> Any:
     """Return the container to send for one that is long, or belongs to a bulky message."""
-    if sizer.count > sizer.max_count:
+    if sizer.tally.count > sizer.max_count:
         raise Bulky
     if sizer.is_for_bulky:
         value = copy.copy(value)

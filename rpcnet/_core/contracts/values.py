@@ -74,7 +74,7 @@ class ErrorCodec:
             return None
         name = declared.__name__
         try:
-            self._sizer.count, zoned = 0, latest_zoned()
+            self._sizer.tally.count, zoned = 0, latest_zoned()
             packed = self._conversions[declared].pack(_as(declared, error))
             fields = self._sizer.encode(packed)
             if latest_zoned() is not zoned:
@@ -294,7 +294,7 @@ class MethodCodec:
             return body
         packed: Sequence[object] = args
         try:
-            self._sizer.count, zoned = 0, latest_zoned()
+            self._sizer.tally.count, zoned = 0, latest_zoned()
             packed = self._pack(args)
             found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
             if isinstance(found, Parts):
@@ -373,7 +373,7 @@ class MethodCodec:
         body: bytes = self._native_request.encode(item, may_block)
         if body is not NotImplemented:
             return body
-        self._sizer.count, zoned = 0, latest_zoned()
+        self._sizer.tally.count, zoned = 0, latest_zoned()
         try:
             packed = item if type(item) in self._request_exact else self._request.pack(item)
             body = self._sizer.encode(packed)
@@ -461,7 +461,7 @@ class MethodCodec:
         body: bytes = self._native_result.encode(value, may_block)
         if body is not NotImplemented:
             return body
-        self._sizer.count, zoned = 0, latest_zoned()
+        self._sizer.tally.count, zoned = 0, latest_zoned()
         try:
             packed = value if type(value) in self._result_exact else self._result.pack(value)
             body = self._sizer.encode(packed, may_change=may_change)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -261,3 +262,26 @@ def test_an_object_with_a_finalizer_is_not_copied() -> None:
 
     value = Temporary(1, [])
     assert OuterCopy().of(value) is value
+
+
+class Interruption:
+    """While it is encoded, another thread runs a function."""
+
+    def __init__(self, function):
+        self.function = function
+
+    def run(self):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(self.function).result()
+        return 0
+
+
+rpcnet.register_type(Interruption, sent_as=int, encode=Interruption.run, decode=Interruption)
+
+
+def test_threads_that_share_a_codec_count_their_values_apart(monkeypatch) -> None:
+    monkeypatch.setattr(values, "BULKY_ELEMENTS", MOST)
+    codec, half = codec_of(tuple[list[int], Interruption | None, list[int]]), [1] * (MOST // 2 + 1)
+    codec.encode_result(([], Interruption(lambda: codec.encode_result((half, None, []))), half), may_block=False)
+    with pytest.raises(Bulky):
+        codec.encode_result((half, Interruption(lambda: codec.encode_result(([], None, []))), half), may_block=False)
