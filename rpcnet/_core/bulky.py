@@ -83,9 +83,11 @@ def paced(values: Iterable[T]) -> Iterator[T]:
 
 def is_out_of_memory(error: BaseException | None) -> bool:
     """Return whether an error is a ``MemoryError``, or was raised because of one."""
-    while error is not None and not isinstance(error, MemoryError):
+    seen = set[int]()  # the application's code may have raised an error from itself
+    while error is not None and not isinstance(error, MemoryError) and id(error) not in seen:
+        seen.add(id(error))
         error = error.__cause__ or error.__context__
-    return error is not None
+    return isinstance(error, MemoryError)
 
 
 def is_bulky(body: bytes | bytearray | ReceivedParts) -> bool:

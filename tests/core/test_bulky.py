@@ -19,6 +19,7 @@ from rpcnet._core.bulky import (
     has_more_values,
     is_abandoned,
     is_bulky,
+    is_out_of_memory,
     paced,
 )
 from rpcnet._core.cbor import MessageSizer, reader
@@ -101,3 +102,9 @@ def test_work_stops_before_the_address_space_is_used_up(monkeypatch: pytest.Monk
     monkeypatch.setattr("rpcnet._core.bulky._SPARE_BYTES", mmap.PAGESIZE << 48)
     with pytest.raises(MemoryError):
         checkpoint()
+
+
+def test_the_search_for_a_lack_of_memory_ends_at_an_error_that_is_its_own_cause() -> None:
+    error = ValueError()
+    error.__cause__ = error  # as after `raise error from error` in a validator
+    assert not is_out_of_memory(error)
