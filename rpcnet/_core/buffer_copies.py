@@ -60,7 +60,13 @@ def own_copy(buffer: Any) -> Any:
     """Return a copy of an array or a buffer that can be modified."""
     if not isinstance(buffer, memoryview):
         return copy.copy(buffer)
-    return memoryview(bytearray(buffer)).cast(buffer.format, buffer.shape) if buffer.nbytes else buffer  # type: ignore[call-overload]
+    return _shaped(memoryview(bytearray(buffer)), buffer) if buffer.nbytes else buffer
+
+
+def _shaped(memory: memoryview, original: memoryview) -> Any:
+    """Return bytes with the format and shape of their original. ctypes names a byte order, which ``cast`` refuses."""
+    form = original.format.lstrip("<>=!") if original.itemsize == 1 else original.format
+    return memory.cast(form, original.shape)  # type: ignore[call-overload]
 
 
 def shared_copy(buffer: Any) -> Any:
@@ -73,7 +79,7 @@ def shared_copy(buffer: Any) -> Any:
         return own_copy(buffer)
     if isinstance(buffer, memoryview):
         memory = buffer.cast("B") if buffer.c_contiguous else memoryview(buffer.tobytes())
-        return unchanging(memory).cast(buffer.format, buffer.shape)  # type: ignore[call-overload]
+        return _shaped(unchanging(memory), buffer)
     packed = pack_array(buffer)
     flat = sys.modules["numpy"].frombuffer(unchanging(memoryview(packed.data)).toreadonly(), buffer.dtype)
     return flat.reshape(buffer.shape, order="F" if packed.by_column else "C")

@@ -111,7 +111,7 @@ class _DeepCopy:
             return self._registered(value, custom)
         if isinstance(value, (list, dict, tuple, set, deque, Mapping)):
             return self._container(value)
-        return self._copy_buffer(value) if _is_buffer(value) else value
+        return _copy_or_keep(self._copy_buffer, value) if _is_buffer(value) else value
 
     def _registered(self, value: Any, custom: CustomType) -> Any:
         """Copy an object through what it is sent as, if possible: ``deepcopy`` takes all of a tensor's storage."""
@@ -134,8 +134,9 @@ class _DeepCopy:
         if self._elements < 0:
             raise Bulky
         if isinstance(value, tuple):
-            is_known = type(value) is tuple or is_model(type(value))
-            return tuple.__new__(type(value), self._each(value)) if is_known and not are_immutable(value) else value
+            kind = type(value)
+            is_known = is_model(kind) or (kind.__new__ is tuple.__new__ and not getattr(value, "__dict__", None))
+            return tuple.__new__(kind, self._each(value)) if is_known and not are_immutable(value) else value
         made = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
         if isinstance(made, dict):
             if not are_immutable(made.values()):

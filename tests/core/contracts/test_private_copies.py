@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import array
 import collections
+import ctypes
 import dataclasses
 import enum
 import mmap
+import operator
 import threading
+import time
 import types
 from typing import Any, NamedTuple
 
@@ -44,6 +47,10 @@ class Stack(list):
     pass
 
 
+class Pair(tuple):
+    __slots__ = ()
+
+
 class Wrapped:
     def __init__(self, numbers):
         self.numbers = list(numbers)
@@ -58,6 +65,7 @@ PLACES = {
     "subclass": (lambda inner: Stack([inner]), lambda outer: outer[0]),
     "deque": (lambda inner: collections.deque([inner]), lambda outer: outer[0]),
     "tuple": (lambda inner: (1, inner), lambda outer: outer[1]),
+    "subclass of tuple": (lambda inner: Pair((1, inner)), lambda outer: outer[1]),
     "named tuple": (Point, lambda outer: outer.numbers),
     "dict": (lambda inner: collections.OrderedDict(key=inner), lambda outer: outer["key"]),
     "object": (Box, lambda outer: outer.content),
@@ -107,6 +115,24 @@ def test_an_object_that_refers_to_itself_has_a_copy_that_does(copy_of):
     box.content = [box]
     made = copy_of(box)
     assert made.content[0] is made is not box
+
+
+@copies
+@pytest.mark.parametrize("size", [8, LONG])
+def test_the_memory_of_a_c_library_is_copied(copy_of, size):
+    memory = (ctypes.c_ubyte * size)()
+    made = copy_of(memoryview(memory))
+    memory[0] = 1
+    assert bytes(made) == bytes(size)
+
+
+@copies
+def test_a_part_that_cannot_be_copied_does_not_keep_the_rest_from_it(copy_of):
+    parts = [memoryview(np.zeros(2, ">i4")), time.struct_time(([],) * 9)]
+    made = copy_of([*parts, numbers := [1]])
+    numbers.clear()
+    assert all(map(operator.is_, made, parts))
+    assert made[-1] == [1]
 
 
 @copies
