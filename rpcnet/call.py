@@ -9,9 +9,9 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import attrs
 import trio
@@ -19,11 +19,12 @@ import trio
 from ._core.bulky import is_bulky
 from ._core.calls.bodies import decode_metadata
 from ._core.typed_arrays import for_reading
+from ._handlers.capture import Copying, unwrapped
 from ._handlers.handlers import Handler
 from ._net.rpc.codec_threads import decode_in_thread
 from ._net.rpc.server_session import IncomingCall
 from ._util.context import call_maker, current_bridge, served_call
-from ._util.middleware import Call
+from ._util.middleware import Call, Step
 from ._util.threads import in_asyncio_task
 from .config import RpcConfig
 from .events import NodeInfo
@@ -93,6 +94,10 @@ class ServerCall(Call):
         if bridge is not None and in_asyncio_task():
             return cast("Mapping[str, object]", await bridge.call(self.read_arguments))
         return await decode_in_thread(self._decode, body)
+
+    async def _hand_over(self, run: Callable[[Step], Awaitable[Any]], step: Step) -> Any:
+        """Capture the outcome in the other task, because it arrives here a turn later."""
+        return await unwrapped(await run(lambda: Copying().awaited(step, self._incoming, [])))
 
     def _decode(self, body: bytes) -> Mapping[str, object]:
         values = self._handler.codec.decode_arguments(for_reading(body))

@@ -5,6 +5,7 @@ The rules of this file:
 * The function runs in an asyncio task of its own. The rest of the call stays in the Trio task that it came from, and
   runs there when the function proceeds.
 * Cancelling either side cancels the other one. Context variables that the function has set are visible to the rest.
+* On a server, what the function returns or raises is copied in its task, because it may be reused at once.
 """
 
 from __future__ import annotations
@@ -73,8 +74,10 @@ class _Run(Generic[C]):
         return self._outcome.unwrap()
 
     async def _wait_for_function(self) -> None:
+        run = functools.partial(run_in_host, self._bridge)
+        step = functools.partial(self._function, self._call, self._proceed)
         try:
-            self._outcome = Value(await run_in_host(self._bridge, lambda: self._function(self._call, self._proceed)))
+            self._outcome = Value(await self._call._hand_over(run, step))  # noqa: SLF001 - private only for users
         except trio.Cancelled:
             raise
         except BaseException as error:  # noqa: BLE001 - raised by run(), without a group
@@ -87,16 +90,16 @@ class _Run(Generic[C]):
             raise RuntimeError("a middleware can proceed once")
         context = copy_context()
 
-        async def rest(_: object) -> Any:
+        async def rest(_: object) -> list[Any]:
             with _variables_of(context):
-                return await self._rest()
+                return [await self._rest()]  # a list that is emptied: a further reference would get long arrays copied
 
         self._guest_task = guest_task = GuestTask(rest, self._bridge.deadline())
         self._has_decided.set()
         cancelled: asyncio.CancelledError | None = await guest_task.wait()
         if cancelled is not None:
             raise cancelled
-        return guest_task.result()
+        return guest_task.result().pop()
 
 
 @contextmanager

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import functools
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from rpcnet.errors import ConfigError
 
 NEEDS_ASYNCIO = "__rpcnet_needs_asyncio__"
 """An attribute of middleware that runs in an asyncio task."""
+Step = Callable[[], Awaitable[Any]]
+"""A middleware with its arguments."""
 
 
 class Proceed(Protocol):
@@ -51,6 +53,10 @@ class Call(ABC):
     @abstractmethod
     def deadline(self) -> float:
         """The caller's deadline, in Trio time; infinity if there is none."""
+
+    async def _hand_over(self, run: Callable[[Step], Awaitable[Any]], step: Step) -> Any:
+        """Let ``run`` run a middleware in another task, and return its result."""
+        return await run(step)
 
     def __repr__(self) -> str:
         """Return the name of the method."""

@@ -134,6 +134,30 @@ def test_each_caller_gets_its_own_result_or_error(service, middleware):
     run_in("asyncio", main)
 
 
+def test_each_caller_gets_what_asyncio_middleware_has_answered_for_it():
+    @rpcnet.ext.asyncio.middleware
+    async def answer(call, _proceed):
+        await everyone.wait()
+        record = records.of(call.arguments["user"])
+        if call.method.endswith("deny"):
+            raise DeniedError(record)
+        return record
+
+    async def main():
+        async with (
+            rpcnet.ext.asyncio.Server([InTrio()], middleware=[answer]) as server,
+            rpcnet.ext.asyncio.connect(server.address) as connection,
+        ):
+            accounts = connection.stub(InTrio)
+            found = await asyncio.gather(*map(accounts.find, USERS))
+            denials = await asyncio.gather(*map(accounts.deny, USERS), return_exceptions=True)
+        for each in (found, [denial.record for denial in denials]):
+            assert [(one["user"], one["values"][0]) for one in each] == [(user, user) for user in USERS]
+
+    everyone = asyncio.Barrier(len(USERS))
+    run_in("asyncio", main)
+
+
 async def test_middleware_changes_the_answer_but_not_the_object_of_the_handler():
     async def redact(_call, proceed):
         try:
