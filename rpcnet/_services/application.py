@@ -25,7 +25,8 @@ from typing import Any, Protocol, Self, TypeGuard, cast
 
 from rpcnet._util.introspection import signature_of
 
-_OURS = (__file__, str(Path(__file__).parent.parent / "cli"))
+_PACKAGE = Path(__file__).parent.parent
+_OURS = (__file__, str(_PACKAGE / "cli"), str(_PACKAGE / "_assembly" / "run_worker.py"))
 _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RUNNERS = frozenset({"rpcnet", "trio", "trio_asyncio", "outcome", "asyncio", "concurrent", "contextlib", "importlib"})
 """The packages through which a command reaches the code of an application."""
