@@ -67,6 +67,8 @@ ALWAYS = [
     # A limit is released too early, or a queue has none.
     "trio-none-times_out-def-worker-unary-number-over_limit-custom-native",
     "trio-none-none-batched_def-node-unary-number-queue_timeout-default-native",
+    # A handler catches its cancellation, and stays counted.
+    "trio-none-none-asyncio-asyncio_node-download-large_array-over_limit-custom-native",
     # The end of a node looks like a cancellation.
     "trio-none-none-asyncio-node-unary-plain-failed_service-default-native",
 ]

@@ -149,6 +149,8 @@ class IncomingCall:
         self.is_cancelled = True
         if self.scope is not None:
             self.scope.cancel()
+        if self.stream is not None:  # a handler that goes on must not wait for credit or requests that never come
+            self.stream.abort()
 
 
 @attrs.frozen
