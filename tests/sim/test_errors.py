@@ -296,9 +296,9 @@ def test_an_unavailable_nested_call_does_not_claim_that_the_outer_handler_never_
     simulate(scenario)
 
 
-def test_an_rpcnet_error_from_a_nested_call_is_internal() -> None:
+def test_a_nested_call_without_a_worker_is_unavailable() -> None:
     async def scenario(pair: Pair) -> None:
-        with pytest.raises(rpcnet.Internal, match="NoWorkers"):
+        with pytest.raises(rpcnet.Unavailable, match="nobody"):
             await pair.stub.ask("nobody")
 
     simulate(scenario)
