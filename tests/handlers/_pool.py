@@ -38,6 +38,8 @@ class Session:
 
     answers: dict[int, object] = attrs.field(factory=dict)
     peer_name: str = "peer"
+    peer_id: str = ""
+    peer_address: str = "127.0.0.1:1"
     knows_unset: bool = True
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
