@@ -6,7 +6,8 @@ The rules of this file:
 * A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
   several versions, which get numbers.
 * Generators name types by their titles, so no two schemas have the same one.
-* OpenAPI 3.1 has no word for the items of a stream, so the schema of its content type is that of one item. A generator
+* OpenAPI 3.1 has no word for the items of a stream, so the schema of its content type is that of one item. Other
+  tools check it against whole server-sent events, such as the last one, so it allows those too. A generator
   that knows no streams would read the whole body as one item, so the body is also described as text or bytes.
 """
 
@@ -29,6 +30,12 @@ from ._responses import EVENTS, response_type
 
 _BINARY: Schema = {BYTES: {"schema": {"type": "string", "format": "binary"}}}
 _TEXT: Schema = {"text/*": {"schema": {"type": "string"}}}
+_EVENT: Schema = {
+    "type": "object",
+    "description": "A whole event, for tools that do not parse its data.",
+    "properties": {"event": {"type": "string"}, "data": {"type": "string"}},
+    "required": ["data"],
+}
 _TIMEOUT: Schema = {
     "name": "Connect-Timeout-Ms",
     "in": "header",
@@ -143,7 +150,9 @@ class _Operation:
         if content_type == JSON:
             return {"description": "The result.", "content": {JSON: {"schema": self._adopted(self._json.result)}}}
         text = "One server-sent event per result, with JSON as its data. The last event is called end or error."
-        return {"description": text, "content": {**_TEXT, EVENTS: self._items(self._json.result)}}
+        item = self._adopted(self._json.result)
+        events = {"schema": {"anyOf": [item, _EVENT]}, "x-itemSchema": item}
+        return {"description": text, "content": {**_TEXT, EVENTS: events}}
 
     def _items(self, item: Schema) -> Schema:
         """Describe a stream."""

@@ -6,7 +6,8 @@ import { ann, expensive, metresOf, nameOf, baseUrl, headers } from "./style.js";
 const client = createClient<paths>({ baseUrl, headers });
 const found: Record<string, unknown> = {};
 
-type Leash = paths["/Pets/leashes"]["post"]["responses"][200]["content"]["text/event-stream"];
+type LeashEvent = paths["/Pets/leashes"]["post"]["responses"][200]["content"]["text/event-stream"];
+type Leash = Exclude<LeashEvent, { data: string }>;
 type Line = NonNullable<paths["/Pets/total"]["post"]["requestBody"]>["content"]["application/x-ndjson"];
 
 function events(text: string | undefined): Leash[] {
