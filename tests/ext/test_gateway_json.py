@@ -312,7 +312,9 @@ async def test_the_document_has_docstrings_descriptions_and_constraints(style, c
     assert (schemas["Pets.Basket"]["properties"]["price"] == {"type": "number"}) is (style == "fastapi")
     stretch = operations["/Pets/stretch"]
     assert stretch["requestBody"]["content"]["application/x-ndjson"]["schema"]["$ref"].endswith("Pets.Leash-Input")
-    assert stretch["responses"]["200"]["content"]["text/event-stream"]["schema"]["anyOf"][0]["$ref"].endswith("Pets.Leash")
+    assert stretch["responses"]["200"]["content"]["text/event-stream"]["schema"]["anyOf"][0]["$ref"].endswith(
+        "Pets.Leash"
+    )
     assert schemas["Pets.SoldOut"]["properties"]["left"] == {"type": "integer"}
     assert len({one["title"] for one in schemas.values()}) == len(schemas)
     assert caplog.text == ""
