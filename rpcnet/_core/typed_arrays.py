@@ -8,7 +8,7 @@ The rules of this file:
   the generic tag 27 adds the name of their type.
 * Long strings of bytes are not copied. A long message that is sent refers to them, as one of its :class:`Parts`; in one
   that arrives they stay where they are, and only the rest is decoded.
-* That uses the message up. Whoever only wants to look at it decodes :func:`for_reading` instead.
+* That uses the message up. Code that only looks at it decodes :func:`for_reading` instead.
 * Everything is checked before memory is allocated for it.
 """
 

@@ -1,4 +1,4 @@
-"""The life of a call on a server, from the queue to its answer, whoever waits for its handler.
+"""The life of a call on a server, from the queue to its answer, wherever its handler runs.
 
 The rules of this file:
 
