@@ -7,8 +7,11 @@
 * all but the first ``SHORT_SEEDS`` values of a parameter named ``seed``;
 * all but the first ``SHORT_EXAMPLES`` examples of each Hypothesis test.
 
-``make test-all`` and CI run everything. They pass ``--native-simulations``, so that ``tests/sim`` runs on the engine
-that most users have; otherwise simulations use aioquic. ``RPCNET_ENGINE`` overrides both.
+Tests marked ``release`` take too long for every commit, or download much. They run only with ``--release``, which
+``.ci/release`` passes.
+
+``make test-all`` and CI run all the others. They pass ``--native-simulations``, so that ``tests/sim`` runs on the
+engine that most users have; otherwise simulations use aioquic. ``RPCNET_ENGINE`` overrides both.
 
 A shell that starts the tests in the background makes them ignore Ctrl-C, and ``nohup`` a lost terminal; programs that
 tests start inherit that. Tests about these signals need the defaults of a terminal.
@@ -23,7 +26,7 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 
 import pytest
@@ -58,6 +61,7 @@ SIMULATIONS = Path(__file__).with_name("sim")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
+    parser.addoption("--release", action="store_true", help="also run the tests that are marked `release`")
     parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
 
 
@@ -89,13 +93,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.path.parent.name in WHOLE_RUNS and item.get_closest_marker("traced") is None:
             item.add_marker("untraced")
-    if not config.getoption("--short"):
-        return
-    left_out = [item for item in items if is_slow(item)]
-    items[:] = [item for item in items if not is_slow(item)]
-    config.hook.pytest_deselected(items=left_out)
-    for item in items:
-        draw_fewer_examples(getattr(item, "obj", None))
+    if not config.getoption("--release"):
+        leave_out(config, items, lambda item: item.get_closest_marker("release") is not None)
+    if config.getoption("--short"):
+        leave_out(config, items, is_slow)
+        for item in items:
+            draw_fewer_examples(getattr(item, "obj", None))
+
+
+def leave_out(config: pytest.Config, items: list[pytest.Item], is_left_out: Callable[[pytest.Item], bool]) -> None:
+    config.hook.pytest_deselected(items=[item for item in items if is_left_out(item)])
+    items[:] = [item for item in items if not is_left_out(item)]
 
 
 @pytest.fixture(scope="module", autouse=True)
