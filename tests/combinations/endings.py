@@ -137,9 +137,6 @@ def deadline(scene):
 
 def over_limit(scene):
     """`method_limits` is reached, and stays so while a handler goes on whose call has ended."""
-    if scene.case.place == "worker":
-        scene.wait_for("both worker processes are ready", lambda: len(scene.stage.report().workers) == 2)
-        scene.watchers = scene.stage.report().active
     by = next(iter(scene.case.sides_that_time_out), "caller")
     stubborn = scene.hold(is_stubborn=True, interrupted_by=by)
     others = scene.hold_probes(LIMIT - 1)

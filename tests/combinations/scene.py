@@ -36,6 +36,9 @@ class Scene(contextlib.ExitStack):
         return 0 if self.case.shape == "unary" else 1
 
     def begin(self):
+        if self.case.place == "worker":  # each has a call open at the node, which `connect` must count
+            wanted = self.stage.setup.workers
+            self.wait_for("all worker processes are ready", lambda: len(self.stage.report().workers) >= wanted)
         self.before = self.stage.report()
         self.connect(wants_tracebacks=True)
 
