@@ -65,9 +65,9 @@ class Node(AsyncOnly):
     and closes, all in bounded time, even if the block is cancelled. Exceptions of the block are not wrapped in a group.
 
     Services that are async context managers are entered before the node joins. They are left after it has drained, in
-    reverse order, all in one task, and have ``config.drain_timeout`` seconds for that. An exception while entering is
-    raised without a group. A later failure, in a nursery that a service keeps open or while leaving, ends the node with
-    ``NodeCrashed``.
+    reverse order, all in one task, within the rest of ``config.drain_timeout``, but at least 5 seconds. An exception
+    while entering is raised without a group. A later failure, in a nursery that a service keeps open or while leaving,
+    ends the node with ``NodeCrashed``.
 
     Args:
         name: unique in the cluster, at most 128 characters; default ``"<hostname>-<6 random letters>"``.

@@ -4,7 +4,8 @@ The rules of this file:
 
 * Service objects are entered first and left last. In between, the port is open and the tasks run. While they are
   entered, the port only answers health checks, so that a slow start does not look like a dead process.
-* A killed server skips the goodbye.
+* A stop has one ``drain_timeout``. Running calls use it first, and the service objects get the rest for leaving, but at
+  least ``CLEANUP_TIMEOUT``. A killed server skips the goodbye.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import trio
 from rpcnet._builtin.health import HealthService, HealthState
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._core.calls.bodies import Hello
+from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._net.addresses import check_setting
@@ -131,7 +133,10 @@ class ServerAssembly:
         self.is_killed = False
         """Whether to skip the goodbye, as if the process were killed; for simulations."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
-        self._is_entered = self._is_assembled = self._has_started = self._has_drained = False
+        self._is_entered = self._is_assembled = self._has_started = False
+        self._stop_began_at: float | None = None
+        self._drain_seconds: float | None = None
+        """How much of ``drain_timeout`` the calls have used; None until the stop has drained."""
 
     def describe(self) -> str:
         """Return the name and the address, for a repr."""
@@ -293,7 +298,8 @@ class ServerAssembly:
         }
 
     def _exit_timeout(self) -> float:
-        return 0.0 if self.is_killed else self.config.drain_timeout
+        whole = 0.0 if self.is_killed else self.config.drain_timeout
+        return max(whole - (self._drain_seconds or 0.0), min(whole, CLEANUP_TIMEOUT))
 
     async def _supervise(
         self,
@@ -327,12 +333,19 @@ class ServerAssembly:
         self.endpoint.drain()
         await trio.lowlevel.checkpoint()
 
+    def begin_stop(self) -> float:
+        """Let ``drain_timeout`` run from now, unless it does already; return since when."""
+        if self._stop_began_at is None:
+            self._stop_began_at = trio.current_time()
+        return self._stop_began_at
+
     async def leave(self) -> None:
-        """Drain, within ``drain_timeout``; repeated only if it was cancelled."""
-        if not self._has_drained:
-            with trio.move_on_after(self.config.drain_timeout):
+        """Drain, until ``drain_timeout`` after the stop began; repeated only if it was cancelled."""
+        if self._drain_seconds is None:
+            began_at = self.begin_stop()
+            with trio.move_on_at(began_at + self.config.drain_timeout):
                 await self.drain()
-            self._has_drained = True
+            self._drain_seconds = trio.current_time() - began_at
 
     async def goodbye(self) -> None:
         """Leave unless that has been done, and close all connections."""

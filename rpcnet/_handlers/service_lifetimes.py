@@ -122,7 +122,7 @@ class ServiceLifetimes:
             failure = failure or error
         self._left.set()
         if scope.cancelled_caught and exit_timeout():
-            log.warning("leaving the service objects took longer than %s s, and was cancelled", exit_timeout())
+            log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
         if failure is None:
             return
         if are_entered:

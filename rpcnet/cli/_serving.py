@@ -4,7 +4,7 @@ The rules of this file:
 
 * If the signal arrives while the server is still being entered, that is cancelled; nothing was served yet.
 * After that, only the server's own crash cancels it. The first signal drains: new calls are refused, so that callers
-  try other nodes, and running calls get ``drain_timeout`` seconds. Then the block exits.
+  try other nodes, and running calls get ``drain_timeout`` seconds. Then the block exits, and does not wait again.
 * A node that was asked to leave the cluster has already drained, so nothing more is done.
 * The metrics address is bound before the server is entered, so that a mistake there does not cause a member to join and
   leave again. It answers probes from then on, until the server has stopped.
@@ -159,6 +159,8 @@ class _Serving:
         text = f"draining after {name}, for at most {timeout:g} s; a second signal ends this process at once"
         self._say(text, "draining", signal=name, timeout=timeout)
         self._is_drained = False
+        if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
+            self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
         with trio.move_on_after(timeout):
             await self.server.drain()
             self._is_drained = True

@@ -14,8 +14,8 @@ Exit codes, the same for every command:
 ====== ================================================================================================================
 
 So a process manager that stops a service with SIGTERM sees success, or failure if work was lost. To restart only after
-failures that a restart may fix, exempt code 2 (in systemd ``RestartPreventExitStatus=2``). Let it wait longer than the
-drain timeout before it kills the process (``TimeoutStopSec=``, ``terminationGracePeriodSeconds``).
+failures that a restart may fix, exempt code 2 (in systemd ``RestartPreventExitStatus=2``). Let it wait for the drain
+timeout plus 20 seconds before it kills the process (``TimeoutStopSec=``, ``terminationGracePeriodSeconds``).
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ import typer
 from typer.testing import CliRunner
 
 import rpcnet
+import rpcnet.testing
 from rpcnet.cli._lines import Output
 from rpcnet.cli._node_options import NodeOptions, Profile, _usual_bind
 from rpcnet.cli._options import split_seeds
@@ -228,6 +229,33 @@ async def test_a_drain_that_exceeds_its_timeout_exits_with_1() -> None:
     code, said = await served(shop, drain_timeout=0.0)
     assert (code, shop.happened) == (1, ["entered", "draining", "left"])
     assert said[-1] == "stopped; calls that took longer than 0 s were cut"
+
+
+def test_a_stop_waits_for_a_long_call_only_once() -> None:
+    @rpcnet.service
+    class Endless:
+        @rpcnet.rpc
+        async def work(self) -> None:
+            signalled_at.append(trio.current_time())
+            serving._signal = signal.SIGTERM
+            serving._asked.set()
+            await trio.sleep_forever()
+
+    async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:
+        nonlocal serving
+        server = rpcnet.Server([Endless()], security=cluster.security, drain_timeout=30)
+        serving = _Serving(server, 30, Output(as_json=False), shows_events=False, serve_metrics=None)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serving.run)
+            await serving._entered.wait()
+            async with rpcnet.connect(server.address, security=cluster.security) as connection:
+                with pytest.raises(rpcnet.Unavailable):
+                    await connection.stub(Endless).work()
+        assert (round(trio.current_time() - signalled_at[0]), serving.exit_code) == (30, 1)
+
+    serving: Any = None
+    signalled_at: list[float] = []
+    rpcnet.testing.run(scenario)
 
 
 async def test_ctrl_c_drains_and_exits_with_130() -> None:

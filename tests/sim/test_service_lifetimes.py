@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from typing import Self
 
@@ -207,4 +208,35 @@ def test_the_services_of_a_killed_node_are_not_awaited() -> None:
         assert trio.current_time() == 10
         assert log == ["open n0", "left n0"]
 
+    run(scenario)
+
+
+@pytest.mark.parametrize(("call_seconds", "stop_seconds"), [(20.0, 30.0), (28.0, 33.0), (3600.0, 35.0)])
+def test_calls_and_service_objects_share_one_drain_timeout(call_seconds: float, stop_seconds: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def buy() -> None:
+            with contextlib.suppress(rpcnet.Unavailable):
+                await connection.stub(Shop).buy(call_seconds + 1)
+
+        shop = Shop("shop", [])
+        server = rpcnet.Server([shop], security=cluster.security, drain_timeout=30)
+        async with contextlib.AsyncExitStack() as stack:
+            nursery = await stack.enter_async_context(trio.open_nursery())
+            stopped = await nursery.start(serve, server)
+            connection = await stack.enter_async_context(rpcnet.connect(server.address, security=cluster.security))
+            nursery.start_soon(buy)
+            await trio.sleep(1)
+            shop.slow, begun = 3600.0, trio.current_time()
+            stopping.set()
+            await stopped.wait()
+            assert trio.current_time() - begun == pytest.approx(stop_seconds, abs=0.5)
+
+    async def serve(server: rpcnet.Server, task_status: trio.TaskStatus[trio.Event]) -> None:
+        stopped = trio.Event()
+        async with server:
+            task_status.started(stopped)
+            await stopping.wait()
+        stopped.set()
+
+    stopping = trio.Event()
     run(scenario)
