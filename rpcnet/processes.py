@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Literal
 
@@ -52,8 +53,10 @@ class ProcessPool:
     ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.
 
     Args:
-        app: ``"module:attribute"``, as for ``rpcnet run``: a service class without required arguments, a service
-            object, a sequence of these, or a function that returns one of these.
+        app: ``"module:attribute"``, as for ``rpcnet run``: a service class, a service object, a sequence of these,
+            or a function that returns one of these.
+        arguments: keyword arguments for the class or the function. Each worker gets a pickled copy of their values
+            as they are now.
         workers: how many processes, at most 256; ``"auto"`` for one per processor that this process may use.
         kill_after: seconds that a cancelled handler may go on before its worker is replaced; infinity for no limit.
         middleware: ``"module:attribute"`` of a list of middleware that runs in the workers, around the handlers. The
@@ -70,6 +73,7 @@ class ProcessPool:
         self,
         app: str,
         *,
+        arguments: Mapping[str, object] | None = None,
         workers: int | Literal["auto"] = "auto",
         kill_after: float = 30.0,
         middleware: str | None = None,
@@ -94,6 +98,7 @@ class ProcessPool:
         """The name of the workers' middleware."""
         self.client_middleware: str | None = client_middleware
         """The name of their client middleware."""
+        self._arguments = _pickled({} if arguments is None else arguments)
         self._on_reload: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -109,6 +114,15 @@ class ProcessPool:
         """
         for reload in tuple(self._on_reload):
             reload()
+
+
+def _pickled(arguments: object) -> bytes:
+    if not isinstance(arguments, Mapping) or not all(isinstance(name, str) for name in arguments):
+        raise ConfigError("arguments: must be a dictionary with the names of parameters as keys")
+    try:
+        return pickle.dumps(dict(arguments))
+    except Exception as error:  # noqa: BLE001 - pickling runs code of the application
+        raise ConfigError(f"arguments: cannot be pickled for the worker processes: {error}") from None
 
 
 def _check_name(argument: str, name: object) -> None:

@@ -21,12 +21,13 @@ from rpcnet._services.application import (
     ApplicationFailure,
     import_list,
     import_named,
-    make_services,
 )
 from rpcnet._util.middleware import check_middleware
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed
 from rpcnet.processes import ProcessPool
+
+from .worker import services_of_pool
 
 
 class ProcessPools:
@@ -58,7 +59,7 @@ class ProcessPools:
         loaded: list[object] = []
         for pool in self.pools:
             try:
-                services = await make_services(pool.app, import_named(pool.app))
+                services = await services_of_pool(pool.app, import_named(pool.app), pool._arguments)  # noqa: SLF001
                 middleware = check_middleware(import_list(pool.middleware))
             except ApplicationConfigError as error:
                 raise ConfigError(str(error)) from None

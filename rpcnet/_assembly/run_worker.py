@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from rpcnet._assembly.worker import WorkerAssembly
+from rpcnet._assembly.worker import WorkerAssembly, services_of_pool
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.logs import printable, send_log
 from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket, message_of
@@ -29,7 +29,6 @@ from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
     import_named,
-    make_services,
     users_traceback,
 )
 from rpcnet._util.middleware import sole_error
@@ -64,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 async def _serve(app: str, found: object, settings: Mapping[str, Any], sock: WorkerSocket, claims: ClaimHolder) -> None:
-    services = await make_services(app, found)
+    services = await services_of_pool(app, found, settings["arguments"])
     await WorkerAssembly(services, settings, sock, claims).run()
 
 

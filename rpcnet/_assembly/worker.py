@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
@@ -18,9 +19,10 @@ from rpcnet._handlers.processes.described import describe
 from rpcnet._handlers.processes.serving import WorkerServer, header_of
 from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
+from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
-from rpcnet._services.application import import_list
+from rpcnet._services.application import import_list, make_services
 from rpcnet._util.context import logged_as
 from rpcnet._util.middleware import check_middleware
 from rpcnet._util.threads import enter_run
@@ -32,6 +34,12 @@ from .client import ClientAssembly
 from .common import check_seeds
 
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
+
+
+async def services_of_pool(app: str, found: object, arguments: bytes) -> list[object]:
+    """Create the service objects of a pool, given its application's name, that object and its pickled arguments."""
+    given = pickle.loads(arguments)  # noqa: S301 - from the node, which has started this process
+    return await make_services(app, found, converted_arguments(app, found, given))
 
 
 class WorkerNode:

@@ -224,7 +224,8 @@ def running_loop() -> asyncio.AbstractEventLoop:
     except RuntimeError:
         raise RuntimeError(
             "rpcnet.ext.asyncio is used in asyncio tasks: from another thread, write "
-            "asyncio.run_coroutine_threadsafe(coroutine, loop); Trio programs use rpcnet itself"
+            "asyncio.run_coroutine_threadsafe(coroutine, loop); Trio programs use rpcnet itself, "
+            "and 'rpcnet run' takes an rpcnet.Node"
         ) from None
 
 

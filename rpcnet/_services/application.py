@@ -2,9 +2,10 @@
 
 The rules of this file:
 
-* ``app`` may be a service object, a service class without required arguments, a sequence of these, a server that has
-  not been entered (such as :class:`rpcnet.Node`), or a function without required arguments, async or not, that returns
-  one of these. An object that is a service is always treated as one.
+* ``app`` may be a service object, a service class, a sequence of these, a server that has not been entered (such as
+  :class:`rpcnet.Node`), or a function, async or not, that returns one of these. An object that is a service is always
+  treated as one.
+* Arguments go to the class or the function that ``app`` names. Any other class is created without arguments.
 * A mistake in the name or in the object is an :class:`ApplicationConfigError`, which names the value, its place and the
   rule. An exception from user code is an :class:`ApplicationFailure`, whose text is the traceback without our own
   frames.
@@ -17,10 +18,10 @@ import inspect
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from types import ModuleType, TracebackType
+from types import MappingProxyType, ModuleType, TracebackType
 from typing import Any, Protocol, Self, TypeGuard, cast
 
 from rpcnet._util.introspection import signature_of
@@ -31,9 +32,10 @@ _IMPORTLIB = str(Path(importlib.__file__).parent)
 _RUNNERS = frozenset({"rpcnet", "trio", "trio_asyncio", "outcome", "asyncio", "concurrent", "contextlib", "importlib"})
 """The packages through which a command reaches the code of an application."""
 _RULE = (
-    "it must be a service object, a service class without required arguments, a sequence of these, a Node that has not "
-    "been entered, or a function that returns one of these"
+    "it must be a service object, a service class, a sequence of these, an rpcnet.Node that has not been entered, or a "
+    "function that returns one of these"
 )
+_NO_ARGUMENTS: Mapping[str, object] = MappingProxyType({})
 
 
 class Server(Protocol):
@@ -65,6 +67,12 @@ class ApplicationConfigError(Exception):
 
 class ApplicationFailure(Exception):
     """User code raised an exception while it was imported or called; the message is its traceback."""
+
+
+class ArgumentText(str):
+    """An argument from the command line or a settings file, which is converted by its parameter's annotation."""
+
+    __slots__ = ()
 
 
 def split_name(spec: str) -> tuple[str, str]:
@@ -126,36 +134,39 @@ def _import(name: str) -> ModuleType:
         raise
 
 
-async def make_application(spec: str, found: object) -> Server | list[object]:
+async def make_application(
+    spec: str, found: object, arguments: Mapping[str, object] = _NO_ARGUMENTS
+) -> Server | list[object]:
     """Return the server or the service objects that an application object provides; functions are called.
 
     Args:
         spec: the name that the user gave, for messages.
         found: the result of :func:`import_application`.
+        arguments: for a class or a function, by name; :func:`parameter_for` has accepted each.
 
     Raises:
         ApplicationConfigError: it cannot be served.
         ApplicationFailure: the function, or the constructor of a service, raised an exception.
     """
     if _is_function(found):
-        _check_no_arguments(f"{spec}: the function", found)
+        _check_required(f"{spec}: the function", found, arguments)
         with _users_code():
-            found = found()
+            found = found(**arguments)
             if inspect.isawaitable(found):
                 found = await found
-        spec = f"{spec}()"
+        spec, arguments = f"{spec}()", _NO_ARGUMENTS
     if _is_server(found):
         return cast("Server", found)
     if isinstance(found, Sequence) and not isinstance(found, (str, bytes)) and not _is_service(found):
         if not found:
             raise ApplicationConfigError(f"{spec}: is empty: {_RULE}")
         return [_service(f"{spec}[{number}]", each) for number, each in enumerate(found)]
-    return [_service(spec, found)]
+    return [_service(spec, found, arguments)]
 
 
-async def make_services(spec: str, found: object) -> list[object]:
+async def make_services(spec: str, found: object, arguments: Mapping[str, object]) -> list[object]:
     """Return the service objects of an application for worker processes; see :func:`make_application`."""
-    made = await make_application(spec, found)
+    made = await make_application(spec, found, arguments)
     if not isinstance(made, list):
         raise ApplicationConfigError(
             f"{spec}: is a {type(made).__name__}, but workers run services; put a ProcessPool among its services"
@@ -170,7 +181,28 @@ def import_list(spec: str | None) -> Any:
     return () if spec is None else import_named(spec)
 
 
-def _service(origin: str, found: object) -> object:
+def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:
+    """Return the parameter of an application that takes an argument.
+
+    Raises:
+        ApplicationConfigError: there is none.
+    """
+    if not (isinstance(found, type) or _is_function(found)):
+        raise ApplicationConfigError(f"{spec}: takes no argument {name!r}, because it is not a class or a function")
+    parameters = _parameters(found)
+    named = {each.name: each for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+    parameter = named.get(name) or next((each for each in parameters if each.kind is each.VAR_KEYWORD), None)
+    if parameter is None:
+        raise ApplicationConfigError(f"{spec}: has no parameter {name!r}; it takes {', '.join(named) or 'none'}")
+    return parameter
+
+
+def _service(origin: str, found: object, arguments: Mapping[str, object] = _NO_ARGUMENTS) -> object:
+    if type(found).__module__ == "rpcnet._asyncio.managers":
+        raise ApplicationConfigError(
+            f"{origin}: is for an asyncio program of your own; pass an rpcnet.Node or an rpcnet.Server with the same "
+            "arguments, whose asyncio services get an event loop here"
+        )
     if hasattr(found, "__rpcnet_pool__") and not isinstance(found, type):
         return found
     if not _is_service(found):
@@ -180,24 +212,31 @@ def _service(origin: str, found: object) -> object:
         return found
     if inspect.isabstract(found) or getattr(found, "_is_protocol", False):
         raise ApplicationConfigError(f"{origin}: the class {found.__name__} is only a contract: {_RULE}")
-    _check_no_arguments(f"{origin}: the class {found.__name__}", found)
+    _check_required(f"{origin}: the class {found.__name__}", found, arguments)
     with _users_code():
-        return found()
+        return found(**arguments)
 
 
-def _check_no_arguments(what: str, function: Callable[..., Any]) -> None:
+def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     try:
-        parameters = signature_of(function).parameters
+        return list(signature_of(function).parameters.values())
     except (TypeError, ValueError):  # written in C, without a signature
-        return
+        return []
+
+
+def _check_required(what: str, function: Callable[..., Any], arguments: Mapping[str, object]) -> None:
     required = [
         parameter.name
-        for parameter in parameters.values()
+        for parameter in _parameters(function)
         if parameter.default is parameter.empty
+        and parameter.name not in arguments
         and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]
     if required:
-        raise ApplicationConfigError(f"{what} requires {', '.join(required)}: {_RULE}")
+        raise ApplicationConfigError(
+            f"{what} requires {', '.join(required)}: the class or function that is named gets its arguments as "
+            f"{required[0]}=VALUE after its name, or from ProcessPool(arguments=...)"
+        )
 
 
 def _is_service(found: object) -> bool:
@@ -214,7 +253,7 @@ def _is_server(found: object) -> bool:
     )
 
 
-def _is_function(found: object) -> TypeGuard[Callable[[], object]]:
+def _is_function(found: object) -> TypeGuard[Callable[..., object]]:
     return callable(found) and not isinstance(found, type) and not _is_service(found) and not _is_server(found)
 
 

@@ -4,16 +4,19 @@ The rules of this file:
 
 * Settings that are also options have the option's name; options and the environment override the file. The settings of
   :class:`rpcnet.NodeConfig` have the same names as there, with its parts as tables: ``[gossip]`` and so on.
-* Names may be written in capitals and with dashes, as for options. The names and values of tags are kept as written.
+* Names may be written in capitals and with dashes, as for options. The names and values of tags are kept as written,
+  and so are the names of the application's arguments.
 * Nothing is ignored. An error names the file, the line, the cause and the fix.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
+from decimal import Decimal
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -35,7 +38,8 @@ _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
 _OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "ca", "cert", "key", "gossip_keys")
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
 _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
-_KNOWN = (*_OPTIONS, "seeds", "tags", *_OF_NODES, *_PARTS)
+_OF_RUN = ("workers", "kill_after")
+_KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
 _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.StaticQuorum, rpcnet.KeepOldest)}
 
 
@@ -48,7 +52,9 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
     if path is None:
         return None
     file = _File(path)
-    options = {name: file.option(context, name) for name in _OPTIONS if name in file.settings}
+    options = {name: file.option(context, name) for name in (*_OPTIONS, *_OF_RUN) if name in file.settings}
+    if all(each.name != "application" for each in context.command.params):
+        file.refuse_any(*_OF_RUN, "arguments")
     if "seeds" in file.settings:
         options["seeds"] = file.seeds()
     if "tags" in file.settings:
@@ -64,6 +70,20 @@ def configured(config: rpcnet.NodeConfig, path: Path | None) -> rpcnet.NodeConfi
         ConfigError: a setting does not exist, or is out of range; the message names file, line and rule.
     """
     return config if path is None else _File(path).configured(config)
+
+
+def arguments_in(path: Path | None) -> dict[str, str]:
+    """Return the arguments of the application in a file, if there is one, as the command line would have them.
+
+    Raises:
+        ConfigError: they are not a table.
+    """
+    return {} if path is None else _File(path).arguments()
+
+
+def _as_json(value: Any) -> Any:
+    """Return a number with a point, a date or a time of TOML as JSON data."""
+    return float(value) if isinstance(value, Decimal) else value.isoformat()
 
 
 class _File:
@@ -103,6 +123,22 @@ class _File:
             except typer.BadParameter as error:
                 self._refuse(f"{name} = {value!r}: {error.message.removeprefix('Value error, ')}", name)
         return value
+
+    def refuse_any(self, *names: str) -> None:
+        """Reject the settings of an application, for a command that has none."""
+        for name in names:
+            if name in self.settings:
+                self._refuse(f"{name} is only for 'rpcnet run'", name)
+
+    def arguments(self) -> dict[str, str]:
+        if "arguments" not in self.settings:
+            return {}
+        self._table("arguments")
+        table = self._known(tomllib.loads(self._text, parse_float=Decimal), _KNOWN)["arguments"]
+        return {
+            name: str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json)
+            for name, value in table.items()
+        }
 
     def seeds(self) -> list[str]:
         seeds = self.settings["seeds"]

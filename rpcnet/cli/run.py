@@ -17,7 +17,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, aclosing, contextmanager, suppress
 from functools import cache, partial
 from importlib.util import cache_from_source
@@ -29,8 +29,10 @@ import trio
 import typer
 
 import rpcnet
+from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._services.application import (
     ApplicationConfigError,
+    ArgumentText,
     Server,
     import_application,
     make_application,
@@ -38,8 +40,10 @@ from rpcnet._services.application import (
 )
 
 from ._node_options import NodeOptions, running_node
+from ._options import pairs
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
+from ._settings import arguments_in
 
 if sys.platform == "win32":
     import msvcrt
@@ -60,6 +64,7 @@ def run(
     application: Annotated[
         str, typer.Argument(metavar="MODULE:APP", help="What to serve, as in 'shop.services:app'.", show_default=False)
     ],
+    words: Annotated[list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Arguments for APP.")] = None,
     *,
     workers: Annotated[
         str | None,
@@ -88,9 +93,11 @@ def run(
 ) -> None:
     """Serve an application until a signal ends it.
 
-    APP is a service object, a service class without required arguments, a sequence of these, or a function, async or
-    not, that returns one of these. It may also be a Node that has not been entered; then the node's own settings apply,
-    and options for nodes are rejected. MODULE is looked up in the current directory first.
+    APP is a service object, a service class, a sequence of these, or a function, async or not, that returns one of
+    these. It may also be a Node that has not been entered; then the node's own settings apply, and options for nodes
+    are rejected. MODULE is looked up in the current directory first.
+
+    A class or a function gets the arguments NAME=VALUE, converted by its annotations as in 'rpcnet call'.
 
     One line reports that the node is ready, with its name and address. SIGTERM and SIGINT drain it: new calls are
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
@@ -106,11 +113,14 @@ def run(
     if ends_with is not None:
         _end_with(ends_with)
 
-    imported = cache(partial(_load, application, workers, kill_after))
-    run_until_signal(partial(_serve, options, context, application, imported), imported)
+    texts = arguments_in(options.file) | pairs("the argument", words)
+    arguments = {name: ArgumentText(text) for name, text in texts.items()}
+    imported = cache(partial(_load, application, arguments, workers, kill_after))
+    serving = partial(_serve, options, context, application, imported, arguments if workers is None else {})
+    run_until_signal(serving, imported)
 
 
-def _load(application: str, workers: str | None, kill_after: float | None) -> object:
+def _load(application: str, arguments: Mapping[str, object], workers: str | None, kill_after: float | None) -> object:
     """Import the application, or return a pool of workers that will."""
     if workers is None:
         if kill_after is not None:
@@ -119,11 +129,17 @@ def _load(application: str, workers: str | None, kill_after: float | None) -> ob
     search_current_directory()  # workers get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
     limits: dict[str, Any] = {} if kill_after is None else {"kill_after": kill_after}
-    return rpcnet.ProcessPool(application, workers=count, **limits)
+    return rpcnet.ProcessPool(application, arguments=arguments, workers=count, **limits)
 
 
-async def _serve(options: NodeOptions, context: typer.Context, application: str, imported: Callable[[], object]) -> int:
-    found = await make_application(application, imported())
+async def _serve(
+    options: NodeOptions,
+    context: typer.Context,
+    application: str,
+    imported: Callable[[], object],
+    arguments: Mapping[str, object],
+) -> int:
+    found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):
         server: Server = options.node(found)
     else:

@@ -89,5 +89,11 @@ def make_with(number: int, *, other: str, more: str = "") -> object:
     return door
 
 
+def asyncio_node() -> object:
+    import rpcnet.ext.asyncio  # noqa: PLC0415 - the other applications start faster without it
+
+    return rpcnet.ext.asyncio.Node(services=[door])
+
+
 def fail() -> object:
     raise LookupError("no services today")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -101,6 +102,16 @@ async def test_an_object_that_cannot_be_served_is_reported_with_the_rule(attribu
     with pytest.raises(ApplicationConfigError) as caught:
         await served(attribute)
     assert all(word in str(caught.value) for word in words), str(caught.value)
+
+
+def test_a_node_for_asyncio_programs_is_rejected_with_what_to_pass() -> None:
+    async def in_asyncio() -> object:
+        return import_application("_served:asyncio_node")()
+
+    with pytest.raises(ApplicationConfigError, match=r"is for an asyncio program of your own; pass an rpcnet\.Node"):
+        trio.run(make_application, "_served:asyncio_node", asyncio.run(in_asyncio()))
+    with pytest.raises(ApplicationFailure, match=r"'rpcnet run' takes an rpcnet\.Node"):
+        trio.run(served, "asyncio_node")
 
 
 async def test_a_function_that_fails_shows_its_own_traceback_only() -> None:

@@ -277,6 +277,7 @@ class PoolSupervisor:
     async def _run(self, process: WorkerProcess, reap: Callable[[int], None]) -> None:
         settings = {
             "name": self._name,
+            "arguments": self.settings._arguments,  # noqa: SLF001 - a pool and its supervisor are one component
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
             "path": [str(entry) for entry in sys.path],

@@ -1,0 +1,91 @@
+"""Convert the ``name=value`` texts of ``rpcnet run`` to the arguments of a service class or a factory.
+
+The rules of this file:
+
+* A text becomes what a handler with the same annotation would get from ``rpcnet call``.
+* Only the annotations of the given arguments are read, so other parameters may have any type.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import types
+import typing
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from rpcnet._core.contracts.contracts import described_service
+from rpcnet._core.contracts.schema import describe_method, read_description
+from rpcnet._core.contracts.values import compile_method
+from rpcnet._services.application import ApplicationConfigError, ArgumentText, parameter_for
+from rpcnet.config import RpcConfig
+from rpcnet.errors import ConfigError, StatusError
+from rpcnet.service import MethodDefinition, definition_of, rpc, service
+
+from .invalid import InvalidInput
+from .values import Values
+
+
+def converted_arguments(spec: str, found: Any, arguments: Mapping[str, object]) -> dict[str, object]:
+    """Return the arguments of an application, with each :class:`ArgumentText` converted.
+
+    Args:
+        spec: the name that the user gave, for messages.
+        found: the object of that name.
+        arguments: by name.
+
+    Raises:
+        ApplicationConfigError: the application has no such parameter, or a text does not match its annotation.
+    """
+    converted = dict(arguments)
+    for name, text in arguments.items():
+        parameter = parameter_for(spec, found, name)
+        if isinstance(text, ArgumentText):
+            method = _method_for(spec, name, _annotation(spec, found, parameter))
+            try:
+                converted[name] = _convert(str(text), method)
+            except InvalidInput as invalid:
+                raise ApplicationConfigError(f"{spec}: {invalid.inside(f'.{name}')}") from None
+            except StatusError as error:
+                problem = error.message.removeprefix(f"{method.full_name}: ").removeprefix("value").lstrip(": ")
+                raise ApplicationConfigError(f"{spec}: {name}: {problem}") from None
+    return converted
+
+
+def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:
+    if parameter.annotation is parameter.empty:
+        return Any
+    function = inspect.unwrap(found.__init__ if isinstance(found, type) else getattr(found, "func", found))  # type: ignore[misc]
+    names = {**getattr(sys.modules.get(found.__module__), "__dict__", {}), **getattr(function, "__globals__", {})}
+    holder = types.SimpleNamespace(__annotations__={"value": parameter.annotation})
+    try:
+        return typing.get_type_hints(holder, names, include_extras=True)["value"]
+    except (NameError, AttributeError, TypeError, SyntaxError) as error:
+        raise ApplicationConfigError(f"{spec}: {parameter.name}: its annotation cannot be read: {error}") from None
+
+
+def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
+    """Return a method whose only parameter has an annotation."""
+
+    async def start(self: object, value: object) -> None: ...
+
+    start.__annotations__ = {"value": annotation, "return": None}
+    try:
+        return definition_of(service(type("Application", (), {"start": rpc(start)}))).methods["start"]
+    except ConfigError as error:
+        problem = str(error).partition(": ")[2]
+        raise ApplicationConfigError(
+            f"{spec}: {name} cannot be given as text; create it in a function: {problem}"
+        ) from None
+
+
+def _convert(text: str, method: MethodDefinition) -> object:
+    description, config = describe_method(method), RpcConfig()
+    described = read_description(description)
+    sent = Values(described).from_text(text, described.parameters[0].type)
+    caller, handler = (
+        compile_method(each, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
+        for each in (definition_of(described_service(description)).methods[method.name], method)
+    )
+    return handler.decode_arguments(caller.encode_arguments((sent,), {}))[0]

@@ -1,0 +1,168 @@
+"""The arguments that ``rpcnet run module:app name=value`` passes to a class or a function."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import enum
+import sys
+import threading
+from decimal import Decimal
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import pytest
+from annotated_types import Gt
+from typer.testing import CliRunner
+
+import rpcnet
+from rpcnet.cli.app import app
+from rpcnet.testing import run
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+
+class Device(enum.Enum):
+    CPU = "cpu"
+    GPU = "gpu"
+
+
+@dataclasses.dataclass
+class Size:
+    width: int
+    height: float = 1.0
+
+
+@rpcnet.service
+class Chat:
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        keep: Annotated[int, Gt(0)] = 30,
+        version: str = "",
+        price: Decimal | None = None,
+        device: Device = Device.CPU,
+        sizes: list[Size] | None = None,
+        since: dt.date | None = None,
+        untyped=None,
+        database: Connection | None = None,
+        lock: threading.Thread | None = None,
+    ):
+        self.given = {name: value for name, value in locals().items() if value and name != "self"}
+
+    @rpcnet.rpc
+    def kept(self) -> int:
+        return self.given["keep"]
+
+
+async def make(name: str, **limits: int):
+    return [Chat(Path(name), untyped=limits)]
+
+
+chat = Chat(Path("ready"))
+DEFAULTS = {"keep": 30, "device": Device.CPU}
+
+
+@pytest.fixture
+def started(monkeypatch, tmp_path):
+    """Return a function that runs the command until its node exists, and returns the arguments or the error."""
+
+    async def serve(node, **_):
+        made.append(node._assembly._services[0].given)
+        return 0
+
+    def start(name, *words, settings=None):
+        if settings is not None:
+            (tmp_path / "node.toml").write_text(settings, "utf-8")
+            words = (*words, "--config", str(tmp_path / "node.toml"))
+        result = CliRunner().invoke(app, ["run", f"{__name__}:{name}", *words])
+        assert result.exit_code == (0 if made else 2), result.stderr
+        return made.pop() if made else result.stderr
+
+    made = []
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr("rpcnet.cli.run.serve", serve)
+    return start
+
+
+def test_arguments_are_converted_by_their_annotations(started):
+    words = ["keep=5", "version=1.10", "price=2.50", "device=GPU", 'sizes=[{"width": 3}]', "untyped=[1]"]
+    given = started("Chat", "folder=/a=b", "--name", "till", *words)
+    assert given == {
+        "folder": Path("/a=b"),
+        "keep": 5,
+        "version": "1.10",
+        "price": Decimal("2.50"),
+        "device": Device.GPU,
+        "sizes": [Size(3)],
+        "untyped": [1],
+    }
+    assert (type(given["version"]), str(given["price"])) == (str, "2.50")
+
+
+def test_a_function_gets_the_arguments(started):
+    assert started("make", "name=x", "most=3") == {**DEFAULTS, "folder": Path("x"), "untyped": {"most": 3}}
+
+
+def test_the_command_line_overrides_the_settings_file(started):
+    settings = """
+        [arguments]
+        folder = "/modèles"
+        keep = 1_000
+        version = 1.10
+        since = 2024-02-29
+        sizes = [{ width = 2, height = 0.5 }]
+    """
+    assert started("Chat", "keep=2", settings=settings) == {
+        **DEFAULTS,
+        "folder": Path("/modèles"),
+        "keep": 2,
+        "version": "1.10",
+        "since": dt.date(2024, 2, 29),
+        "sizes": [Size(2, 0.5)],
+    }
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("Chat", "the class Chat requires folder: "),
+        ("Chat folder", "the argument 'folder': write KEY=VALUE"),
+        ("Chat folder=a folder=b", "'folder' is given twice"),
+        ("Chat folder=a kep=1", "Chat: has no parameter 'kep'; it takes folder, keep, "),
+        ("Chat folder=a keep=many", "Chat: keep: expected int"),
+        ("Chat folder=a keep=0", "Chat: keep: "),
+        ("Chat folder=a database=x", "Chat: database: its annotation cannot be read: name 'Connection'"),
+        ("Chat folder=a lock=x", "Chat: lock cannot be given as text"),
+        ("chat keep=1", "chat: takes no argument 'keep', because it is not a class or a function"),
+    ],
+)
+def test_a_wrong_argument_is_named(started, words, message):
+    assert message in started(*words.split())
+
+
+def test_an_agent_rejects_the_settings_of_an_application(tmp_path):
+    (tmp_path / "node.toml").write_text("name = 'a'\n[arguments]\nkeep = 1\n", "utf-8")
+    result = CliRunner().invoke(app, ["agent", "--config", str(tmp_path / "node.toml")])
+    assert "line 2: arguments is only for 'rpcnet run'" in str(result.exception) + result.stderr
+
+
+def test_a_pool_passes_the_values_as_they_were_when_it_was_created():
+    async def scenario(cluster):
+        [member] = await cluster.start(1, services=lambda _: [pool])
+        assert await member.node.stub(Chat).kept() == 7
+
+    arguments = {"folder": Path("a"), "keep": 7}
+    pool = rpcnet.ProcessPool(f"{__name__}:Chat", arguments=arguments)
+    arguments["keep"] = 8
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"), [({"a": threading.Lock()}, "cannot be pickled"), ([1], "dictionary")]
+)
+def test_a_pool_rejects_arguments_that_cannot_reach_a_worker_process(arguments, message):
+    with pytest.raises(rpcnet.ConfigError, match=f"arguments: .*{message}"):
+        rpcnet.ProcessPool("shop:Shop", arguments=arguments)
