@@ -54,6 +54,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._clients.middleware import ClientAttempt as ClientAttempt, ClientCall as ClientCall
     from ._clients.nursery import ClusterNursery as ClusterNursery, RemoteTask as RemoteTask
     from ._clients.scatter import ScatterResults as ScatterResults, scatter as scatter
+    from ._core.balancing.affinity import ConsistentHash as ConsistentHash
     from ._core.balancing.balancing import (
         LeastConnections as LeastConnections,
         LoadBalancingStrategy as LoadBalancingStrategy,
@@ -66,7 +67,6 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._core.balancing.in_flight_limiter import LoadLimit as LoadLimit
     from ._core.balancing.resilience import RetryPolicy as RetryPolicy
     from ._core.balancing.strategies import (
-        ConsistentHash as ConsistentHash,
         LatencyAware as LatencyAware,
         PowerOfTwoChoices as PowerOfTwoChoices,
         PreferZone as PreferZone,
@@ -209,12 +209,13 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_services.registration": ("register_type",),
     "_util.context": ("detached",),
     "_core.detector.accrual": ("PhiAccrualDetector",),
+    "_core.balancing.affinity": ("ConsistentHash",),
     "_core.balancing.balancing": ("LeastConnections", "LoadBalancingStrategy", "Random", "RoundRobin", "WorkerView"),
     "_core.balancing.breaker": ("CircuitBreaker",),
     "_core.balancing.hedging": ("HedgePolicy",),
     "_core.balancing.in_flight_limiter": ("LoadLimit",),
     "_core.balancing.resilience": ("RetryPolicy",),
-    "_core.balancing.strategies": ("ConsistentHash", "LatencyAware", "PowerOfTwoChoices", "PreferZone", "Weighted"),
+    "_core.balancing.strategies": ("LatencyAware", "PowerOfTwoChoices", "PreferZone", "Weighted"),
     "_core.balancing.warm_policy": ("WarmPolicy",),
     "_util.logs": ("LogFields",),
     "_util.middleware": ("Call", "Middleware", "Proceed"),

@@ -84,7 +84,7 @@ class ClusterClient:
     Args:
         node: the node whose registry and connections are used. Programs that are not nodes get a client from
             :func:`connect_cluster`.
-        balancing: chooses among the matching workers.
+        balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried.
         hedge: when a slow call is also sent to a second worker; None for never.
         breaker: when a failing worker is avoided for a while; None for never.
@@ -172,13 +172,14 @@ class ClusterClient:
             service: a class, protocol or abstract class decorated with :func:`rpcnet.service`.
             where: a selector over the tags of the workers.
             node: the name or id of a single node to call.
-            key: an affinity key for :class:`ConsistentHash`, which sends calls with the same key to the same worker.
+            key: calls with the same key go to the same process; it takes the place of a declared one.
             wait_for_worker: seconds to wait while no worker matches; 0 raises immediately.
             metadata: text by name, sent with every call; the handler reads it from ``current_call().metadata``.
 
         Raises:
             ConfigError: the class is not a service, or the selector is malformed.
         """
+        self._caller.check_key(key)
         target = functools.partial(
             Target,
             where=Selector.parse(where),
@@ -266,13 +267,14 @@ class ClusterClient:
             args: the arguments.
             where: a selector over the tags of the workers.
             node: the name or id of a single node to call.
-            key: an affinity key for :class:`ConsistentHash`.
+            key: as for :meth:`stub`.
             wait_for_worker: seconds to wait while no worker matches.
 
         Raises:
             StatusError: the call failed.
             NoWorkers: no matching node serves the method.
         """
+        self._caller.check_key(key)
         target = self._by_name.target(method, args, where=where, node=node, key=key, wait_for_worker=wait_for_worker)
         return await caller_of(self._caller, target, self._host.config)(*args)
 

@@ -121,6 +121,8 @@ def rpc(
     raises: Sequence[type[ApplicationError]] = (),
     asyncio: Literal[False] = False,
     allow: str | Selector | None = None,
+    key: str | None = None,
+    spill_over: float | None = None,
 ) -> _Decorator: ...
 @overload
 def rpc(
@@ -129,6 +131,8 @@ def rpc(
     raises: Sequence[type[ApplicationError]] = (),
     asyncio: Literal[True],
     allow: str | Selector | None = None,
+    key: str | None = None,
+    spill_over: float | None = None,
 ) -> _AsyncioDecorator: ...
 
 
@@ -140,6 +144,8 @@ def rpc(
     raises: Sequence[type[ApplicationError]] = (),
     asyncio: bool = False,
     allow: str | Selector | None = None,
+    key: str | None = None,
+    spill_over: float | None = None,
 ) -> Callable[..., Any]:
     """Mark a method of a service as callable from other nodes.
 
@@ -168,17 +174,24 @@ def rpc(
         asyncio: whether this one method, an ``async def`` without streams, runs in an asyncio task. For a whole
             service, use the flag of :func:`service`.
         allow: a selector over the verified tags of the caller; other callers get ``PermissionDenied``.
+        key: the name of a parameter, or of a field as in ``"order.customer"``. Calls with the same value there go to
+            the same process, as long as it is available and not much busier than the others.
+        spill_over: a call goes to the next owner of its key if the first has this many calls more than twice the
+            average of the others; ``math.inf`` for never. The default is 8, or the size of a batch if that is larger.
 
     Raises:
         ConfigError: the decorated object is not a plain function, or an option is invalid; for a selector, with the
             column.
     """
-    if method is None:
-        return functools.partial(_mark, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow)
-    return _mark(method, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow)
+    mark = functools.partial(
+        _mark, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow, key=key, spill_over=spill_over
+    )
+    return mark if method is None else mark(method)
 
 
-def _mark(method: object, *, idempotent: bool, raises: Any, asyncio: bool, allow: Any) -> Callable[..., Any]:
+def _mark(
+    method: object, *, idempotent: bool, raises: Any, asyncio: bool, allow: Any, key: Any, spill_over: Any
+) -> Callable[..., Any]:
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"rpc: {method!r} is not a method written with def")
     name = method.__qualname__
@@ -191,7 +204,7 @@ def _mark(method: object, *, idempotent: bool, raises: Any, asyncio: bool, allow
         selector = None if allow is None else Selector.parse(allow)
     except ConfigError as error:
         raise ConfigError(f"rpc: allow of {name}: {error}") from None
-    setattr(method, _MARK, Mark(idempotent, tuple(raises), asyncio, selector))
+    setattr(method, _MARK, Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over))
     return direct(awaitable(method, asyncio=asyncio))
 
 

@@ -9,6 +9,7 @@ The rules of this file:
   deadline: that of the caller or of the call that the caller serves, whichever is earlier.
 * A peer with an incompatible version of the method is skipped before anything is sent. That does not count as an
   attempt: there is no pause, no failure is counted, and it also applies to methods that are not idempotent.
+* A peer that announces an unknown key is left in the same way, and the choice is made again; see ``keys.py``.
 * A streaming call is retried until a server has accepted it; no request is taken from the caller before that.
 * Counts are exact: an attempt is active from the moment its peer is chosen until it ends, in whatever way.
 * An error names every node on its path; a declared error is raised as its own class.
@@ -23,11 +24,13 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
+import attrs
 import trio
 
+from rpcnet._core.balancing.affinity import slot_of
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
 from rpcnet._core.bulky import Bulky, is_bulky
-from rpcnet._core.calls.bodies import MethodEntry, join_metadata
+from rpcnet._core.calls.bodies import MethodEntry, join_key, join_metadata
 from rpcnet._core.calls.framing import FrameKind, timeout_to_wire
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.pump import PortPump
@@ -35,6 +38,7 @@ from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.codec_threads import decode_in_thread, decoded, encode_in_thread, encoded, prepare_encoding
 from rpcnet._net.rpc.early import EarlyDataLost
 from rpcnet._net.rpc.stream_values import send_values
+from rpcnet._services.keys import KeyRule
 from rpcnet._util.context import current_bridge, served_call
 from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet._util.threads import check_run, check_thread, in_asyncio_task
@@ -52,7 +56,7 @@ from rpcnet.errors import (
 from rpcnet.service import Shape
 
 from .attempt import Attempt, OpenCall
-from .contracts import Incompatible, compare_contracts, explain_refusal, is_compatible, method_entry
+from .contracts import Incompatible, KeyAnnounced, compare_contracts, explain_refusal, is_compatible, method_entry
 from .targets import Peer, Request, Target, status_of, time_left
 
 if TYPE_CHECKING:
@@ -62,7 +66,11 @@ T = TypeVar("T")
 P = TypeVar("P", bound=Peer)
 Complete: TypeAlias = Callable[[Attempt[P], P], Awaitable[T]]
 """Waits for the outcome of an attempt on a peer: a result, or an open stream."""
-_UNARY, _CALL = Shape.UNARY, FrameKind.CALL  # looking up the member of an enum is slow
+_UNARY, _CALL, _CALL_WITH_KEY = (
+    Shape.UNARY,
+    FrameKind.CALL,
+    FrameKind.CALL_WITH_KEY,
+)  # looking up the member of an enum is slow
 
 
 class Caller(ABC, Generic[P]):
@@ -92,6 +100,10 @@ class Caller(ABC, Generic[P]):
         self.cold: int = 0
         """How many attempts had to wait for a connection."""
         self._idempotent: dict[tuple[str, str], bool] = {}
+        self.announced_keys: dict[tuple[str, str], KeyRule] = {}
+        """The keys that servers have announced for methods whose contract has none."""
+        self._spill_over: int | None = None
+        """The threshold for all keys, in place of that of their methods."""
 
     @property
     def name(self) -> str:
@@ -182,13 +194,14 @@ class Caller(ABC, Generic[P]):
         target = attempt.target
         try:
             method = self._method(session, target, attempt.body)
+            if method is None or not session.can_send(attempt.body):
+                return
+            kind, body = self._with_head(session, method, target, attempt.body)
         except Incompatible as refusal:
             attempt.fail(refusal.with_traceback(None))
             return
-        if method is not None and session.can_send(attempt.body):
-            kind, body = _with_metadata(target, attempt.body)
-            if body is attempt.body or session.can_send(body):
-                session.send_call(attempt, kind, method.number, body, timeout)
+        if body is attempt.body or session.can_send(body):
+            session.send_call(attempt, kind, method.number, body, timeout)
 
     async def _with_retries(self, attempt: Attempt[P], complete: Complete[P, T]) -> T:
         """Complete the first attempt of a call, and further ones as far as the policy allows."""
@@ -249,9 +262,9 @@ class Caller(ABC, Generic[P]):
         if (bridge := current_bridge.get()) is not None and in_asyncio_task():
             return await self.call_from_asyncio(target, bridge, *args, **kwargs)
         try:
-            body = target.codec.encode_arguments(args, kwargs, may_block=False)
+            body = target.keys.encode_arguments(args, kwargs, may_block=False)
         except Bulky:
-            body = await encode_in_thread(target.codec.encode_arguments, args, kwargs)
+            body = await encode_in_thread(target.keys.encode_arguments, args, kwargs)
         attempt = self.start_attempt(target, body, self.deadline())
         if attempt.is_in_flight:
             await attempt.wait_end()
@@ -264,9 +277,9 @@ class Caller(ABC, Generic[P]):
         own_deadline, served = bridge.deadline(), served_call.get()
         check_thread(self.thread)
         try:
-            body = target.codec.encode_arguments(args, kwargs, may_block=False)
+            body = target.keys.encode_arguments(args, kwargs, may_block=False)
         except Bulky:
-            encode = prepare_encoding(target.codec.encode_arguments, args, kwargs)
+            encode = prepare_encoding(target.keys.encode_arguments, args, kwargs)
             return await bridge.call(self._encode_and_call, target, encode)
         deadline = own_deadline if served is None else min(own_deadline, served.deadline)
         ended = bridge.loop.create_future()
@@ -357,7 +370,7 @@ class Caller(ABC, Generic[P]):
         """Call a method that takes a stream of requests and returns one result."""
         codec = target.codec
         args, rest, requests = codec.split_requests(args, kwargs)
-        call = await self.open(target, await encoded(codec.encode_arguments, args, rest))
+        call = await self.open(target, await encoded(target.keys.encode_arguments, args, rest))
         done = False
         try:
             if requests is not None:
@@ -442,8 +455,25 @@ class Caller(ABC, Generic[P]):
             method = method_entry(session, target)
             await compare_contracts(session, target, method, timeout_to_wire(deadline - trio.current_time()))
             is_compatible(session, target, method, body)
-        kind, body = _with_metadata(target, body)
+        kind, body = self._with_head(session, method, target, body)
         return kind, method.number, body, timeout_to_wire(deadline - trio.current_time())
+
+    def _with_head(
+        self, session: ClientSession, method: MethodEntry, target: Target, body: bytes
+    ) -> tuple[FrameKind, bytes]:
+        """Return the kind and the body of the frame that carries these arguments.
+
+        Raises:
+            KeyAnnounced: the peer was chosen without the key of the call.
+        """
+        if method.key is not None and target.keys.is_missing_from(body):
+            raise KeyAnnounced(session, method.key)
+        if method.takes_key and target.keys.are_used and (key := target.keys.of(body)) is not None:
+            spill_over = target.keys.spill_over if self._spill_over is None else self._spill_over
+            return _CALL_WITH_KEY, join_key(slot_of(key), spill_over, target.metadata, body)
+        if target.metadata:
+            return FrameKind.CALL_WITH_METADATA, join_metadata(target.metadata, body)
+        return _CALL, body
 
     def _request(self, attempt: Attempt[P]) -> Request:
         state = RetryState(self._retry, self._budget, attempt.target.wait_for_worker)
@@ -453,10 +483,14 @@ class Caller(ABC, Generic[P]):
         """Retry after a failed attempt, as far as the policy allows, or raise its error."""
         target, failed = request.target, None
         while True:
-            request.state.avoid(peer.id)
+            if not isinstance(error, KeyAnnounced):
+                request.state.avoid(peer.id)
             if target.contract is None and isinstance(error, InvalidArgument) and error.never_ran:
                 error = await self._explain_refusal(request, peer, error)
-            if isinstance(error, Incompatible):
+            chosen: P | None
+            if isinstance(error, KeyAnnounced):
+                request, chosen = await self._choose_with_key(request, error.rule)
+            elif isinstance(error, Incompatible):
                 chosen = await self._replace_incompatible(request, peer, error, failed)
             else:
                 request.failed.add(self._name_of(peer), error)
@@ -469,6 +503,15 @@ class Caller(ABC, Generic[P]):
                 return await complete(self.start_attempt(target, request.body, request.deadline, peer=peer), peer)
             except StatusError as next_error:
                 error = next_error
+
+    async def _choose_with_key(self, request: Request, rule: KeyRule) -> tuple[Request, P]:
+        """Follow a rule that a server has announced; return the request with its key, and the peer for that."""
+        target = request.target
+        self.announced_keys[target.name] = rule
+        target.keys.use(rule)
+        body = await target.keys.added_to(request.body)
+        peer = self._select(target, body, request.state) or await self._wait_for_peer(target, body)
+        return attrs.evolve(request, body=body), peer
 
     async def _next_peer(self, request: Request, error: StatusError) -> P | None:
         """Wait for the time of the next attempt, and return its peer; None if there is no further attempt."""
@@ -538,8 +581,3 @@ class Caller(ABC, Generic[P]):
         """Return the name of a peer: the expected one, the one that it proved, or its address."""
         session = None if peer.name else self._endpoint.session(peer.address, peer.name)
         return peer.name or (session.peer_name if session is not None else None) or peer.address
-
-
-def _with_metadata(target: Target, body: bytes) -> tuple[FrameKind, bytes]:
-    """Return the kind and the body of the frame that carries these arguments."""
-    return (FrameKind.CALL_WITH_METADATA, join_metadata(target.metadata, body)) if target.metadata else (_CALL, body)

@@ -143,7 +143,7 @@ def _if_unchanged(remote: RemoteMethod, arguments: Arguments, checksum: int) -> 
 
 def _encode(remote: RemoteMethod, arguments: Arguments, *, may_block: bool = True) -> bytes:
     args, kwargs, _ = remote.target.codec.split_requests(*arguments)
-    return remote.target.codec.encode_arguments(args, kwargs, may_block)
+    return remote.target.keys.encode_arguments(args, kwargs, may_block)
 
 
 def _checksum(body: bytes | Parts) -> int:

@@ -3,6 +3,8 @@
 The rules of this file:
 
 * The balancing strategy chooses among the nodes that advertise the service and match the selector.
+* A call with a key goes to its owner, unless the strategy uses keys itself. A strategy that does not still chooses for
+  the key of a stub, which it may read without saying so; that is logged.
 * ``caller.py`` makes the calls and decides when to retry.
 * A node that was unreachable a moment ago is called only if there is no other. So is one that is not ready.
 * A handler also reaches the services of its own node while that drains, if no other node is left to try.
@@ -13,6 +15,7 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
+import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
@@ -22,6 +25,7 @@ from typing import Protocol
 import attrs
 import trio
 
+from rpcnet._core.balancing.affinity import Owners, threshold_in
 from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
 from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, verdict_on
 from rpcnet._core.balancing.hedging import HedgePolicy
@@ -35,7 +39,7 @@ from rpcnet._tasks.channels.subscriptions import EventStream, Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
 from rpcnet._util.middleware import Middleware
-from rpcnet.errors import NoWorkers, ResourceExhausted, StatusError
+from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError
 from rpcnet.events import NodeInfo
 
 from .contracts import Incompatible, no_compatible_workers
@@ -43,6 +47,7 @@ from .hedging import HedgingCaller
 from .middleware import ClientCall
 from .targets import Request, Target
 
+logger = logging.getLogger("rpcnet.client")
 _MAX_COUNTED_NODES = 4096
 
 
@@ -98,6 +103,9 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         super().__init__(host.endpoint, retry or RetryPolicy(), host.rng, middleware, hedge=hedge)
         self._host = host
         self._balancing = balancing or LeastConnections()
+        self._owners, self._spill_over = Owners(), threshold_in(balancing)
+        self._has_strategy, self._strategy_uses_keys = balancing is not None, getattr(balancing, "uses_keys", False)
+        self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
         breaker = policy_or_none("breaker", breaker, CircuitBreaker)
         self.breakers = None if breaker is None else Breakers(breaker)
         limit = policy_or_none("limit", limit, LoadLimit)
@@ -155,9 +163,25 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
 
     # --- choosing
 
-    def choose_among(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> NodeInfo:
+    def check_key(self, key: object) -> None:
+        """Check the key of a stub, and warn once if the strategy does not use it.
+
+        Raises:
+            ConfigError: it is not text.
+        """
+        if key is not None and not isinstance(key, str):
+            raise ConfigError(f"key = {key!r:.60}: must be a string")
+        if key is not None and self._warns_of_keys:
+            self._warns_of_keys = False
+            logger.warning(
+                "key= does not choose the node with the strategy %s: use the default strategy or ConsistentHash, or "
+                "give a strategy that reads workers.key the attribute uses_keys = True",
+                type(self._balancing).__name__,
+            )
+
+    def choose_among(self, nodes: tuple[NodeInfo, ...]) -> NodeInfo:
         """Return the node that the balancing strategy prefers."""
-        return nodes[0] if len(nodes) == 1 else self._balancing.select(self.view_of(nodes, key))
+        return nodes[0] if len(nodes) == 1 else self._balancing.select(self.view_of(nodes))
 
     def view_of(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> WorkerView:
         """Return what a balancing strategy may know about these nodes."""
@@ -184,7 +208,14 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         if self._endpoint.redialling.unreachable:
             avoids = self._endpoint.avoids
             nodes = tuple([node for node in nodes if not avoids(node.address, node.name)]) or nodes
-        return self.choose_among(nodes, target.key) if nodes else None
+        if len(nodes) < 2:
+            return nodes[0] if nodes else None
+        if not target.keys.are_used:
+            return self._balancing.select(self.view_of(nodes))
+        key = target.keys.of(body)
+        if key is None or self._strategy_uses_keys or (self._has_strategy and target.key is not None):
+            return self._balancing.select(self.view_of(nodes, key))
+        return self._owners.choose(self.view_of(nodes), key, target.keys.spill_over)
 
     def compatible(self, target: Target, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
         """Return those of the nodes whose version is compatible, as far as is known."""

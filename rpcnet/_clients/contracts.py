@@ -25,6 +25,7 @@ from rpcnet._core.contracts.contracts import Contract, contract_of
 from rpcnet._core.contracts.fitting import changes
 from rpcnet._core.contracts.schema import read_description
 from rpcnet._net.rpc.client_session import ClientSession
+from rpcnet._services.keys import KeyRule
 from rpcnet.errors import InvalidArgument, NoWorkers, Status, StatusError, Unavailable, Unimplemented
 from rpcnet.service import definition_of
 
@@ -63,6 +64,15 @@ class Incompatible(StatusError):
         hello = session.peer_hello
         self.boot_id = 0 if hello is None else hello.boot_id
         """Identifies the process that said so."""
+
+
+class KeyAnnounced(Incompatible):
+    """The chosen server announces a key that the caller did not know of, so the choice has to be made again."""
+
+    def __init__(self, session: ClientSession, rule: KeyRule) -> None:
+        answer = Unavailable(f"the method has the key {str(rule)!r}; the call goes to its owner", never_ran=True)
+        super().__init__(session, answer, Limit(ANY_NUMBER, None, ""))
+        self.rule = rule
 
 
 def no_compatible_workers(message: str, limits: Mapping[str, Limit]) -> NoWorkers:

@@ -106,7 +106,7 @@ class HedgingCaller(Caller[P]):
             answer = await self.call(target, *args, **kwargs)
             hedging.answered(target.name, trio.current_time() - begun)
             return answer
-        body = await encoded(target.codec.encode_arguments, args, kwargs)
+        body = await encoded(target.keys.encode_arguments, args, kwargs)
         first = self.start_attempt(target, body, self.deadline())
         try:
             result = await self._hedged_result(hedging, first, begun, delay)

@@ -223,7 +223,7 @@ class ManyCalls:
             raise Bulky
         try:
             if not self._has_layers:
-                slot.request = self._codec.encode_arguments((*self._args, item), self._kwargs, may_block)
+                slot.request = self._target.keys.encode_arguments((*self._args, item), self._kwargs, may_block)
             elif needs_copy:
                 slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))
         except Bulky:

@@ -80,7 +80,7 @@ class StreamCall(AsyncOnlyStream, AbstractAsyncContextManager[AsyncIterator[T]])
         args, kwargs = self._args, self._kwargs
         if self._target.shape.streams_requests:
             args, kwargs, requests = codec.split_requests(args, kwargs)
-        body = await encoded(codec.encode_arguments, args, kwargs)
+        body = await encoded(self._target.keys.encode_arguments, args, kwargs)
         self._call = call = await self._caller.open(self._target, body)
         if requests is not None:
             self._manager = trio.open_nursery()
@@ -198,6 +198,7 @@ def _also_for_asyncio(call: Callable[..., Any], target: Target) -> Callable[...,
 def caller_of(caller: Caller[Any], target: Target, config: RpcConfig) -> Callable[..., Any]:
     """Return a function that makes a call of the target's shape, through the caller's middleware if it has any."""
     has_middleware = bool(caller.middleware)
+    target.keys.use(caller.announced_keys.get(target.name))
     if target.shape.streams_results:
         make = functools.partial(StreamCall, caller)
         return stream_with_middleware(caller, target, config, make) if has_middleware else _stream_of(caller, target)

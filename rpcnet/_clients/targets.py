@@ -17,6 +17,8 @@ from rpcnet.errors import CallCancelled, DeadlineExceeded, RpcNetError, StatusEr
 from rpcnet.selectors import Selector
 from rpcnet.service import BUILTIN_PREFIX, Shape
 
+from .keys import Keys
+
 
 class Peer(Protocol):
     """A node or server that can be called."""
@@ -55,7 +57,7 @@ class Target:
     node: str | None = None
     """The name or id of the only suitable peer."""
     key: str | None = None
-    """The affinity key, for strategies that use one."""
+    """The key of all its calls."""
     wait_for_worker: float = 0.0
     """Seconds to wait while there is no suitable peer."""
     metadata: bytes = b""
@@ -64,10 +66,16 @@ class Target:
     """The contract of the caller; None if it has none."""
     on_attempt: OnAttempt | None = None
     """Called before each attempt, if middleware watches them."""
+    keys: Keys = attrs.field()
+    """Encodes the arguments, and finds the key in them; shared with copies of the target."""
     schema: str = attrs.field(init=False)
     """The hash of the method in the contract."""
     contracted: Contracted = attrs.field(init=False)
     """Identifies its contract: by the hash or, for calls by name, by the number of arguments."""
+
+    @keys.default
+    def _make_keys(self) -> Keys:
+        return Keys(self.codec, self.key)
 
     @schema.default
     def _hash_schema(self) -> str:

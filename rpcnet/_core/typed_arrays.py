@@ -93,6 +93,11 @@ class Parts:
     def __bytes__(self) -> bytes:
         return b"".join(self._parts)
 
+    @property
+    def content(self) -> tuple[tuple[bytes | bytearray | memoryview, ...], object]:
+        """The arguments for another object with the same message."""
+        return self._parts, self._owner
+
     def captured(self) -> Parts:
         """Return the message with copies of the memory that may still change; see ``buffer_copies.py``."""
         return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])

@@ -5,6 +5,8 @@ The rules of this file:
 * Each call waits in its own task, inside its middleware, limits and cancel scope. The oldest one leads: it takes the
   next batch from the queue and runs it in a child task. So there is no task while nobody calls, and a node drains and
   ends batches like any other handler.
+* If the method has a key, a batch has only calls with the key of its leader. The oldest call leads, so none starves.
+  The key is read from the arguments here, and not taken from the caller.
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
   the latest of theirs, and the calls that its handler makes inherit that.
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
@@ -19,7 +21,7 @@ import itertools
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -31,6 +33,7 @@ from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import Kind, MethodDefinition
+from rpcnet._services.keys import key_text
 from rpcnet._util.context import served_call, serving_run
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
@@ -57,6 +60,7 @@ class _Member:
     arguments: list[object]
     arrived: float
     deadline: float
+    key: Hashable
     woken: trio.Event = attrs.field(factory=trio.Event)
     """Set when it has a result, or is to lead."""
     batch: _Batch | None = None
@@ -108,6 +112,7 @@ class Batcher:
         self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
         self._function, self._place = function, place
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
+        self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         self._leader: _Member | None = None
         self._running: _Batch | None = None
         self._collecting = trio.CancelScope()
@@ -132,8 +137,13 @@ class Batcher:
     async def _invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
-        member = _Member(call, capture, arguments + omitted, trio.current_time(), deadline)
+        arguments = [*arguments, *omitted]
+        key = None if self._method.key is None else _exact(self._method.key.value_in(arguments, {}))
+        member = _Member(call, capture, arguments, trio.current_time(), deadline, key)
         self._waiting[member] = None
+        if key not in self._by_key:
+            self._by_key[key] = OrderedDict()
+        self._by_key[key][member] = None
         try:
             if self._leader is None:
                 self._leader = member
@@ -164,8 +174,15 @@ class Batcher:
         if not member.woken.is_set():
             await member.woken.wait()
 
+    def _dequeue(self, member: _Member) -> None:
+        same_key = self._by_key[member.key]
+        del self._waiting[member], same_key[member]
+        if not same_key:
+            del self._by_key[member.key]
+
     def _leave(self, member: _Member) -> None:
-        self._waiting.pop(member, None)
+        if member in self._waiting:
+            self._dequeue(member)
         self._abandon(member)
         if self._leader is member:
             self._leader = next(iter(self._waiting), None)
@@ -183,13 +200,15 @@ class Batcher:
     async def _lead(self, leader: _Member) -> None:
         if self._max_wait:
             with trio.CancelScope() as self._collecting:
-                for member in itertools.islice(self._waiting, self._max_size):
+                for member in self._waiting:
                     self._shorten_wait(member)
+                    if self._collecting.cancel_called:
+                        break
                 await trio.sleep_forever()
         now = trio.current_time()
         if not leader.is_live(now):
             return
-        batch = self._running = self._take(now)
+        batch = self._running = self._take(leader.key, now)
         leader.woken = trio.Event()
         context = clean_context()
         context.run(served_call.set, batch)
@@ -202,19 +221,19 @@ class Batcher:
                 self._abandon(leader)
 
     def _shorten_wait(self, member: _Member) -> None:
-        """End the wait for more calls when the batch is full, or in time for a call: after half of its time at most."""
-        if len(self._waiting) >= self._max_size:
+        """End the wait for more calls when a batch is full, or in time for a call: after half of its time at most."""
+        if len(self._by_key[member.key]) >= self._max_size:
             self._collecting.cancel()
         else:
             wait = min(self._max_wait, (member.deadline - member.arrived) / 2)
             self._collecting.deadline = min(self._collecting.deadline, member.arrived + wait)
 
-    def _take(self, now: float) -> _Batch:
-        members = list(itertools.islice((one for one in self._waiting if one.is_live(now)), self._max_size))
+    def _take(self, key: Hashable, now: float) -> _Batch:
+        members = list(itertools.islice((one for one in self._by_key[key] if one.is_live(now)), self._max_size))
         deadline = max(one.deadline for one in members)
         batch = _Batch(members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
-            del self._waiting[member]
+            self._dequeue(member)
             member.batch = batch
         self._meter.record([now - member.arrived for member in members])
         return batch
@@ -255,6 +274,11 @@ class Batcher:
         except Internal as error:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
             raise
+
+
+def _exact(key: object) -> Hashable:
+    """Return what tells the keys of batches apart: unlike their texts, it differs for 1 and "1"."""
+    return type(key), key_text(key)
 
 
 def _captured(batch: _Batch, rows: list[object]) -> list[Captured[Any]]:

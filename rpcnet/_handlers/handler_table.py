@@ -130,11 +130,16 @@ class HandlerTable:
         methods: list[MethodEntry] = []
         codecs = contract_of(definition).codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
-            methods.append(MethodEntry(name, len(self._handlers), method.idempotent, method.shape, hashes[name]))
+            methods.append(self._entry(method, hashes[name], takes_key=True))
             make = functools.partial(self._forwarding, forwarders[name])
             self._serve(make(codecs[name]), make)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
+
+    def _entry(self, method: MethodDefinition, schema: str, *, takes_key: bool) -> MethodEntry:
+        """Return what HELLO says about the method that gets the next number."""
+        number = len(self._handlers)
+        return MethodEntry(method.name, number, method.idempotent, method.shape, schema, method.key, takes_key)
 
     def _forwarding(self, forwarder: Forwarding, codec: MethodCodec) -> Handler:
         """Return a handler whose codec is only used if middleware reads the arguments, or answers itself."""
@@ -164,9 +169,7 @@ class HandlerTable:
         contract = contract_of(definition)
         codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
-            methods.append(
-                MethodEntry(name, len(self._handlers), method.idempotent, method.shape, contract.hashes[name])
-            )
+            methods.append(self._entry(method, contract.hashes[name], takes_key=False))
             make = functools.partial(self._handler, service, self._middleware_of(definition, middleware))
             handler, other = make(codecs[name]), codecs[name].without_unset()
             self._serve(handler if other is None else attrs.evolve(handler, without_unset=make(other)), make)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, cast
 
 import attrs
@@ -16,13 +16,16 @@ from rpcnet._core.contracts.schema import MethodDescription, read_description
 from rpcnet._core.contracts.values import MethodCodec, compile_method
 from rpcnet._core.typed_arrays import Parts
 from rpcnet._services.annotations import class_fields
+from rpcnet._services.keys import KeyRule
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, Status
 from rpcnet.service import MethodDefinition, Parameter, definition_of
 
 from .bodies import DATA, embed, embedded, head_of
 from .codecs import VariantCodec
+from .invalid import InvalidInput
 from .styles import Style
 from .text import json_data
+from .values import Values
 
 JSON_FIELDS = "_json_fields"
 """The attribute of a declared error that has its fields as JSON data."""
@@ -41,18 +44,23 @@ class JsonText:
     text: bytes
 
 
-def json_contract(description: Mapping[str, Any], style: Style, as_json: Collection[str], *, parses: bool) -> type:
+def json_contract(
+    description: Mapping[str, Any], style: Style, as_json: Collection[str], *, values: Values, parses: bool
+) -> type:
     """Return a service class with one method, whose stubs make JSON calls.
 
     Args:
         description: the ordinary description of the method, as plain data.
         style: the style of the results.
         as_json: the parameters, including the stream, whose values are JSON data that the node reads itself.
+        values: converts the keys in such parameters.
         parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
     """
     service, method = described_service(description), read_description(description)
     definition = definition_of(service)
-    make = functools.partial(GatewayCodec, definition.methods[method.name], method, style, as_json, parses=parses)
+    make = functools.partial(
+        GatewayCodec, definition.methods[method.name], method, style, as_json, values=values, parses=parses
+    )
     use_contract(_JsonContract(definition, described=contract_of(definition).descriptions, make=make))
     return service
 
@@ -77,13 +85,14 @@ class GatewayCodec(VariantCodec):
         style: Style,
         as_json: Collection[str],
         *,
+        values: Values,
         parses: bool,
         max_depth: int,
         max_bytes: int,
         engine: Engine | None,
     ) -> None:
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
-        self._method, self._style, self._parses = method, style, parses
+        self._method, self._style, self._values, self._parses = method, style, values, parses
         self._as_json = frozenset(as_json)
         self._is_separate = any(one.name in as_json for one in definition.parameters)
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
@@ -106,6 +115,19 @@ class GatewayCodec(VariantCodec):
         body: bytes | Parts = super().encode_arguments(args, kwargs, may_block)
         head = self._heads[is_separate]
         return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
+
+    def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        """Return the key of a call, also from an argument that is still JSON."""
+        at = rule.position
+        if at >= len(args) or args[at] is Omitted.OMITTED:
+            return rule.defaults[0]
+        parameter = self._method.parameters[at]
+        if parameter.name in self._as_json:
+            try:
+                args = (*args[:at], self._values.pruned(args[at], parameter.type, rule.path[1:]))
+            except InvalidInput:  # the node decides whether it is valid
+                return None
+        return super().key_in(rule, args, kwargs)
 
     def _separate(self, parameter: Parameter, value: object, *, may_block: bool) -> str | bytes | None:
         if value is Omitted.OMITTED:

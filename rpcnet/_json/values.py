@@ -33,7 +33,7 @@ import operator
 import re
 import sys
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
@@ -203,6 +203,24 @@ class Values:
             return self._from_json(value, kind)
         except RecursionError:
             raise TooDeep("a value that nests too deeply") from None
+
+    def pruned(self, value: Any, kind: TypeDescription, path: Sequence[str]) -> Any:
+        """Convert only the field at a path, which may also be written as text, and return the objects around it.
+
+        Raises:
+            InvalidInput: the data does not match the type on that path.
+        """
+        if not path:
+            try:
+                return self.from_json(value, kind)
+            except InvalidInput:
+                return self.from_text(str(value), kind)
+        kind = next((member for member in kind.items if member.type == "class"), kind)
+        if kind.type != "class" or path[0] not in self._fields[kind.name][0]:
+            raise InvalidInput(f"{show(kind)} has no field {path[0]!r}")
+        found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
+        inner = self._fields[kind.name][0][path[0]]
+        return {path[0]: self.pruned(found[path[0]], inner, path[1:])} if path[0] in found else {}
 
     def _from_json(self, value: Any, kind: TypeDescription) -> Any:
         match kind.type:

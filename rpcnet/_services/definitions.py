@@ -19,6 +19,8 @@ import attrs
 from rpcnet.errors import ApplicationError
 from rpcnet.selectors import Selector
 
+from .keys import KeyRule
+
 BUILTIN_PREFIX = "rpcnet."
 """The prefix of built-in services; the names of other services contain no dot."""
 
@@ -126,6 +128,8 @@ class MethodDefinition:
     """The position of the stream parameter."""
     first_keyword: int | None = None
     """The position of the first keyword-only parameter. Such arguments are sent by position, like the others."""
+    key: KeyRule | None = None
+    """Where its calls have their key; None if it declares none."""
     annotations: Mapping[str, Any] = attrs.field(factory=dict, eq=False, repr=False)
     """The annotations with all their metadata, by the name of the parameter or ``"return"``; of a stream, its item."""
     doc: str = attrs.field(default="", eq=False, repr=False)

@@ -33,6 +33,7 @@ from .constraints import is_dependency, is_field_info, with_constraints
 from .definitions import Kind, MethodDefinition, Parameter, Requirement, Shape
 from .direct import answers_with_stream, is_covered, streams_from_thread, written
 from .fields import read_fields
+from .keys import DEFAULT_SPILL_OVER, MAX_SPILL_OVER, KeyRule, key_rule, threshold_of
 
 logger = logging.getLogger("rpcnet.rpc")
 
@@ -52,6 +53,10 @@ class Mark:
     """Whether it runs under trio-asyncio."""
     allow: Selector | None = None
     """A selector for the tags of allowed callers."""
+    key: str | None = None
+    """The parameter or field that is the key of a call."""
+    spill_over: float | None = None
+    """The threshold for calls to go to the next owner of their key; None for the default."""
 
 
 def names_in(cls: type) -> Mapping[str, type]:
@@ -108,9 +113,24 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         requests_name="" if stream is None else stream[1].name,
         requests_index=None if stream is None else stream[0],
         first_keyword=_first_keyword(function),
+        key=_key(function, parameters, mark, where),
         annotations=_written(function, names, where),
         doc=function.__doc__ or "",
     )
+
+
+def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Mark, where: str) -> KeyRule | None:
+    if mark.key is None:
+        if mark.spill_over is not None:
+            raise ConfigError(f"{where}: spill_over is for a method with key=")
+        return None
+    batching = batching_of(function)  # a batch that fills is no reason to load its model elsewhere too
+    default = (
+        DEFAULT_SPILL_OVER if batching is None else min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
+    )
+    threshold = threshold_of(default if mark.spill_over is None else mark.spill_over, where)
+    choices = {one.name: (one.annotation, None if one.is_required else one.default) for one in parameters}
+    return key_rule(mark.key, threshold, choices, where)
 
 
 def check_name(name: object, where: str) -> None:
@@ -377,6 +397,11 @@ def _check_promises(mark: Mark, method: MethodDefinition, contract: str, where: 
     """Reject an override that promises something that callers cannot know."""
     if mark.idempotent and not method.idempotent:
         raise ConfigError(f"{where}: idempotent=True belongs to {contract}.{method.name}, where callers see it")
+    rule = method.key
+    if mark.key is not None and (rule is None or mark.key != str(rule)):
+        raise ConfigError(f"{where}: key={mark.key!r} belongs to {contract}.{method.name}, where callers see it")
+    if mark.spill_over is not None and (rule is None or threshold_of(mark.spill_over, where) != rule.spill_over):
+        raise ConfigError(f"{where}: spill_over belongs to {contract}.{method.name}, where callers see it")
     for error in mark.raises:
         if error not in method.raises:
             raise ConfigError(f"{where}: {error.__name__} belongs to {contract}.{method.name}, where callers see it")

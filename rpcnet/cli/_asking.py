@@ -223,7 +223,10 @@ class Question:
                 if not nodes:
                     raise self._no_workers_error(client.registry.nodes(), where)
                 nodes.sort(key=lambda node: (node.state is not rpcnet.NodeState.ALIVE, node.address not in seeds))
-                return [Member(node.name, partial(client.stub, node=node.id), node.services) for node in nodes]
+                balanced = partial(client.stub, where=selector) if self.node is None else None
+                return [
+                    Member(node.name, partial(client.stub, node=node.id), node.services, balanced) for node in nodes
+                ]
 
             yield Members(first, find)
 

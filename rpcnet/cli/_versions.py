@@ -60,6 +60,8 @@ class Member:
     """Creates stubs that call it."""
     services: tuple[str, ...] | None = None
     """The names of its services from gossip, without the built-in ones; None if unknown."""
+    balanced: StubMaker | None = None
+    """Creates stubs that choose among all eligible nodes; None if the command names one."""
 
     async def own_services(self) -> Sequence[str]:
         """Return the names of its services, without the built-in ones. A checkpoint if the node has to be asked."""
@@ -103,6 +105,10 @@ class Members:
         if self._found is None:
             self._found = await self._find()
         return self._found
+
+    async def balanced(self) -> StubMaker | None:
+        """Return what creates stubs that choose among the eligible nodes; None if there is no choice."""
+        return (await self._all())[0].balanced
 
     async def versions(self, name: str | None) -> list[Version]:
         """Return the descriptions of a service, a method or, without a name, of all services. A checkpoint.

@@ -79,7 +79,8 @@ def call(
     """Call a method, and print its result as JSON.
 
     The node that is reached is called if it serves the method; otherwise another member of the cluster that does. If
-    nodes serve different versions of a method, a version that accepts the arguments is called.
+    nodes serve different versions of a method, a version that accepts the arguments is called. If the method has a key,
+    the call goes to the owner of the key, unless --node names a node.
 
     The node describes the parameters of the method, and each VALUE is converted accordingly: 'n=7' is a number or a
     string, whichever the method expects. Values are JSON; bytes are base64, dates and decimals are strings. See 'rpcnet
@@ -140,6 +141,10 @@ async def _fitting(
             try:
                 stub_of = version.members[0].stub_of
                 asked = DescribedMethod.read(version.description, stub_of, method, metadata)
+                if asked.method.key is not None:
+                    asked = DescribedMethod.read(
+                        version.description, await members.balanced() or stub_of, method, metadata
+                    )
                 position = [f"{position_of(asked.method)}=0"] if resumes else []  # replaced when it is known
                 return asked, asked.arguments([*words, *position], data), stub_of
             except InvalidInput as invalid:

@@ -48,7 +48,7 @@ class WorkerView:
     rtt_of: Callable[[str], float | None] = _unknown
     """Returns the estimated round-trip time to a node id in seconds, or None if it is unknown."""
     key: str | None = None
-    """The affinity key, if the caller gave one: ``client.stub(Service, key="user:42")``."""
+    """The key of the call: that of ``stub(Service, key=...)`` or, if the strategy ``uses_keys``, a declared one."""
     own_tags: Callable[[], Mapping[str, str]] = dict
     """Returns the tags of the calling node; empty for clients that are not nodes."""
     loads: Loads = NO_LOADS
@@ -113,7 +113,11 @@ class ByCandidates(Generic[_V]):
 
 
 class LoadBalancingStrategy(Protocol):
-    """Chooses a worker for one call. Any object with this method is a strategy."""
+    """Chooses a worker for one call. Any object with this method is a strategy.
+
+    One that chooses by ``workers.key`` says so with the attribute ``uses_keys = True``. Otherwise the calls of methods
+    that declare a key go to its owner without the strategy.
+    """
 
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""

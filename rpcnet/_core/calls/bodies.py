@@ -12,15 +12,18 @@ The rules of this file:
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import lru_cache
-from typing import cast
+from typing import TypeAlias, cast
 
 import attrs
 import cbor2
 
 from rpcnet._core.cbor import reader
 from rpcnet._core.typed_arrays import Parts, ReceivedParts
+from rpcnet._services.keys import KeyRule
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status
 from rpcnet.service import Shape
 
@@ -36,6 +39,10 @@ _TABLES_KEPT = 64
 _SHORT_HELLO_BYTES = 16 << 10
 _SHAPE_NUMBERS = {shape: number for number, shape in enumerate(_SHAPES)}
 _read = reader(max_depth=8, other_keys=False)
+_AFFINITY = struct.Struct(">HH")
+
+Affinity: TypeAlias = tuple[int, int]
+"""The slot of a call's key, and its threshold for spill-over. Every pair of 16-bit numbers is valid."""
 
 
 # --- sizes
@@ -193,6 +200,22 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
     return metadata, body[end:]
 
 
+def join_key(slot: int, spill_over: int, metadata: bytes, arguments: bytes | Parts) -> bytes:
+    """Return the body of CALL_WITH_KEY: that of CALL_WITH_METADATA, with the two numbers before the metadata."""
+    return join_metadata(_AFFINITY.pack(slot, spill_over) + metadata, arguments)
+
+
+def split_key(metadata: bytes) -> tuple[Affinity, bytes]:
+    """Split what :func:`split_metadata` has found in a CALL_WITH_KEY frame into the numbers and the metadata.
+
+    Raises:
+        ProtocolError: it is too short.
+    """
+    if len(metadata) < _AFFINITY.size:
+        raise ProtocolError("CALL_WITH_KEY frame: it has no key")
+    return _AFFINITY.unpack_from(metadata), metadata[_AFFINITY.size :]
+
+
 def decode_metadata(encoded: bytes, max_bytes: int) -> dict[str, str]:
     """Decode the metadata of a call.
 
@@ -235,6 +258,10 @@ class MethodEntry:
     """How many messages go each way."""
     schema: str = ""
     """The hash of its schema; empty if the sender does not report it."""
+    key: KeyRule | None = None
+    """Where its calls have their key."""
+    takes_key: bool = False
+    """Whether calls with a key should be CALL_WITH_KEY frames, because the sender chooses among worker processes."""
 
 
 @attrs.frozen(cache_hash=True)
@@ -286,10 +313,7 @@ class Hello:
 @lru_cache(maxsize=_TABLES_KEPT)
 def encode_hello(hello: Hello) -> bytes:
     """Encode the body of a HELLO frame."""
-    services = [
-        [s.name, s.version, [[m.name, m.number, m.idempotent, _SHAPE_NUMBERS[m.shape], m.schema] for m in s.methods]]
-        for s in hello.services
-    ]
+    services = [[each.name, each.version, list(map(_encode_method, each.methods))] for each in hello.services]
     return cbor2.dumps(
         {
             "min": hello.protocol_min,
@@ -308,6 +332,13 @@ def encode_hello(hello: Hello) -> bytes:
             "services": services,
         }
     )
+
+
+def _encode_method(method: MethodEntry) -> list[object]:
+    entry: list[object] = [method.name, method.number, method.idempotent, _SHAPE_NUMBERS[method.shape], method.schema]
+    if method.key is not None or method.takes_key:
+        entry.append({"key": method.key and attrs.astuple(method.key), "slot": method.takes_key})
+    return entry
 
 
 def decode_hello(body: bytes) -> Hello:
@@ -386,11 +417,24 @@ def _decode_service(entry: object) -> ServiceEntry:
 
 def _decode_method(entry: object) -> MethodEntry:
     match entry:
-        case [str() as name, int() as number, bool() as idempotent, int() as shape, str() as schema, *_] if (
+        case [str() as name, int() as number, bool() as idempotent, int() as shape, str() as schema, *more] if (
             0 <= number <= 0xFFFF and 0 <= shape < len(_SHAPES) and max(len(name), len(schema)) <= _MAX_NAME_CHARS
         ):
-            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema)
+            options = more[0] if more and isinstance(more[0], dict) else {}
+            key, takes_key = _decode_key(options.get("key")), options.get("slot") is True
+            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key)
     raise ProtocolError("HELLO frame: a method must be [name, number, idempotent, shape, schema]")
+
+
+def _decode_key(entry: object) -> KeyRule | None:
+    """Return the rule for a key; None if it has a form that this version does not know, since calls work without it."""
+    match entry:
+        case [int() as position, list() as path, list() as defaults, int() as spill_over] if all(
+            isinstance(text, str) for text in (*path, *(default for default in defaults if default is not None))
+        ):
+            with suppress(ValueError):
+                return KeyRule(position, tuple(path), tuple(defaults), spill_over)
+    return None
 
 
 def _decode_control(body: bytes, frame: str) -> object:

@@ -89,10 +89,12 @@ class FrameKind(enum.IntEnum):
     """Body: the full membership state."""
     TWO_WAY = 11
     """The side that dialled also accepts calls on this connection; sent only if the peer understands it. Empty body."""
+    CALL_WITH_KEY = 12
+    """Like CALL, for methods whose entry in HELLO asks for it; body: see ``bodies.join_key``."""
 
 
-CALL, CALL_WITH_METADATA, RESULT, ITEM = (
-    int(kind) for kind in (FrameKind.CALL, FrameKind.CALL_WITH_METADATA, FrameKind.RESULT, FrameKind.ITEM)
+CALL, CALL_WITH_METADATA, CALL_WITH_KEY, RESULT, ITEM = (
+    int(FrameKind[name]) for name in ("CALL", "CALL_WITH_METADATA", "CALL_WITH_KEY", "RESULT", "ITEM")
 )
 """Plain integers for the busiest code: in Python 3.11, looking up a member of an enum is as slow as a function call."""
 

@@ -209,6 +209,7 @@ def described_service(description: Mapping[str, Any]) -> type:
         requests=None if method.requests is None else Any,
         requests_name=method.requests_name,
         requests_index=method.requests_index,
+        key=method.key,
     )
     contract = type("Described", (), {"__doc__": f"The service {method.service}, as a server has described it."})
     service = ServiceDefinition(method.service, 1, types.MappingProxyType({method.name: definition}), contract)

@@ -40,6 +40,7 @@ from rpcnet._services.annotations import (
 )
 from rpcnet._services.arrays import ELEMENTS, ArrayType
 from rpcnet._services.fields import Field
+from rpcnet._services.keys import KeyRule
 from rpcnet._services.models import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
@@ -174,6 +175,8 @@ class MethodDescription:
     """The declared errors by name."""
     definitions: dict[str, NamedDescription] = attrs.field(factory=dict)
     """The classes and enums by name."""
+    key: KeyRule | None = None
+    """Where calls have their key. It is not part of the hash, because it only affects where they go."""
 
     @property
     def full_name(self) -> str:
@@ -331,6 +334,7 @@ class _Describer:
             requests_index=definition.requests_index,
             errors=errors,
             definitions=self._definitions,
+            key=definition.key,
         )
 
     def read(self, annotation: Any, above: tuple[Description, ...] = ()) -> TypeDescription:

@@ -31,6 +31,7 @@ from rpcnet._core.bulky import BULKY_BYTES, BULKY_ELEMENTS, MAX_VALUES, Bulky, T
 from rpcnet._core.cbor import CBOR_ERRORS, MAX_INTEGER_BYTES, TooLarge, reader, reason
 from rpcnet._core.typed_arrays import Parts
 from rpcnet._services.annotations import Description, Form, class_fields, describe, fields_of, parts
+from rpcnet._services.keys import KeyRule, key_text
 from rpcnet._services.models import read_model
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
@@ -313,6 +314,10 @@ class MethodCodec:
         if len(body) > self._max_bytes:
             raise self._too_large("arguments", body)
         return body
+
+    def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        """Return the key of a call whose arguments can be encoded, if it has one."""
+        return key_text(rule.value_in(args, kwargs))
 
     def decode_arguments(self, body: bytes) -> list[object]:
         """Decode the arguments in the body of a request, in order; omitted trailing ones are not in the list.

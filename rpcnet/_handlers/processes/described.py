@@ -57,7 +57,13 @@ def changes(served: Iterable[Described], offered: Iterable[Described]) -> list[s
 
 def _methods(services: Iterable[Described]) -> dict[str, object]:
     return {
-        f"{service['name']}.{name}": (place, service["hashes"][name], service["allow"].get(name), method["idempotent"])
+        f"{service['name']}.{name}": (
+            place,
+            service["hashes"][name],
+            service["allow"].get(name),
+            method["idempotent"],
+            method.get("key"),
+        )
         for place, service in enumerate(services)
         for name, method in service["methods"].items()
     }

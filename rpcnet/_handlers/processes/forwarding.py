@@ -106,11 +106,11 @@ class Forwarder:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
     def _send_now(self, call: IncomingCall) -> _Attempt | None:
-        worker = self._pool.choose_now(self._method.service_name)
+        worker = self._pool.choose_now(self._method.service_name, call.affinity)
         return None if worker is None else self._send_to(worker, call)
 
     async def _send(self, call: IncomingCall) -> _Attempt:
-        worker = await self._pool.choose(self._method.service_name)
+        worker = await self._pool.choose(self._method.service_name, call.affinity)
         attempt = self._send_to(worker, call)
         if attempt is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {worker}", never_ran=True)
@@ -119,7 +119,11 @@ class Forwarder:
     def _send_to(self, worker: WorkerProcess, call: IncomingCall) -> _Attempt | None:
         service, room = self._method.service_name, self._config.max_request_bytes
         stream = worker.start_call(service, self._number, partial(self._header, call), call.body, room)
-        return None if stream is None else _Attempt(worker, stream)
+        if stream is None:
+            return None
+        if call.affinity is not None:
+            worker.note_keyed_call()
+        return _Attempt(worker, stream)
 
     async def _finish(self, call: IncomingCall, attempt: _Attempt) -> bytes:
         worker, stream = attempt

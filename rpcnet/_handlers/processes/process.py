@@ -76,7 +76,7 @@ class WorkerProcess:
         self._process: trio.Process | None = None
         self._socket: WorkerSocket
         self._claims: ClaimIssuer
-        self._first_unclaimed = 0
+        self._first_unclaimed = self._last_keyed = 0
         self._service_of: dict[int, str] = {}
         self._waiting_inside: Mapping[str, int] = {}
         self.state = State.STARTING
@@ -245,6 +245,15 @@ class WorkerProcess:
     def has_backlog(self) -> bool:
         """Whether there are calls that it has not started."""
         return bool(self.calls) and self._claims.unclaimed > 0
+
+    def note_keyed_call(self) -> None:
+        """Record that the latest call has a key."""
+        self._last_keyed = self._claims.issued
+
+    @property
+    def has_keyed_backlog(self) -> bool:
+        """Whether there are calls with a key that it has not started."""
+        return self._last_keyed > self._claims.issued - self._claims.unclaimed
 
     def waiting_calls(self) -> Counter[str]:
         """Return by service how many calls it has not started, or has last reported as waiting."""

@@ -11,6 +11,8 @@ The rules of this file:
 * A worker whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
 * A call goes to the worker with the fewest calls. A worker that starts none of its waiting calls is stalled: it gets no
   more, and those that wait go to others.
+* A call with a key goes to the first worker in the key's order that is not crowded. It bears with a short stall,
+  because what it needs is in that process.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ import attrs
 import trio
 from trio.lowlevel import ParkingLot, enable_ki_protection
 
+from rpcnet._core.balancing.affinity import first_uncrowded, process_order
+from rpcnet._core.calls.bodies import Affinity
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
@@ -359,18 +363,33 @@ class PoolSupervisor:
 
     # --- calls
 
-    async def choose(self, service: str) -> WorkerProcess:
+    async def choose(self, service: str, affinity: Affinity | None = None) -> WorkerProcess:
         """Return the worker for a call. A checkpoint only if it has to wait for one.
 
         Raises:
             Unavailable: none became ready in time.
         """
-        return self.choose_now(service) or self._count_call(await self._wait_for_worker(service))
+        if process := self.choose_now(service, affinity):
+            return process
+        process = await self._wait_for_worker(service)
+        return self.choose_now(service, affinity) or process
 
-    def choose_now(self, service: str) -> WorkerProcess | None:
+    def choose_now(self, service: str, affinity: Affinity | None = None) -> WorkerProcess | None:
         """Return the worker for a call; None if none is ready."""
-        process = self._least_busy(service)
+        process = (affinity and self._owner(service, *affinity)) or self._least_busy(service)
         return None if process is None else self._count_call(process)
+
+    def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
+        """Return the worker for a call with a key; None if each is down, not ready, or has long been stalled."""
+        able = [
+            process
+            for index in process_order(key_slot, len(self._slots))
+            if (process := self._slots[index].current) is not None
+            and process.state is State.READY
+            and service not in process.not_ready
+            and (process.stalled_since is None or trio.current_time() - process.stalled_since < _LONG_STALL)
+        ]
+        return able[first_uncrowded([len(process.calls) for process in able], spill_over)] if able else None
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         self._calls += 1
@@ -430,6 +449,8 @@ class PoolSupervisor:
         if is_long and now >= process.warned_at + _WARNING_INTERVAL:
             process.warned_at = now
             log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", process)
+        if not is_long and process.has_keyed_backlog:
+            return
         others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
         if any(is_long or not other.has_backlog for other in others):
             process.take_back()

@@ -164,7 +164,7 @@ class ClientSession(Session):
         """Call a unary method and return its encoded result. A checkpoint; cancelling cancels the handler.
 
         Args:
-            kind: CALL or CALL_WITH_METADATA.
+            kind: CALL, CALL_WITH_METADATA or CALL_WITH_KEY.
             number: from :meth:`method`.
             body: the encoded arguments.
             timeout_ms: the time left until the deadline, 0 for none.
@@ -260,7 +260,7 @@ class ClientSession(Session):
         A checkpoint; cancelling cancels the handler. The caller must end the stream with :meth:`close_call`.
 
         Args:
-            kind: CALL or CALL_WITH_METADATA.
+            kind: CALL, CALL_WITH_METADATA or CALL_WITH_KEY.
             number: from :meth:`method`.
             body: the encoded arguments, without the stream of requests.
             timeout_ms: the time left until the deadline, 0 for none.

@@ -37,10 +37,11 @@ import attrs
 import trio
 
 from rpcnet._core.addresses import format_address
-from rpcnet._core.calls.bodies import Hello, encode_error, size_error, split_metadata
+from rpcnet._core.calls.bodies import Affinity, Hello, encode_error, size_error, split_key, split_metadata
 from rpcnet._core.calls.calls import IncomingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
     CALL,
+    CALL_WITH_KEY,
     CALL_WITH_METADATA,
     HEADER_BYTES,
     LONG_BYTES,
@@ -62,7 +63,7 @@ from .call_stream import CallStream
 from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
 
-_CALLS = (CALL, CALL_WITH_METADATA)
+_CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY)
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
 _CONTROL_STREAM = 0
 _MAX_OVERTAKING = 64 << 10
@@ -119,6 +120,8 @@ class IncomingCall:
     size: int = 0
     """The bytes that it counts for, if it has its own stream."""
     metadata: bytes = b""
+    affinity: Affinity | None = None
+    """What the caller says about its key. It only chooses among worker processes, and is not checked."""
     deadline: float = math.inf
     scope: HandlerScope | None = None
     is_cancelled: bool = False
@@ -521,8 +524,10 @@ class ServerSession(Session):
         call = IncomingCall(self, stream_id, frame.call_id, frame.a, frame.body)
         if frame.b:
             call.deadline = trio.current_time() + frame.b / 1000
-        if frame.kind == CALL_WITH_METADATA:
+        if frame.kind != CALL:
             call.metadata, call.body = split_metadata(frame.body)
+            if frame.kind == CALL_WITH_KEY:
+                call.affinity, call.metadata = split_key(call.metadata)
         call.is_early = self.began_early and self.link.is_early
         return call
 

@@ -64,7 +64,7 @@ class Method:
             self._contract = described_service(data)
         else:
             has_middleware = bool(cluster._caller.middleware)  # noqa: SLF001 - a part of the same package
-            self._contract = json_contract(data, style, self.json.as_json, parses=has_middleware)
+            self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=has_middleware)
         self._without_metadata = self._function({})
 
     def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:

@@ -154,7 +154,7 @@ class Method:
             return Stream(self.bind, args, kwargs)
         loop, remote, until = self.bind()
         if not remote.has_layers:
-            return UnaryCall(loop, remote, remote.target.codec.encode_arguments(args, kwargs), until).run()
+            return UnaryCall(loop, remote, remote.target.keys.encode_arguments(args, kwargs), until).run()
         return call_with_requests(loop, remote, until, args, kwargs)
 
     def bind(self) -> tuple[Loop, RemoteMethod, float]:
@@ -331,7 +331,7 @@ class ClusterClient(_Client):
             timeout: seconds that each call may take, which the worker also learns; default that of the client.
             where: a selector over the tags of the workers.
             node: the name or id of a single node to call.
-            key: an affinity key for :class:`rpcnet.ConsistentHash`.
+            key: calls with the same key go to the same process; it takes the place of a declared one.
             wait_for_worker: seconds to wait while no worker matches; 0 raises immediately.
             metadata: text by name, sent with every call.
 

@@ -159,7 +159,7 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
 
     def _job_for(self, slot: _Slot, loop: Loop, remote: RemoteMethod, until: float) -> Job:
         if not remote.has_layers:
-            body = remote.target.codec.encode_arguments((*self._args, slot.item), self._kwargs)
+            body = remote.target.keys.encode_arguments((*self._args, slot.item), self._kwargs)
             return UnaryCall(loop, remote, body, until, self._mailbox)
         arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
         watched = RemoteMethod(

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.balancing import strategies
+from rpcnet._core.balancing import affinity
+from rpcnet._core.balancing.affinity import ConsistentHash
 from rpcnet._core.balancing.balancing import (
     ByCandidates,
     LeastConnections,
@@ -19,7 +20,7 @@ from rpcnet._core.balancing.balancing import (
     RoundRobin,
     WorkerView,
 )
-from rpcnet._core.balancing.strategies import ConsistentHash, PowerOfTwoChoices, PreferZone, Weighted
+from rpcnet._core.balancing.strategies import PowerOfTwoChoices, PreferZone, Weighted
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo, NodeState
 
@@ -326,4 +327,4 @@ def test_the_number_of_cached_sets_is_bounded() -> None:
     strategy, rng = ConsistentHash(), random.Random(1)
     for number in range(100):
         strategy.select(WorkerView(workers("a", f"b{number}"), {}, rng, key="k"))
-    assert len(strategy._slots) <= strategies._MAX_SETS
+    assert len(strategy._owners._slots) <= affinity._MAX_SETS

@@ -1,0 +1,88 @@
+"""The keys of calls, from their arguments to their frames.
+
+The rules of this file:
+
+* A key is read when the arguments are encoded, and stays with their bytes. So every attempt has the same one.
+* A client without the rule in its contract learns it from the first server that announces it, before it sends the call.
+  Only such a call is decoded again for its key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import cast
+
+from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.typed_arrays import Parts
+from rpcnet._net.rpc.codec_threads import decoded
+from rpcnet._services.keys import DEFAULT_SPILL_OVER, KeyRule
+from rpcnet.errors import StatusError
+
+
+class _KeyedBytes(bytes):
+    key: str | None
+
+
+class _KeyedParts(Parts):
+    key: str | None
+
+
+def _with_key(body: bytes | Parts, key: str | None) -> bytes:
+    keyed = _KeyedParts(*body.content) if isinstance(body, Parts) else _KeyedBytes(body)
+    keyed.key = key
+    return cast(bytes, keyed)
+
+
+class Keys:
+    """Encodes the arguments of one method of a stub, and knows the key of each call.
+
+    Args:
+        codec: that of the method.
+        fixed: the key of the stub, which takes the place of a declared one.
+    """
+
+    __slots__ = ("_codec", "are_used", "encode_arguments", "fixed", "rule", "spill_over")
+
+    def __init__(self, codec: MethodCodec, fixed: str | None) -> None:
+        self._codec = codec
+        self.fixed = fixed
+        self.rule: KeyRule | None = None
+        self.spill_over = DEFAULT_SPILL_OVER
+        self.are_used = fixed is not None
+        """Whether any call may have a key."""
+        self.encode_arguments: Callable[..., bytes] = codec.encode_arguments
+        """Works like the method of the codec."""
+        self.use(codec.definition.key)
+
+    def use(self, rule: KeyRule | None) -> None:
+        """Follow a rule from now on, unless there is one already."""
+        if rule is not None and self.rule is None:
+            self.rule, self.spill_over, self.are_used = rule, rule.spill_over, True
+            if self.fixed is None:
+                self.encode_arguments = self._encode_with_key
+
+    def _encode_with_key(
+        self,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        may_block: bool = True,  # noqa: FBT001, FBT002 - as in the codec
+    ) -> bytes:
+        codec = self._codec
+        body = codec.encode_arguments(args, kwargs, may_block)
+        return _with_key(body, codec.key_in(cast(KeyRule, self.rule), args, kwargs))
+
+    def of(self, body: bytes) -> str | None:
+        """Return the key of a call, if it has one."""
+        return getattr(body, "key", self.fixed)
+
+    def is_missing_from(self, body: bytes) -> bool:
+        """Return whether arguments were encoded without a look for their key."""
+        return self.fixed is None and not hasattr(body, "key")
+
+    async def added_to(self, body: bytes) -> bytes:
+        """Return arguments that were encoded before the rule was known, with their key. A checkpoint if bulky."""
+        try:
+            args = await decoded(self._codec.decode_arguments, bytes(body))
+        except StatusError:  # the server decides whether they are valid
+            return _with_key(body, None)
+        return _with_key(body, self._codec.key_in(cast(KeyRule, self.rule), args, {}))

@@ -1,0 +1,185 @@
+"""Affinity: calls with the same key go to the same node and the same worker process, whichever client makes them.
+
+The rules of this file:
+
+* A key maps to one of 65,536 slots, and a slot to the worker with the highest score for it (rendezvous hashing; Thaler
+  and Ravishankar, "Using name-based mappings to increase hit rates", 1998). Clients that see the same workers agree.
+  When the workers change, only keys that lost their worker, or that a new one wins, move.
+* A score depends only on slot and node id. Like a wire format, the formula must never change, because clients must
+  agree on it.
+* A slot is computed when first used. After a change, its last winner is compared only with the new workers, if it is
+  still there.
+* Worker processes are ranked in the same way, by their index.
+* The scores also order the further owners of a key. A call goes to the first one that is not crowded, so a hot key
+  spreads over as few as it needs (Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018).
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections.abc import Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from zlib import crc32
+
+from rpcnet._services.keys import NEVER, threshold_of
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.events import NodeInfo
+
+from .balancing import ByCandidates, LeastConnections, LoadBalancingStrategy, WorkerView
+
+_SLOTS = 65536
+_WORD = (1 << 64) - 1
+_GOLDEN, _FIRST, _SECOND = 0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB
+"""The constants of SplitMix64 (Steele, Lea and Flood, 2014), whose final steps mix every bit into all others."""
+_UNKNOWN = -1
+_MAX_SETS = 32
+"""How many sets of candidates are cached, at a quarter of a megabyte each."""
+_MAX_ORDERS = 16
+"""For how many slots of a set the order of all nodes is cached; only those with a crowded owner need it."""
+_MAX_PROCESS_ORDERS = 4096
+
+
+def _hash_of(node_id: str) -> int:
+    return int.from_bytes(blake2b(node_id.encode(), digest_size=8).digest(), "big")
+
+
+def slot_of(key: str) -> int:
+    """Return the slot of a key, which is all that a node learns of it."""
+    return crc32(key.encode("utf-8", "surrogatepass")) % _SLOTS
+
+
+def _score(mixed: int) -> int:
+    mixed = ((mixed ^ mixed >> 30) * _FIRST) & _WORD
+    mixed = ((mixed ^ mixed >> 27) * _SECOND) & _WORD
+    return mixed ^ mixed >> 31
+
+
+def _order(slot: int, hashes: Sequence[int]) -> array[int]:
+    salt = slot * _GOLDEN & _WORD
+    scores = [_score(salt ^ each) for each in hashes]
+    return array("i", sorted(range(len(scores)), key=scores.__getitem__, reverse=True))
+
+
+@lru_cache(maxsize=_MAX_PROCESS_ORDERS)
+def process_order(slot: int, count: int) -> Sequence[int]:
+    """Return the indices of a node's worker processes, the owner of a slot first."""
+    return _order(slot, _process_hashes(count))
+
+
+@lru_cache
+def _process_hashes(count: int) -> tuple[int, ...]:
+    return tuple([_hash_of(str(index)) for index in range(count)])
+
+
+def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
+    """Return the position of the first owner with fewer calls than ``spill_over`` plus twice the others' average."""
+    if spill_over == NEVER or loads[0] < spill_over or len(loads) == 1:
+        return 0
+    total, others = sum(loads), len(loads) - 1
+    return next(place for place, load in enumerate(loads) if (load - spill_over) * others < 2 * (total - load))
+
+
+class _Slots:
+    """Maps slots to workers, for one set of candidates.
+
+    Args:
+        nodes: the candidates.
+        before: the previous set, whose results are reused.
+    """
+
+    def __init__(self, nodes: tuple[NodeInfo, ...], before: _Slots | None) -> None:
+        known: dict[str, int] = {} if before is None else before.hashes
+        self.hashes: dict[str, int] = {
+            node.id: known[node.id] if node.id in known else _hash_of(node.id) for node in nodes
+        }
+        self.winners = array("i", [_UNKNOWN]) * _SLOTS
+        """The index of the winning candidate, by slot."""
+        self._nodes = nodes
+        self._orders: BoundedDict[int, array[int]] = BoundedDict(_MAX_ORDERS)
+        self._all = tuple([(node_hash, place) for place, node_hash in enumerate(self.hashes.values())])
+        self._before: tuple[array[int], tuple[int, ...]] | None = None
+        self._new: tuple[tuple[int, int], ...] = ()
+        if before is not None:
+            places = {node.id: place for place, node in enumerate(nodes)}
+            self._before = before.winners, tuple([places.get(node_id, _UNKNOWN) for node_id in before.hashes])
+            self._new = tuple([self._all[place] for node_id, place in places.items() if node_id not in known])
+
+    def of(self, slot: int) -> NodeInfo:
+        place = self.winners[slot]
+        if place == _UNKNOWN:
+            place = self.winners[slot] = self._decide(slot)
+        return self._nodes[place]
+
+    def in_order(self, slot: int) -> list[NodeInfo]:
+        """Return all candidates, the owner of a slot first."""
+        order = self._orders.get(slot)
+        if order is None:
+            order = self._orders[slot] = _order(slot, list(self.hashes.values()))
+        return [self._nodes[place] for place in order]
+
+    def _decide(self, slot: int) -> int:
+        former = _UNKNOWN
+        if self._before is not None:
+            winners, places = self._before
+            former = _UNKNOWN if winners[slot] == _UNKNOWN else places[winners[slot]]
+        rivals = self._all if former == _UNKNOWN else (self._all[former], *self._new)
+        salt = slot * _GOLDEN & _WORD
+        return max([(_score(salt ^ node_hash), place) for node_hash, place in rivals])[1]
+
+
+class Owners:
+    """Finds the nodes that own keys."""
+
+    def __init__(self) -> None:
+        self._slots = ByCandidates(self._divide, _MAX_SETS)
+        self._latest: _Slots | None = None
+
+    def choose(self, workers: WorkerView, key: str, spill_over: int) -> NodeInfo:
+        """Return the first owner of a key that is not crowded."""
+        slots, slot = self._slots.of(workers.nodes), slot_of(key)
+        owner = slots.of(slot)
+        if spill_over == NEVER or workers.load(owner.id) < spill_over:
+            return owner
+        nodes = slots.in_order(slot)
+        return nodes[first_uncrowded([workers.load(node.id) for node in nodes], spill_over)]
+
+    def _divide(self, nodes: tuple[NodeInfo, ...]) -> _Slots:
+        self._latest = _Slots(nodes, self._latest)
+        return self._latest
+
+
+class ConsistentHash:
+    """Chooses the worker that owns the key of the call: from ``@rpc(key=...)`` or ``stub(Service, key=...)``.
+
+    When a worker joins or leaves, only its share of the keys moves. While a worker cannot be called, each of its keys
+    goes to another worker, always the same one.
+
+    Args:
+        otherwise: the strategy for calls without a key; :class:`LeastConnections` by default.
+        spill_over: a call goes to the next owner of its key, among nodes and among worker processes, if the first has
+            this many calls more than twice the average of the others. By default it never does.
+
+    Raises:
+        ConfigError: ``spill_over`` is out of range.
+    """
+
+    uses_keys = True
+    """Tells a client that this strategy chooses by the key of a call."""
+
+    def __init__(self, otherwise: LoadBalancingStrategy | None = None, *, spill_over: float = math.inf) -> None:
+        self._spill_over = threshold_of(spill_over, "ConsistentHash")
+        self._otherwise = otherwise or LeastConnections()
+        self._owners = Owners()
+
+    def select(self, workers: WorkerView) -> NodeInfo:
+        """Return one of ``workers.nodes``."""
+        if workers.key is None:
+            return self._otherwise.select(workers)
+        return self._owners.choose(workers, workers.key, self._spill_over)
+
+
+def threshold_in(strategy: LoadBalancingStrategy | None) -> int | None:
+    """Return the threshold for spill-over that a strategy sets for all keys, if it does."""
+    return strategy._spill_over if isinstance(strategy, ConsistentHash) else None  # noqa: SLF001 - of this file
