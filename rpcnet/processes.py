@@ -47,7 +47,8 @@ class ProcessPool:
 
     The node keeps one port, one name and one vote, and does not import the application. Each worker imports it, creates
     its own service objects, and finds its number in the environment variable ``RPCNET_WORKER_INDEX``. A call goes to
-    the least busy worker. If a worker dies, only its calls fail, with :class:`Unavailable`, and it is restarted.
+    the owner of its key, or else to the least busy worker. If a worker dies, only its calls fail, with
+    :class:`Unavailable`, and it is restarted.
 
     Entering the node waits for the first worker. It raises ``NodeCrashed`` with the traceback if none can start, and
     ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.

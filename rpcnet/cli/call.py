@@ -78,9 +78,8 @@ def call(
 ) -> None:
     """Call a method, and print its result as JSON.
 
-    The node that is reached is called if it serves the method; otherwise another member of the cluster that does. If
-    nodes serve different versions of a method, a version that accepts the arguments is called. If the method has a key,
-    the call goes to the owner of the key, unless --node names a node.
+    Without --node, a call with a key goes to its owner. Others go to the node that is reached, or else to a member that
+    serves the method. If nodes serve different versions of a method, a version that accepts the arguments is called.
 
     The node describes the parameters of the method, and each VALUE is converted accordingly: 'n=7' is a number or a
     string, whichever the method expects. Values are JSON; bytes are base64, dates and decimals are strings. See 'rpcnet

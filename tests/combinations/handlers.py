@@ -22,6 +22,8 @@ BATCH_SIZE = 3
 NUMBER = VALUES["number"]
 Traps = frozenset[Trap]
 NONE = frozenset()
+ROOM = "hall"
+"""The key of all calls, if the node declares one. The classes of callers never do, so they learn it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,13 +89,13 @@ def async_methods(runtime, kind, declared):
             await work.step()
             return work.result()
 
-    async def unary(self, value: value_type, traps: Traps = NONE) -> value_type:
+    async def unary(self, value: value_type, traps: Traps = NONE, room: str = ROOM) -> value_type:
         with Work(runtime, kind, value) as work:
             await work.step()
             await fail(work)
             return work.result()
 
-    async def download(self, value: value_type, traps: Traps = NONE) -> AsyncIterator[value_type]:
+    async def download(self, value: value_type, traps: Traps = NONE, room: str = ROOM) -> AsyncIterator[value_type]:
         with Work(runtime, kind, value) as work:
             await work.step()
             for index in range(ITEMS):
@@ -101,7 +103,7 @@ def async_methods(runtime, kind, declared):
                 await work.step()
                 await fail(work)
 
-    async def upload(self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE) -> value_type:
+    async def upload(self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE, room: str = ROOM) -> value_type:
         with Work(runtime, NUMBER, value) as work:
             await work.step()
             async for request in requests:
@@ -112,7 +114,7 @@ def async_methods(runtime, kind, declared):
             return work.result()
 
     async def chat(
-        self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE
+        self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE, room: str = ROOM
     ) -> AsyncIterator[value_type]:
         with Work(runtime, NUMBER, value) as work:
             await work.step()
@@ -142,13 +144,13 @@ def plain_methods(runtime, kind, declared):
             work.step()
             return work.result()
 
-    def unary(self, value: value_type, traps: Traps = NONE) -> value_type:
+    def unary(self, value: value_type, traps: Traps = NONE, room: str = ROOM) -> value_type:
         with Work(runtime, kind, value) as work:
             work.step()
             fail(work)
             return work.result()
 
-    def download(self, value: value_type, traps: Traps = NONE) -> Iterator[value_type]:
+    def download(self, value: value_type, traps: Traps = NONE, room: str = ROOM) -> Iterator[value_type]:
         with Work(runtime, kind, value) as work:
             work.step()
             for index in range(ITEMS):
@@ -156,7 +158,7 @@ def plain_methods(runtime, kind, declared):
                 work.step()
                 fail(work)
 
-    def upload(self, value: int, requests: Iterator[value_type], traps: Traps = NONE) -> value_type:
+    def upload(self, value: int, requests: Iterator[value_type], traps: Traps = NONE, room: str = ROOM) -> value_type:
         with Work(runtime, NUMBER, value) as work:
             work.step()
             for request in requests:
@@ -166,7 +168,7 @@ def plain_methods(runtime, kind, declared):
             work.end_requests()
             return work.result()
 
-    def chat(self, value: int, requests: Iterator[value_type], traps: Traps = NONE) -> Iterator[value_type]:
+    def chat(self, value: int, requests: Iterator[value_type], traps: Traps = NONE, room: str = ROOM) -> Iterator[value_type]:
         with Work(runtime, NUMBER, value) as work:
             work.step()
             for index, request in enumerate(requests):
@@ -183,7 +185,7 @@ def batched_method(runtime, kind, declared):
     """Return a method that answers each call of its batch with a result or an error of its own."""
     values, results = list[kind.annotation], list[kind.annotation | Exception]
 
-    async def in_task(self, value: values, traps: Sequence[Traps] = (NONE,)) -> results:
+    async def in_task(self, value: values, traps: Sequence[Traps] = (NONE,), room: Sequence[str] = (ROOM,)) -> results:
         with _batch_of(runtime, kind, value) as works:
             errors = {}
             for work in works:
@@ -193,7 +195,7 @@ def batched_method(runtime, kind, declared):
                         await self.node.stub(Inner).find(work.call)
             return [errors.get(work) or _outcome(work, declared) for work in works]
 
-    def in_thread(self, value: values, traps: Sequence[Traps] = (NONE,)) -> results:
+    def in_thread(self, value: values, traps: Sequence[Traps] = (NONE,), room: Sequence[str] = (ROOM,)) -> results:
         with _batch_of(runtime, kind, value) as works:
             errors = {}
             for work in works:
@@ -231,8 +233,8 @@ def service_name(handler_name, value_name):
 
 
 @functools.cache
-def service_class(name, allow=None):
-    """Return a service. `allow` applies to all methods but the probe."""
+def service_class(name, allow=None, key=None):
+    """Return a service. `allow` and `key` apply to all methods but the probe."""
     handler_name, value_name = name.split("_with_")
     handler, kind = HANDLERS[handler_name], VALUES[value_name]
     runtime = RUNTIMES[handler.runtime]
@@ -240,6 +242,6 @@ def service_class(name, allow=None):
     probe, *methods = (plain_methods if runtime is Thread else async_methods)(runtime, kind, declared)
     if handler.is_batched:
         methods = [batched_method(runtime, kind, declared)]
-    members = {method.__name__: rpcnet.rpc(raises=[declared], allow=allow)(method) for method in methods}
+    members = {method.__name__: rpcnet.rpc(raises=[declared], allow=allow, key=key)(method) for method in methods}
     members["probe"] = rpcnet.rpc(idempotent=True)(probe)
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio")(type(name, (), members))

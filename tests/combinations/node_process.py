@@ -36,6 +36,7 @@ class Setup:
     has_tracebacks: bool = False
     has_short_queues: bool = False
     allow: str = ""
+    key: str = ""
     drain_timeout: float = 300
     is_fragile: bool = False
     workers: int = 1
@@ -58,7 +59,8 @@ def application():
     """Return the service objects, in the node or in a worker process."""
     setup = Setup(**json.loads(os.environ[_VARIABLE]))
     shared().note("loaded")
-    classes = [service_class(name, setup.allow) if setup.allow else service_class(name) for name in setup.services()]
+    options = {name: value for name in ("allow", "key") if (value := getattr(setup, name))}
+    classes = [service_class(name, **options) for name in setup.services()]
     return [each() for each in classes] + ([Fragile()] if setup.is_fragile else [])
 
 

@@ -12,7 +12,7 @@ from .values import VALUES
 
 SETTINGS = {
     "default": {},
-    "custom": {"has_method_limits": True, "has_tracebacks": True, "allow": "!banned"},
+    "custom": {"has_method_limits": True, "has_tracebacks": True, "allow": "!banned", "key": "room"},
 }
 
 DIMENSIONS = {

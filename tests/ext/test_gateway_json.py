@@ -412,10 +412,14 @@ async def test_an_invalid_json_call_ends_only_itself(monkeypatch, caplog):
     caplog.set_level(logging.WARNING)
     async with site(Catalog(), "fastapi") as (http, node):
         stub, search = node.client.stub(Catalog), Search(pageSize=2)
+        bad, encode = [], gateway_codec.GatewayCodec.encode_arguments
+        monkeypatch.setattr(
+            gateway_codec.GatewayCodec, "encode_arguments", lambda *args, **more: bad[0] if bad else encode(*args, **more)
+        )
         for body in BAD_BODIES:
-            with monkeypatch.context() as patch:
-                patch.setattr(gateway_codec.GatewayCodec, "encode_arguments", lambda *_, body=body, **__: body)
-                found = await asyncio.gather(refusal(http, "/Catalog/echo", search={}), stub.echo(search))
+            bad.append(body)
+            found = await asyncio.gather(refusal(http, "/Catalog/echo", search={}), stub.echo(search))
+            bad.clear()
             assert (found[0].startswith("Catalog.echo: "), found[1]) == (True, search), body[:20]
         assert (await call(http, "/Catalog/echo", search={"pageSize": 5}))["pageSize"] == 5
         with pytest.raises(rpcnet.NotFound):

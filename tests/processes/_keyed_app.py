@@ -15,6 +15,7 @@ INDEX = int(os.environ.get("RPCNET_WORKER_INDEX", "-1"))
 
 class Order(pydantic.BaseModel):
     customer: uuid.UUID = pydantic.Field(uuid.UUID(int=7), alias="customerId")
+    table: int = 0
 
 
 @rpcnet.service
@@ -29,6 +30,10 @@ class Rooms:
 
     @rpcnet.rpc(key="order.customer")
     async def order(self, order: Order) -> int:
+        return INDEX
+
+    @rpcnet.rpc(key="order.table")
+    async def serve(self, order: Order | None) -> int:
         return INDEX
 
     @rpcnet.rpc(key="room")
