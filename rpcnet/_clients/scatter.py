@@ -16,6 +16,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import (
     AsyncGenerator,
@@ -43,7 +44,7 @@ from rpcnet._net.rpc.stream_values import CHUNK, converting_at_source, each_of, 
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
 from rpcnet._util.blocks import AsyncOnlyStream
 from rpcnet._util.threads import check_run, has_real_threads
-from rpcnet.errors import RpcNetError
+from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 
 from .argument_copies import Arguments
@@ -54,7 +55,10 @@ from .remote_methods import RemoteMethod, remote_method
 from .stubs import MADE_OF, caller_of
 from .targets import Peer, Target
 
-_IN_THREAD = "scatter runs a plain iterator in a thread; if it needs the event loop, pass an async generator"
+logger = logging.getLogger("rpcnet.client")
+_IN_THREAD = (
+    "scatter runs a plain iterator in a thread; if it needs the event loop, pass an async generator or in_thread=False"
+)
 
 
 @attrs.define(eq=False)
@@ -97,6 +101,7 @@ class ManyCalls:
         fixed: a partial function with the arguments that all calls share, if there are any.
         ordered: whether results are read in the order of the items, or as they arrive.
         return_errors: whether an :class:`RpcNetError` of a call is its result.
+        in_thread: whether a plain iterator runs in a thread; None to guess.
     """
 
     def __init__(
@@ -107,6 +112,7 @@ class ManyCalls:
         *,
         ordered: bool,
         return_errors: bool,
+        in_thread: bool | None = None,
     ) -> None:
         self.remote = remote
         self._caller, self._target, self._codec = remote.caller, remote.target, remote.target.codec
@@ -114,6 +120,7 @@ class ManyCalls:
         self._concurrency = concurrency
         self._is_ordered = ordered
         self._returns_errors = return_errors
+        self._in_thread = in_thread
         self._slots: deque[Slot] = deque()  # the next to be read comes first; unless ordered, only finished ones
         self._n_taken = 0
         self._is_over = False
@@ -196,7 +203,7 @@ class ManyCalls:
         elif is_in_memory(items[0]):
             self._items_may_change = False
             await self._call_each(each_of(items.pop()), self._slot_for)
-        elif not has_real_threads() or not may_move_to_thread(items[0]):
+        elif not has_real_threads() or not self._uses_thread(items[0]):
             await self._call_each(_with_checkpoints(items.pop()), self._slot_for)
         else:
             async with values_from_thread(
@@ -205,6 +212,18 @@ class ManyCalls:
                 wanted=lambda: self._concurrency - self._n_taken,
             ) as slots:
                 await self._call_each(slots, lambda slot: slot)
+
+    def _uses_thread(self, items: object) -> bool:
+        if self._in_thread is not None:
+            return self._in_thread
+        if may_move_to_thread(items):
+            return True
+        logger.info(
+            "scatter takes the items for %s in the event loop, because they seem to use Trio or sqlite3; "
+            "in_thread=True or False decides that instead",
+            self.remote.name,
+        )
+        return False
 
     def _slots_in_thread(self, items: list[Any]) -> Iterator[Slot]:
         try:
@@ -459,6 +478,7 @@ def scatter(
     concurrency: int = 64,
     ordered: bool = True,
     return_errors: Literal[False] = False,
+    in_thread: bool | None = None,
 ) -> AbstractAsyncContextManager[ScatterResults[_T, _R]]: ...
 @overload
 def scatter(
@@ -469,6 +489,7 @@ def scatter(
     concurrency: int = 64,
     ordered: bool = True,
     return_errors: Literal[True],
+    in_thread: bool | None = None,
 ) -> AbstractAsyncContextManager[ScatterResults[_T, _R | RpcNetError]]: ...
 def scatter(
     method: Callable[[_T], Coroutine[Any, Any, _R]],
@@ -478,6 +499,7 @@ def scatter(
     concurrency: int = 64,
     ordered: bool = True,
     return_errors: bool = False,
+    in_thread: bool | None = None,
 ) -> AbstractAsyncContextManager[ScatterResults[_T, Any]]:
     """Call a method for each of many items, on many workers, and iterate over the results.
 
@@ -496,6 +518,8 @@ def scatter(
             does not delay the others.
         return_errors: whether the :class:`RpcNetError` of a call is returned as its result; otherwise, the first error
             cancels the rest and is raised.
+        in_thread: whether a plain iterator runs in a thread, or in the event loop, which it must not block then. By
+            default it runs in a thread, unless it is seen to use Trio or ``sqlite3``.
 
     Raises:
         ConfigError: an argument is wrong; raised by the call itself, before ``async with``.
@@ -504,6 +528,11 @@ def scatter(
     remote = remote_method(method if fixed is None else fixed.func).narrowed(Selector.parse(where))
     remote.check_unary()
     check_concurrency(concurrency)
+    if not (in_thread is None or isinstance(in_thread, bool)):
+        raise ConfigError(f"in_thread = {in_thread!r}: must be True, False or None")
+    if in_thread and hasattr(items, "__aiter__"):
+        raise ConfigError("in_thread=True is for a plain iterator; an async one runs in the event loop")
     if not hasattr(items, "__aiter__") and not hasattr(items, "__iter__"):
         items = iter(items)  # for the TypeError; an __iter__ is called later, because it may block
-    return _Scatter(ManyCalls(remote, concurrency, fixed, ordered=ordered, return_errors=return_errors), items)
+    calls = ManyCalls(remote, concurrency, fixed, ordered=ordered, return_errors=return_errors, in_thread=in_thread)
+    return _Scatter(calls, items)

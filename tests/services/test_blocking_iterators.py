@@ -169,6 +169,34 @@ async def test_scatter_reads_rows_of_sqlite_in_their_own_thread(meter: Meter) ->
                 assert [result async for result in results] == [3, 7]
 
 
+async def test_in_thread_replaces_the_guess_of_scatter(meter: Meter, caplog) -> None:
+    def is_in_loop() -> int:
+        return int(trio.lowlevel.in_trio_task())
+
+    def hidden() -> Iterator[int]:
+        yield is_in_loop()
+
+    def seen() -> Iterator[int]:
+        yield int(trio.lowlevel.in_trio_task())
+
+    async def where(items: Iterator[int], **options) -> list[int]:
+        async with rpcnet.scatter(meter.square, items, **options) as results:
+            return [result async for result in results]
+
+    caplog.set_level("INFO", "rpcnet.client")
+    assert [await where(hidden(), in_thread=False), await where(seen(), in_thread=True)] == [[1], [0]]
+    assert "in_thread=" not in caplog.text
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+        for options, expected in (({"in_thread": True}, [0]), ({}, [1])):
+            assert await where((is_in_loop() for _ in database.execute("SELECT 1")), **options) == expected
+    assert "in_thread=True or False decides" in caplog.text
+    with pytest.raises(rpcnet.ConfigError, match="in_thread = 'no': must be True, False or None"):
+        rpcnet.scatter(meter.square, [], in_thread="no")
+    send, receive = trio.open_memory_channel[int](0)
+    with send, receive, pytest.raises(rpcnet.ConfigError, match="is for a plain iterator"):
+        rpcnet.scatter(meter.square, receive, in_thread=True)
+
+
 async def test_scatter_keeps_a_generator_that_uses_trio_in_the_event_loop(meter: Meter) -> None:
     send, receive = trio.open_memory_channel[int](0)
 
