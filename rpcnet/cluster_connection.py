@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
+from typing import Any, Literal
 
 from ._assembly.client import ClientAssembly
 from ._assembly.common import check_seeds
@@ -14,7 +15,7 @@ from ._core.balancing.hedging import HedgePolicy
 from ._core.balancing.in_flight_limiter import LoadLimit
 from ._core.balancing.resilience import RetryPolicy
 from ._net.security.identity import Security
-from ._net.seeds.seeds import SeedSource
+from ._net.seeds.seeds import Seed, SeedSource
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
 from ._util.middleware import Middleware
@@ -25,9 +26,23 @@ from .errors import ConfigError
 __all__ = ["connect_cluster"]
 
 
+def _checked(seeds: Sequence[str | SeedSource], join: object, hedge: Any, breaker: Any, limit: Any) -> list[Seed]:
+    """Check the arguments that the client would only use once it is entered, and return the seeds."""
+    checked = check_seeds(seeds)
+    if not checked:
+        raise ConfigError("seeds: must name at least one node")
+    if join not in ("required", "background"):
+        raise ConfigError(f"join = {join!r}: must be 'required' or 'background'")
+    policy_or_none("hedge", hedge, HedgePolicy)
+    policy_or_none("breaker", breaker, CircuitBreaker)
+    policy_or_none("limit", limit, LoadLimit)
+    return checked
+
+
 def connect_cluster(
     seeds: Sequence[str | SeedSource],
     *,
+    join: Literal["required", "background"] = "required",
     name: str | None = None,
     security: Security | None = None,
     config: RpcConfig | None = None,
@@ -59,11 +74,12 @@ def connect_cluster(
             files and other sources are queried while entering, for at most ``config.connect_timeout``, and every 30
             seconds after that. All nodes must use the same address family, IPv4 or IPv6, which is detected while
             entering.
+        join: with ``"background"``, it opens even if no seed answers, and keeps trying; calls raise ``NoWorkers``.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.
         security: the credentials and what is verified; default :meth:`Security.default`.
         config: limits and timeouts.
-        balancing: chooses among the matching workers; default ``LeastConnections()``.
+        balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried; default ``RetryPolicy()``.
         hedge: when a slow call is also sent to a second worker; default never.
         breaker: when a failing worker is avoided for a while; default never.
@@ -73,15 +89,12 @@ def connect_cluster(
     Raises:
         ConfigError: an argument is wrong; raised by the call itself, before ``async with``.
         SecurityError: the security settings do not permit this address or this name.
-        JoinError: no seed could be followed; the message lists each with its answer.
+        JoinError: no seed could be followed, and ``join`` is ``"required"``; the message lists each with its answer.
         NodeCrashed: the client failed internally, which is a bug.
     """
-    checked = check_seeds(seeds)
-    if not checked:
-        raise ConfigError("seeds: must name at least one node")
+    checked = _checked(seeds, join, hedge, breaker, limit)
     assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
-    policy_or_none("hedge", hedge, HedgePolicy)
-    policy_or_none("breaker", breaker, CircuitBreaker)
-    policy_or_none("limit", limit, LoadLimit)
-    opened = assembly.connect_cluster(checked, balancing=balancing, hedge=hedge, breaker=breaker, limit=limit)
+    opened = assembly.connect_cluster(
+        checked, is_required=join == "required", balancing=balancing, hedge=hedge, breaker=breaker, limit=limit
+    )
     return Block(opened, "async with rpcnet.connect_cluster(...) as client:")

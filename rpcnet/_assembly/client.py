@@ -40,6 +40,9 @@ from rpcnet.views import NodeRegistry
 from .common import checked_config, checked_security, hello_of
 from .lifetime import serving
 
+_ANY_IPV4 = "127.0.0.1:1"
+"""Stands for seeds without an address when a port is opened; it is never dialled."""
+
 
 class ClientAssembly:
     """The settings and the parts of a client. The arguments are those of :func:`rpcnet.connect`.
@@ -97,7 +100,9 @@ class ClientAssembly:
             yield OnePeerCaller(ports.endpoint, peer, self._retry, child(self._rng), self._middleware, waits=True)
 
     @asynccontextmanager
-    async def connect_cluster(self, seeds: list[Seed], **policies: Any) -> AsyncGenerator[ClusterClient, None]:
+    async def connect_cluster(
+        self, seeds: list[Seed], *, is_required: bool = True, **policies: Any
+    ) -> AsyncGenerator[ClusterClient, None]:
         """Follow a cluster through one of its nodes, and yield a client with these policies."""
         environment = current_environment()
         self._rng = environment.rng()
@@ -105,14 +110,20 @@ class ClientAssembly:
         addresses = await book.addresses(within=self.config.connect_timeout)
         routes, failures = await self._open(addresses, environment, follows_cluster=True)
         answers = book.answers() | failures
-        if not routes:
+        if not (routes or is_required):  # a name may only resolve once a node runs
+            [placeholder], _ = await self._open([_ANY_IPV4], environment, follows_cluster=True)
+            endpoints = [placeholder.endpoint]
+        else:
+            endpoints = list(dict.fromkeys(route.endpoint for route in routes))
+        if not endpoints:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
             raise JoinError(f"no node of the cluster could be reached: {listed}", answers)
         supervision = SupervisionConfig()
         bus, self._hub = Bus(supervision.inbox_size), SubscriptionHub(supervision.subscription_size)
         self._registry = NodeRegistry(bus, self._hub)
         self.ports = follower = ClusterFollower(
-            endpoints=list(dict.fromkeys(route.endpoint for route in routes)),
+            endpoints=endpoints,
+            keeps_trying=None if is_required else addresses,
             book=book,
             seeds=routes,
             answers=answers,

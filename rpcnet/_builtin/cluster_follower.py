@@ -6,8 +6,9 @@ The rules of this file:
   alive, in random order, then the seeds.
 * The known state is kept until another node has sent its own, so calls continue in the meantime.
 * Connections to a node that is reported as failed, left or restarted are closed, as a member would do.
-* Once a node was followed, the client never gives up. If no node could be followed in a round, or only briefly, there
-  is a pause, and the sources of the seeds are queried at once. Seeds that are new come first in the next round.
+* Once a node was followed, or if it joins in the background, the client never gives up. If no node could be followed
+  in a round, or only briefly, there is a pause, and the sources of the seeds are queried at once. Seeds that are new
+  come first in the next round.
 """
 
 from __future__ import annotations
@@ -62,6 +63,8 @@ class ClusterFollower(ClientPorts):
     seeds: Sequence[Route]
     answers: dict[str, str]
     """The answer of each seed that could not be followed."""
+    keeps_trying: Sequence[str] | None = None
+    """The addresses to try again if no seed can be followed at first; None to give up."""
     config: RpcConfig
     rng: Random
     bus: Bus
@@ -86,7 +89,7 @@ class ClusterFollower(ClientPorts):
             nursery.start_soon(self._query_sources, name="rpcnet seeds of a client")
 
     async def enter(self) -> None:
-        """Wait until a seed is followed. A checkpoint.
+        """Wait until a seed is followed, or each was tried. A checkpoint.
 
         Raises:
             JoinError: no seed could be followed; the message lists each with its answer.
@@ -94,7 +97,10 @@ class ClusterFollower(ClientPorts):
         await self._has_result.wait()
         if not self._has_begun:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in self.answers.items())
-            raise JoinError(f"no node of the cluster could be reached: {listed}", self.answers)
+            problem = f"no node of the cluster could be reached: {listed}"
+            if self.keeps_trying is None:
+                raise JoinError(problem, self.answers)
+            log.warning("%s; the client keeps trying", problem)
 
     def close(self) -> None:
         """Close the ports and end all subscriptions."""
@@ -129,9 +135,11 @@ class ClusterFollower(ClientPorts):
             seeds = {seed.address for seed in self.seeds}
             has_followed = await self._round(self._routes(first=new))
             new = []
-            if not self._has_begun:
+            if not self._has_result.is_set():
                 self._has_result.set()
-                return
+                if self.keeps_trying is None:
+                    return
+                self._settle_on_one_port(self.keeps_trying)
             now = trio.current_time()
             if has_followed and now - self._begun_at >= _MIN_FOLLOWED:
                 self._rounds.succeeded(_ROUNDS)
@@ -139,6 +147,11 @@ class ClusterFollower(ClientPorts):
                 self._rounds.failed(_ROUNDS, _NONE_FOLLOWED, now)
                 await self._pause(self._rounds.pause(_ROUNDS, now))
                 new = [seed for seed in self.seeds if seed.address not in seeds]
+
+    def _settle_on_one_port(self, addresses: Sequence[str]) -> None:
+        """Choose the port before any node has answered, because the client is made with it. Nodes default to IPv4."""
+        self.keep_only(min(self.endpoints, key=lambda endpoint: endpoint.address.startswith("[")))
+        self.seeds = [Route(self.endpoint, address) for address in addresses]
 
     def _routes(self, *, first: Sequence[Route]) -> list[Route]:
         """Return the nodes to follow next, the best first.
@@ -208,7 +221,7 @@ class ClusterFollower(ClientPorts):
             self._has_result.set()
 
     def _log_failure(self, route: Route, answer: str) -> None:
-        if not self._has_begun:
+        if not self._has_result.is_set():
             self.answers[route.address] = answer
         log.info("the cluster is not followed through %s: %s", route.name or route.address, answer)
 

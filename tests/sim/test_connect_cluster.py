@@ -18,6 +18,14 @@ from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced
 
+
+@rpcnet.service
+class Late:
+    @rpcnet.rpc
+    async def ping(self) -> str:
+        return "pong"
+
+
 # --- entering
 
 
@@ -88,6 +96,24 @@ def test_if_no_seed_can_be_followed_the_error_names_each_with_its_answer() -> No
     run(scenario)
 
 
+@pytest.mark.parametrize("how", ["address", "both families", "unknown name", "empty source"])
+def test_a_client_that_joins_in_the_background_opens_before_its_cluster(how, caplog) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        seed = {"address": "10.8.8.8:7946", "empty source": "dns://late.example:7946"}.get(how, "late.example:7946")
+        if how == "both families":
+            cluster.set_name("late.example", ["fd00::8", "10.8.8.8"])
+        async with rpcnet.connect_cluster([seed], join="background", security=cluster.security) as client:
+            assert caplog.text.count("the client keeps trying") == 1
+            with pytest.raises(rpcnet.NoWorkers):
+                await client.stub(Late).ping()
+            await trio.sleep(60)
+            cluster.set_name("late.example", ["10.8.8.8"])
+            async with rpcnet.Node("late", bind="10.8.8.8:7946", security=cluster.security, services=[Late()]):
+                assert await client.stub(Late, wait_for_worker=30).ping() == "pong"
+
+    run(scenario)
+
+
 def test_a_draining_seed_is_not_followed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -123,6 +149,7 @@ def test_a_seed_that_sends_no_members_is_abandoned(monkeypatch: pytest.MonkeyPat
 MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     "one string": (lambda: rpcnet.connect_cluster("10.0.0.1:7946"), "not one string"),
     "no seeds": (lambda: rpcnet.connect_cluster([]), "must name at least one node"),
+    "an unknown way to join": (lambda: rpcnet.connect_cluster(["h:1"], join="later"), "must be 'required' or"),
     "no port": (lambda: rpcnet.connect_cluster(["host"]), "seeds: address 'host': has no port"),
     "settings of a node": (lambda: rpcnet.connect_cluster(["h:1"], config=rpcnet.NodeConfig()), "must be an RpcConfig"),  # type: ignore[arg-type]
 }
