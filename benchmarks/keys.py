@@ -147,7 +147,10 @@ async def measure(addresses: list[str], seconds: float) -> list[tuple[str, str]]
         chat = client.stub(Chat)
         await durations([chat.empty, chat.empty_by_key], seconds / 5)  # opens the connections
         plain, keyed = await durations([chat.empty, chat.empty_by_key], 2 * seconds)
-        usual, hot = f"calls that reach their conversation's process, {CALLERS} callers", f"one key, {HOT_CALLERS} callers"
+        usual, hot = (
+            f"calls that reach their conversation's process, {CALLERS} callers",
+            f"one key, {HOT_CALLERS} callers",
+        )
         return [
             (f"{usual}, without a key", await affinity(chat.wait, seconds)),
             (f"{usual}, with a key", await affinity(chat.wait_by_key, seconds)),

@@ -21,6 +21,7 @@ from ._clients.prewarming import ConnectionPrewarmer, WarmBlock
 from ._clients.remote_methods import remote_method
 from ._clients.stubs import caller_of, make_stub
 from ._clients.targets import Target
+from ._clients.timeouts import checked_timeout
 from ._core.balancing.balancing import LoadBalancingStrategy
 from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
@@ -160,6 +161,7 @@ class ClusterClient:
         self,
         service: Callable[..., T],
         *,
+        timeout: float | None = None,
         where: str | Selector = "",
         node: str | None = None,
         key: str | None = None,
@@ -170,6 +172,7 @@ class ClusterClient:
 
         Args:
             service: a class, protocol or abstract class decorated with :func:`rpcnet.service`.
+            timeout: seconds that each call may take, with its retries; it then raises ``DeadlineExceeded``.
             where: a selector over the tags of the workers.
             node: the name or id of a single node to call.
             key: calls with the same key go to the same process; it takes the place of a declared one.
@@ -177,11 +180,12 @@ class ClusterClient:
             metadata: text by name, sent with every call; the handler reads it from ``current_call().metadata``.
 
         Raises:
-            ConfigError: the class is not a service, or the selector is malformed.
+            ConfigError: the class is not a service, or an option is wrong.
         """
         self._caller.check_key(key)
         target = functools.partial(
             Target,
+            timeout=checked_timeout(timeout),
             where=Selector.parse(where),
             node=node,
             key=key,

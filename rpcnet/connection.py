@@ -16,6 +16,7 @@ from ._clients.middleware import ClientCall
 from ._clients.one_peer import OnePeer, OnePeerCaller
 from ._clients.stubs import caller_of, make_stub
 from ._clients.targets import Target
+from ._clients.timeouts import checked_timeout
 from ._core.balancing.resilience import RetryPolicy
 from ._core.calls.bodies import encode_metadata
 from ._net.addresses import check_setting
@@ -97,18 +98,21 @@ class Connection:
         if session is not None and session.peer_name is not None:
             self._server = session.peer_name
 
-    def stub(self, service: Callable[..., T], *, metadata: Mapping[str, str] | None = None) -> T:
+    def stub(
+        self, service: Callable[..., T], *, timeout: float | None = None, metadata: Mapping[str, str] | None = None
+    ) -> T:
         """Return a typed proxy: it has the service's methods, and each call of one goes to the server.
 
         Args:
             service: a class, protocol or abstract class decorated with :func:`rpcnet.service`.
+            timeout: seconds that each call may take, with its retries; it then raises ``DeadlineExceeded``.
             metadata: text by name, sent with every call; the handler reads it from ``current_call().metadata``.
 
         Raises:
-            ConfigError: the class is not a service.
+            ConfigError: the class is not a service, or the timeout is wrong.
         """
         encoded = encode_metadata(metadata or {}, self._config.max_metadata_bytes)
-        target = functools.partial(Target, where=_ANYBODY, metadata=encoded)
+        target = functools.partial(Target, timeout=checked_timeout(timeout), where=_ANYBODY, metadata=encoded)
         return cast("T", make_stub(self._caller, service, self._config, target))
 
     @sends_arguments

@@ -225,6 +225,7 @@ class Node(AsyncOnly):
         self,
         service: Callable[..., T],
         *,
+        timeout: float | None = None,
         where: str | Selector = "",
         node: str | None = None,
         key: str | None = None,
@@ -233,7 +234,15 @@ class Node(AsyncOnly):
     ) -> T:
         """Return a typed proxy for a service; see :meth:`ClusterClient.stub`."""
         stub = self.client.stub
-        return stub(service, where=where, node=node, key=key, wait_for_worker=wait_for_worker, metadata=metadata)
+        return stub(
+            service,
+            timeout=timeout,
+            where=where,
+            node=node,
+            key=key,
+            wait_for_worker=wait_for_worker,
+            metadata=metadata,
+        )
 
     def open_nursery(
         self,

@@ -254,8 +254,9 @@ class Caller(ABC, Generic[P]):
         return self.call
 
     def has_layers(self, target: Target) -> bool:
-        """Return whether a call is more than :meth:`start_attempt` and :meth:`finish`: middleware, hedging, streams."""
-        return bool(self.middleware) or target.shape is not _UNARY or self.unary(target) != self.call
+        """Return whether a call is more than :meth:`start_attempt` and :meth:`finish`, as with middleware."""
+        is_wrapped = bool(self.middleware) or target.timeout is not None
+        return is_wrapped or target.shape is not _UNARY or self.unary(target) != self.call
 
     async def call(self, target: Target, /, *args: object, **kwargs: object) -> object:
         """Call a unary method. A checkpoint."""

@@ -81,7 +81,7 @@ class RemoteMethod:
 
     @property
     def has_layers(self) -> bool:
-        """Whether a call needs :attr:`call`, because of middleware, hedging or streams."""
+        """Whether a call needs :attr:`call`, because of middleware, hedging, a timeout or streams."""
         return self.caller.has_layers(self.target)
 
     def narrowed(self, where: Selector) -> RemoteMethod:

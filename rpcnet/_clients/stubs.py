@@ -37,6 +37,7 @@ from .attempt import OpenCall
 from .caller import Caller
 from .middleware import stream_with_middleware, with_middleware
 from .targets import Target
+from .timeouts import with_timeout
 
 T = TypeVar("T")
 
@@ -196,9 +197,14 @@ def _also_for_asyncio(call: Callable[..., Any], target: Target) -> Callable[...,
 
 
 def caller_of(caller: Caller[Any], target: Target, config: RpcConfig) -> Callable[..., Any]:
-    """Return a function that makes a call of the target's shape, through the caller's middleware if it has any."""
-    has_middleware = bool(caller.middleware)
+    """Return a function that makes a call of the target's shape, with its timeout and middleware if there are any."""
     target.keys.use(caller.announced_keys.get(target.name))
+    call = _without_timeout(caller, target, config)
+    return call if target.timeout is None else with_timeout(call, target, target.timeout, caller.thread)
+
+
+def _without_timeout(caller: Caller[Any], target: Target, config: RpcConfig) -> Callable[..., Any]:
+    has_middleware = bool(caller.middleware)
     if target.shape.streams_results:
         make = functools.partial(StreamCall, caller)
         return stream_with_middleware(caller, target, config, make) if has_middleware else _stream_of(caller, target)

@@ -60,6 +60,8 @@ class Target:
     """The key of all its calls."""
     wait_for_worker: float = 0.0
     """Seconds to wait while there is no suitable peer."""
+    timeout: float | None = None
+    """Seconds that each call may take."""
     metadata: bytes = b""
     """The encoded metadata that is sent with every call."""
     contract: Contract | None = None

@@ -103,7 +103,9 @@ def async_methods(runtime, kind, declared):
                 await work.step()
                 await fail(work)
 
-    async def upload(self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE, room: str = ROOM) -> value_type:
+    async def upload(
+        self, value: int, requests: AsyncIterator[value_type], traps: Traps = NONE, room: str = ROOM
+    ) -> value_type:
         with Work(runtime, NUMBER, value) as work:
             await work.step()
             async for request in requests:
@@ -168,7 +170,9 @@ def plain_methods(runtime, kind, declared):
             work.end_requests()
             return work.result()
 
-    def chat(self, value: int, requests: Iterator[value_type], traps: Traps = NONE, room: str = ROOM) -> Iterator[value_type]:
+    def chat(
+        self, value: int, requests: Iterator[value_type], traps: Traps = NONE, room: str = ROOM
+    ) -> Iterator[value_type]:
         with Work(runtime, NUMBER, value) as work:
             work.step()
             for index, request in enumerate(requests):

@@ -414,7 +414,9 @@ async def test_an_invalid_json_call_ends_only_itself(monkeypatch, caplog):
         stub, search = node.client.stub(Catalog), Search(pageSize=2)
         bad, encode = [], gateway_codec.GatewayCodec.encode_arguments
         monkeypatch.setattr(
-            gateway_codec.GatewayCodec, "encode_arguments", lambda *args, **more: bad[0] if bad else encode(*args, **more)
+            gateway_codec.GatewayCodec,
+            "encode_arguments",
+            lambda *args, **more: bad[0] if bad else encode(*args, **more),
         )
         for body in BAD_BODIES:
             bad.append(body)

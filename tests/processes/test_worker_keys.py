@@ -58,8 +58,8 @@ def from_blocking_client(address):
             assert list(results) == owners(KEYS)
 
 
-async def from_asyncio_and_gateway(address):
-    gateway = Gateway(expose=["Rooms"], limits=GatewayLimits(timeout=PATIENCE))
+async def from_asyncio_and_gateway(address, style):
+    gateway = Gateway(expose=["Rooms"], json_style=style, limits=GatewayLimits(timeout=PATIENCE))
     async with (
         rpcnet.ext.asyncio.connect_cluster([address], config=config().rpc) as cluster,
         gateway.serving(cluster),
@@ -72,7 +72,7 @@ async def from_asyncio_and_gateway(address):
         assert [await cluster.stub(Rooms).where(key) for key in KEYS] == owners(KEYS)
         assert [await post("where", room=key) for key in KEYS] == owners(KEYS)
         assert [await post("numbered", number=int(key)) for key in KEYS] == owners(KEYS)
-        for write in (int, str):  # pydantic reads both
+        for write in (int, str) if style == "fastapi" else (int,):  # there, pydantic reads the JSON
             assert [await post("serve", order={"table": write(key)}) for key in KEYS] == owners(KEYS)
         orders = [{"customerId": customer.hex.upper()} for customer in CUSTOMERS]
         assert [await post("order", order=order) for order in orders] == owners(CUSTOMERS)
@@ -103,7 +103,8 @@ async def test_every_client_and_every_method_reaches_the_same_process_for_a_key(
         async with rpcnet.connect(node.address, config=config().rpc) as connection:
             assert [await connection.call("Rooms.where", key) for key in KEYS] == owners(KEYS)
         await trio.to_thread.run_sync(from_blocking_client, node.address)
-        await trio.to_thread.run_sync(in_asyncio, from_asyncio_and_gateway(node.address))
+        for style in ("rpcnet", "fastapi"):
+            await trio.to_thread.run_sync(in_asyncio, from_asyncio_and_gateway(node.address, style))
 
 
 async def occupied(stub, calls):

@@ -29,11 +29,12 @@ from rpcnet import (
     Security,
     SeedSource,
 )
+from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.middleware import check_middleware
 
 from ._calls import TakenByCaller
 from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_loop
-from ._jobs import NEVER, CallTimeout, TaskJob
+from ._jobs import NEVER, TaskJob
 from ._scatter import ScatterResults, scatter
 
 __all__ = [

@@ -24,12 +24,13 @@ import trio
 from rpcnet._clients.attempt import Attempt
 from rpcnet._clients.remote_methods import RemoteMethod
 from rpcnet._clients.targets import Peer, Target
+from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet._services.thread_streams import is_in_memory, one_by_one
 from rpcnet.errors import CallCancelled
 from rpcnet.files import opened_file
 
-from ._jobs import CallTimeout, Job, Loop, Mailbox, TaskJob
+from ._jobs import Job, Loop, Mailbox, TaskJob
 
 T = TypeVar("T")
 _END = object()

@@ -16,8 +16,8 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeAlias, TypeV
 
 from rpcnet._clients.remote_methods import RemoteMethod, remote_method
 from rpcnet._clients.stubs import Stub
+from rpcnet._clients.timeouts import checked_timeout
 from rpcnet._core.calls.bodies import encode_metadata
-from rpcnet._util.checks import is_number
 from rpcnet._util.context import serving_run
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, Unavailable
@@ -178,17 +178,6 @@ class Method:
             name = self.definition.full_name
             raise ConfigError(f"where = {str(where)!r}: {name} is called through a connection with one server")
         return Method(self._binding, self.definition, where)
-
-
-def checked_timeout(timeout: float | None) -> float | None:
-    """Return a timeout.
-
-    Raises:
-        ConfigError: it is neither None nor a positive number.
-    """
-    if timeout is not None and not (is_number(timeout) and timeout > 0):
-        raise ConfigError(f"timeout = {timeout!r}: must be a positive number of seconds, or None")
-    return timeout
 
 
 def _service_of(method: object) -> tuple[type, str]:

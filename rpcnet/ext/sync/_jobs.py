@@ -24,6 +24,7 @@ from typing import Any, TypeAlias
 import attrs
 import trio
 
+from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.context import call_maker, served_call, serving_run
 from rpcnet.errors import DeadlineExceeded, Unavailable
 
@@ -34,10 +35,6 @@ _MAX_WAIT = _POLL_INTERVAL if sys.platform == "win32" else 3600.0
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
-
-
-class CallTimeout(DeadlineExceeded, TimeoutError):
-    """The deadline of a blocking call has passed. It is both a ``DeadlineExceeded`` and a ``TimeoutError``."""
 
 
 def deadline_after(timeout: float | None) -> float:

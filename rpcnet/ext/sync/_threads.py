@@ -25,13 +25,14 @@ from typing import Any, cast
 
 import trio
 
+from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
-from ._jobs import CallTimeout, Loop, closed_error, next_wait
+from ._jobs import Loop, closed_error, next_wait
 
 log = logging.getLogger("rpcnet.client")
 Opener = Callable[[], AbstractAsyncContextManager[Any]]
