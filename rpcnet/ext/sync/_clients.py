@@ -4,15 +4,17 @@ The rules of this file:
 
 * Making a client or a stub checks its arguments, and neither starts a thread nor uses the network.
 * A stub outlives connections: it makes a new async stub whenever its client has connected again, as after a fork.
+* A pickle or a copy holds the arguments that made the object, and nothing of its connection. ``Security`` refuses both.
 """
 
 from __future__ import annotations
 
+import sys
 import types
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
+from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
 
 from rpcnet._clients.remote_methods import RemoteMethod, remote_method
 from rpcnet._clients.stubs import Stub
@@ -26,7 +28,7 @@ from rpcnet.selectors import Selector
 from rpcnet.service import MethodDefinition, Shape, contract_of_method, definition_of
 
 from ._calls import Stream, UnaryCall, call_with_requests
-from ._jobs import Loop, TaskJob, deadline_after
+from ._jobs import Loop, TaskJob, check_not_finalizing, deadline_after
 from ._threads import ClientThread, Opener, process
 
 _P = ParamSpec("_P")
@@ -67,9 +69,13 @@ class OwnConnection:
         if self._thread is not None:
             self._thread.stop()
 
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_thread": None}
+
     def opened(self, until: float) -> tuple[Loop, Any]:
         thread = self._thread
         if thread is None or not thread.is_usable:
+            check_not_finalizing()
             with process().lock:
                 if self._is_closed:
                     raise Unavailable("the client has been closed", never_ran=True)
@@ -80,6 +86,8 @@ class OwnConnection:
         return thread.opened(until)
 
     def close(self) -> None:
+        if sys.is_finalizing():  # the thread has been stopped, perhaps while it held the lock
+            return
         with process().lock:
             self._is_closed = True
         if self._thread is not None:
@@ -102,6 +110,9 @@ class ServingNode:
 
     def __str__(self) -> str:
         return "this node"
+
+    def __getstate__(self) -> NoReturn:
+        raise TypeError("a client from current_node() belongs to its process and cannot be pickled")
 
     def opened(self, until: float) -> tuple[Loop, Any]:
         return self._opened
@@ -128,6 +139,9 @@ class _Binding:
         self._service = service
         self._latest: tuple[object, object] = None, None
 
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_latest": (None, None)}
+
     def stub_of(self, client: Any) -> object:
         made_by, stub = self._latest
         if made_by is not client:
@@ -147,6 +161,9 @@ class Method:
 
     def __repr__(self) -> str:
         return f"<rpcnet blocking method {self.definition.full_name}>"
+
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_latest": None}
 
     def __call__(self, /, *args: object, **kwargs: object) -> Any:
         shape = self.definition.shape

@@ -46,12 +46,25 @@ def deadline_after(timeout: float | None) -> float:
     return min(until, perf_counter() + served.deadline - run.now())
 
 
+def check_not_finalizing() -> None:
+    """Refuse a call that no other thread would ever make, as in ``__del__`` at the end of the program.
+
+    Raises:
+        Unavailable: Python is shutting down.
+    """
+    if sys.is_finalizing():
+        message = "Python is shutting down and has stopped the client's thread: call earlier, for example with atexit"
+        raise Unavailable(message)
+
+
 def next_wait(until: float) -> float:
     """Return for how many seconds this thread may sleep; 0 if the deadline has passed.
 
     Raises:
         trio.Cancelled: the thread runs a handler whose call has been cancelled.
+        Unavailable: Python is shutting down.
     """
+    check_not_finalizing()
     left = max(until - perf_counter(), 0.0)
     if served_call.get() is None:
         return min(left, _MAX_WAIT)

@@ -64,6 +64,7 @@ class ClientThread:
 
     def __init__(self, opener: Opener, peer: str) -> None:
         _check_gevent()
+        _check_uwsgi()
         self._opener = opener
         self._peer = peer
         self._pid = os.getpid()
@@ -178,6 +179,19 @@ def _check_gevent() -> None:
         raise ConfigError(
             "rpcnet.ext.sync needs a real thread and real sockets, which gevent's monkey patching has replaced: "
             "use threads instead, as with gunicorn --worker-class gthread"
+        )
+
+
+def _check_uwsgi() -> None:
+    """Refuse a thread in uWSGI's first process. It forks without pausing threads, so a child may never get the GIL."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "masterpid") or "py-call-uwsgi-fork-hooks" in uwsgi.opt:
+        return
+    master = uwsgi.masterpid()
+    if master == os.getpid() or (not master and uwsgi.worker_id() == 0 and uwsgi.numproc > 1):
+        raise ConfigError(
+            "a call before uWSGI has forked would freeze some of its workers: "
+            "start uWSGI with --lazy-apps, or make the first call in a request"
         )
 
 

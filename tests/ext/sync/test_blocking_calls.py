@@ -585,3 +585,23 @@ def test_a_simulated_handler_is_told_that_it_cannot_wait():
         assert await only.node.stub(Shop, wait_for_worker=60).relay() == 1
 
     run(scenario)
+
+
+@pytest.mark.parametrize("connect", [sync.connect, lambda address: sync.connect_cluster([address])])
+def test_clients_stubs_and_methods_can_be_pickled_before_and_after_their_first_call(address, connect):
+    with connect(address) as client:
+        stub = client.stub(Shop)
+        for _ in range(2):
+            copied_client, copied_stub, copied_method = pickle.loads(pickle.dumps((client, stub, stub.double)))
+            with copied_client:
+                assert [copied_client.call(Shop.double, 1), copied_stub.double(2), copied_method(3)] == [2, 4, 6]
+            assert stub.double(4) == client.call(Shop.double, 4) == 8
+
+
+def test_a_pickle_of_a_stub_never_holds_a_secret(address):
+    with sync.connect(address, security=rpcnet.Security.default()) as connection:
+        stub = connection.stub(Shop)
+        for _ in range(2):
+            with pytest.raises(TypeError, match="holds secrets"):
+                pickle.dumps(stub.double)
+            assert stub.double(1) == 2

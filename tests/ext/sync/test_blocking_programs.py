@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import select
+import shutil
 import signal
+import site
 import socket
 import subprocess
 import sys
@@ -14,6 +16,8 @@ from pathlib import Path
 
 import pytest
 from _shop import PATIENCE, Shop, server
+
+import rpcnet
 
 HERE = Path(__file__).parent
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork and signals")]
@@ -30,11 +34,15 @@ def address(shop):
         yield opened.address
 
 
-@contextmanager
 def python(*arguments, **environment):
-    """Start Python in a process group of its own, which is killed at the end."""
+    return started([sys.executable, *arguments], **environment)
+
+
+@contextmanager
+def started(command, **environment):
+    """Start a program in a process group of its own, which is killed at the end."""
     with subprocess.Popen(
-        [sys.executable, *arguments],
+        command,
         cwd=HERE,
         env={**os.environ, **environment},
         stdin=subprocess.PIPE,
@@ -161,6 +169,66 @@ sys.stdin.readline()
         assert process.communicate("\n", PATIENCE) == ("", "")
         assert process.returncode == 0
     assert shop.events.get(timeout=PATIENCE / 4) == "cancelled"  # a lost connection would take longer
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_a_call_in_a_finalizer_at_the_end_fails_at_once(address, reconnects):
+    program = """
+import atexit, contextlib, sys
+
+def call_after_the_clients_have_closed():
+    with contextlib.suppress(RuntimeError):  # newer Pythons start no thread at this point
+        job.client.call("Shop.double", 1)
+
+if sys.argv[2] == "True":
+    atexit.register(call_after_the_clients_have_closed)
+
+import rpcnet.ext.sync
+
+class Job:
+    def __del__(self):
+        try:
+            self.client.call("Shop.double", 2)
+        except Exception as error:
+            print(error, flush=True)
+        self.client.close()
+
+job = Job()
+job.client = rpcnet.ext.sync.connect(sys.argv[1])
+job.client.call("Shop.double", 1)
+"""
+    with python("-c", program, address, str(reconnects)) as process:
+        output, errors = process.communicate(timeout=PATIENCE)
+    assert "Python is shutting down" in output, errors
+    assert process.returncode == 0
+
+
+UWSGI_APPLICATION = """
+import os, uwsgi, rpcnet.ext.sync
+connection = rpcnet.ext.sync.connect(os.environ["ADDRESS"])
+try:
+    outcome = connection.call("Shop.double", 21)
+except rpcnet.ConfigError as error:
+    outcome = error
+os.write(1, f"outcome: {outcome}\\n".encode())
+application = print
+"""
+
+
+@pytest.mark.untraced
+@pytest.mark.parametrize(
+    ("options", "outcome"),
+    [("--master", "--lazy-apps"), ("--processes 2", "--lazy-apps"), ("--master --lazy-apps", "42"), ("", "42")],
+)
+def test_a_call_before_uwsgi_forks_names_the_option_that_it_needs(address, options, outcome):
+    program = shutil.which("uwsgi_python{}{}".format(*sys.version_info))
+    if program is None:
+        pytest.skip("needs Debian's uwsgi-plugin-python3, for this version of Python")
+    command = [program, "--http-socket", "127.0.0.1:0", "--enable-threads", "--need-app", "--eval", UWSGI_APPLICATION]
+    paths = os.pathsep.join([str(Path(rpcnet.__file__).parent.parent), *site.getsitepackages()])
+    with started([*command, *options.split()], ADDRESS=address, PYTHONPATH=paths) as process:
+        said = next((line for line in process.stdout if line.startswith("outcome")), None)
+        assert outcome in (said or process.stderr.read())
 
 
 def test_under_gevent_a_call_says_why_it_cannot_work(address):
