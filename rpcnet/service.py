@@ -217,10 +217,20 @@ def service(cls: _C, /) -> _C: ...
 
 
 @overload
-def service(*, name: str | None = None, version: int = 1, asyncio: bool | None = None) -> Callable[[_C], _C]: ...
+def service(
+    *, name: str | None = None, version: int = 1, asyncio: bool | None = None, enter: bool | None = None
+) -> Callable[[_C], _C]: ...
 
 
-def service(cls: Any = None, /, *, name: str | None = None, version: int = 1, asyncio: bool | None = None) -> Any:
+def service(
+    cls: Any = None,
+    /,
+    *,
+    name: str | None = None,
+    version: int = 1,
+    asyncio: bool | None = None,
+    enter: bool | None = None,
+) -> Any:
     """Declare a class, a protocol or an abstract class as the contract of a service.
 
     Used as ``@service`` or as ``@service(name=..., version=...)``. It returns the same class, with the new attribute
@@ -232,17 +242,19 @@ def service(cls: Any = None, /, *, name: str | None = None, version: int = 1, as
         version: the version of the contract, from 1.
         asyncio: whether the service is written for asyncio: its ``async def`` methods, ``__aenter__`` and ``__aexit__``
             then run in asyncio tasks. Callers see no difference. By default as in the base class, and otherwise False.
+        enter: whether the node enters a service object that is a context manager. By default as in the base class, and
+            otherwise it does, unless the object only has ``__enter__`` and the application seems to call that itself.
 
     Raises:
         ConfigError: a name, a signature or an annotation is not supported; the message names the class, method,
             parameter and rule.
     """
     if cls is None:
-        return functools.partial(_declare, name=name, version=version, asyncio=asyncio)
-    return _declare(cls, name=name, version=version, asyncio=asyncio)
+        return functools.partial(_declare, name=name, version=version, asyncio=asyncio, enter=enter)
+    return _declare(cls, name=name, version=version, asyncio=asyncio, enter=enter)
 
 
-def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any) -> type:
+def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: Any) -> type:
     if not isinstance(cls, type):
         raise ConfigError(f"service: {cls!r} is not a class")
     chosen = cls.__name__ if name is None else name
@@ -253,6 +265,10 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any) -> type:
         asyncio = getattr(getattr(cls, _DEFINITION, None), "asyncio", False)
     if not isinstance(asyncio, bool):
         raise ConfigError(f"service {cls.__name__}: asyncio = {asyncio!r}: must be True or False")
+    if enter is None:
+        enter = getattr(getattr(cls, _DEFINITION, None), "enter", None)
+    elif not isinstance(enter, bool):
+        raise ConfigError(f"service {cls.__name__}: enter = {enter!r}: must be True or False")
     marked = {name: (_awaited(cls, name, asyncio=mark.asyncio), mark) for name, mark in _marked_methods(cls).items()}
     if not marked:
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
@@ -269,7 +285,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any) -> type:
     if asyncio:
         methods = _under_asyncio(methods)
         asyncio_services.add(cls)
-    setattr(cls, _DEFINITION, ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio))
+    setattr(cls, _DEFINITION, ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio, enter))
     return cls
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Any
+from typing import Any, cast
 
 import trio
 from trio.lowlevel import current_task, enable_ki_protection
@@ -133,11 +133,12 @@ class ServiceLifetimes:
 
 
 def _lifetime(service: object) -> AbstractAsyncContextManager[Any] | None:
-    if isinstance(service, AbstractAsyncContextManager) and definition_of(service).asyncio:
+    lifetime = lifetime_of(service)
+    if lifetime is service and definition_of(service).asyncio:
         from rpcnet._asyncio.serving import entered_in_asyncio  # noqa: PLC0415 - Trio programs do not import asyncio
 
-        return entered_in_asyncio(service)
-    return lifetime_of(service)
+        return entered_in_asyncio(cast("AbstractAsyncContextManager[Any]", service))
+    return lifetime
 
 
 def _as_exception(error: Exception) -> Exception:

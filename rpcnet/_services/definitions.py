@@ -172,6 +172,8 @@ class ServiceDefinition:
     """The decorated class."""
     asyncio: bool = False
     """Whether its async methods, ``__aenter__`` and ``__aexit__`` run under asyncio."""
+    enter: bool | None = None
+    """Whether the node enters its objects as context managers; None to guess."""
 
     @property
     def is_builtin(self) -> bool:

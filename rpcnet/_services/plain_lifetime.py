@@ -4,7 +4,8 @@ The rules of this file:
 
 * Both methods run in the same thread, because a database connection may have to be closed where it was opened.
 * An object that also has ``__aenter__`` is only entered in that way.
-* An object that the application enters itself is left alone: one that is inside a ``with`` block already, and one whose
+* ``@service(enter=...)`` says whether the node enters an object. Without it, the node guesses, and logs its guess. It
+  leaves an object alone that the application enters itself: one that is inside a ``with`` block already, and one whose
   methods or their decorators use ``with self``, as for a lock or a transaction.
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
@@ -22,23 +24,36 @@ from typing import Any
 import trio
 
 from rpcnet._util.threads import Portal, run_with_portal
+from rpcnet.errors import ConfigError
 
+log = logging.getLogger("rpcnet.node")
 _entered: Counter[int] = Counter()
 """How often each service object, by its id, has been entered and not left."""
 
 
-def lifetime_of(service: object) -> AbstractAsyncContextManager[Any] | None:
-    """Return what a node enters to start and stop a service object; None if there is nothing."""
+def lifetime_of(service: Any) -> AbstractAsyncContextManager[Any] | None:
+    """Return what a node enters to start and stop a service object; None if there is nothing.
+
+    Raises:
+        ConfigError: the service has ``enter=True``, but the object is not a context manager.
+    """
+    enter, name = service.__rpcnet_service__.enter, type(service).__name__
     if isinstance(service, AbstractAsyncContextManager):
-        return service
-    return _in_thread(service) if isinstance(service, AbstractContextManager) and needs_entering(service) else None
+        return None if enter is False else service
+    if not isinstance(service, AbstractContextManager):
+        if enter:
+            raise ConfigError(f"service {name}: enter = True, but it has neither __enter__ nor __aenter__")
+        return None
+    if enter is None:
+        enter = not _is_entered_by_application(service)
+        does = "calls" if enter else "does not call"
+        log.info("the node %s %s.__enter__; to change that, write @rpcnet.service(enter=%s)", does, name, not enter)
+    return _in_thread(service) if enter else None
 
 
-def needs_entering(service: object) -> bool:
-    """Return whether an object has ``__enter__`` and ``__exit__``, and the application does not call them itself."""
-    if not isinstance(service, AbstractContextManager) or id(service) in _entered:
-        return False
-    return not any(_enters_self(member) for cls in type(service).__mro__ for member in vars(cls).values())
+def _is_entered_by_application(service: object) -> bool:
+    members = (member for cls in type(service).__mro__ for member in vars(cls).values())
+    return id(service) in _entered or any(map(_enters_self, members))
 
 
 def count_entries(cls: Any) -> None:

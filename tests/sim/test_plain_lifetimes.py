@@ -166,3 +166,65 @@ async def test_aenter_takes_precedence():
     log = []
     await serve(Both(log))
     assert log == ["aenter", "call"]
+
+
+def through_a_helper(service):
+    with service:
+        service.log.append("call")
+
+
+async def test_enter_false_leaves_an_object_alone_that_a_helper_enters():
+    @rpcnet.service(enter=False)
+    class Locked(Model):
+        def ask(self) -> int:
+            through_a_helper(self)
+            return 1
+
+    @rpcnet.service
+    class Inheriting(Locked):
+        async def __aenter__(self):
+            self.log.append("aenter")
+
+        async def __aexit__(self, *error):
+            self.log.append("aexit")
+
+    for kind in (Locked, Inheriting):
+        log = []
+        await serve(kind(log))
+        assert log == ["enter a", "call", "exit a"]
+
+
+async def test_enter_true_enters_an_object_although_a_method_does():
+    @rpcnet.service(enter=True)
+    class Reopening(Model):
+        def check(self):
+            with self:
+                pass
+
+    log = []
+    await serve(Reopening(log))
+    assert log == ["enter a", "call", "exit a"]
+
+
+async def test_only_a_guess_is_logged_with_the_argument_that_overrides_it(caplog):
+    @rpcnet.service(enter=True)
+    class Explicit(Model):
+        pass
+
+    with caplog.at_level("INFO", "rpcnet.node"), Other([]) as entered:
+        await serve(Model([]), entered, Explicit([]))
+    assert [message for message in caplog.messages if "__enter__" in message] == [
+        "the node calls Model.__enter__; to change that, write @rpcnet.service(enter=False)",
+        "the node does not call Other.__enter__; to change that, write @rpcnet.service(enter=True)",
+    ]
+
+
+async def test_a_wrong_enter_is_rejected():
+    class Bare:
+        @rpcnet.rpc
+        def ask(self) -> None: ...
+
+    with pytest.raises(rpcnet.ConfigError, match="service Bare: enter = 'no': must be True or False"):
+        rpcnet.service(enter="no")(Bare)
+    with pytest.raises(rpcnet.ConfigError, match="service Bare: enter = True, but it has neither __enter__ nor"):
+        await serve(rpcnet.service(enter=True)(Bare)())
