@@ -6,7 +6,7 @@
 * The four tasks of a node never import each other: they communicate over channels.
 * ``_core`` has no clock, no randomness of its own, no socket and no log; one family of files knows the QUIC engine, and
   asyncio is known where handlers or a library need it and where it is the host.
-* One file knows the private parts of Trio.
+* One file knows the private parts of Trio, and only listed files inspect code.
 * Files and functions have a maximum length.
 
 The checker itself is tested at the end of the file.
@@ -83,6 +83,22 @@ PRIVATE_IN_TRIO = frozenset(
     if name.startswith("_") and not name.startswith("__")
 )
 """The private attributes of scopes and tasks. Every way into Trio's state passes through one, or a private module."""
+INSPECTING = frozenset({"f_locals", "gi_frame", "__closure__", "getclosurevars", "get_referents"})
+INSPECTING_FILES = {
+    "rpcnet/_handlers/asyncio/hints.py": "warns of asyncio code that runs in Trio",
+    "rpcnet/_services/signatures.py": "rejects a decorator that hides a signature",
+    "rpcnet/testing/_conformance/balancing.py": "reports what a strategy keeps",
+    "rpcnet/_clients/stubs.py": "copies a function of rpcnet itself",
+    "rpcnet/_core/ownership.py": "finds the owners of a buffer",
+    TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
+    # These choose behaviour, and released programs rely on it. Do not add to them.
+    "rpcnet/_services/plain_lifetime.py": "whether the node enters a service, without `enter=`",
+    "rpcnet/_services/thread_streams.py": "whether the iterable of `scatter` runs in a thread",
+    "rpcnet/_services/decorators.py": "the mark of `@rpc` below a decorator without functools.wraps",
+    "rpcnet/_services/validation.py": "whether pydantic runs code of the application",
+    "rpcnet/errors.py": "the fields of an error with its own __init__",
+}
+"""The files that may read bytecode, frames, closures or the references of an object, and what for."""
 FORBIDDEN_EVERYWHERE = frozenset({"asyncio", "trio_asyncio"})
 FORBIDDEN_IN_CORE = frozenset(
     {
@@ -191,6 +207,14 @@ def trio_violations(path: str, nodes: Nodes) -> Iterator[str]:
         yield from (f"{path}:{node.lineno}: only {TRIO_INTERNALS} may use {name}" for node, name in used)
 
 
+def inspections(path: str, nodes: Nodes) -> Iterator[str]:
+    """Yield the places that read bytecode, frames, closures or the references of an object."""
+    used = [(node, name) for node, name in imports(path, nodes) if {"dis", *INSPECTING} & set(name.split("."))]
+    used += [(node, node.attr) for node in nodes if isinstance(node, ast.Attribute) and node.attr in INSPECTING]
+    used += [(node, node.value) for node in nodes if isinstance(node, ast.Constant) and node.value in INSPECTING]
+    yield from (f"{path}:{node.lineno}: uses {name}, and is not in INSPECTING_FILES" for node, name in used)
+
+
 def purity_violations(path: str, nodes: Nodes) -> Iterator[str]:
     """Yield code that makes ``_core`` depend on anything but its arguments."""
     allowed = typing_only(nodes)
@@ -233,6 +257,7 @@ def violations(path: str, source: str) -> list[str]:
         found += layer_violations(path, nodes)
         found += engine_violations(path, nodes)
         found += trio_violations(path, nodes)
+        found += () if path in INSPECTING_FILES else inspections(path, nodes)
     if path.startswith("rpcnet/_core/"):
         found += purity_violations(path, nodes)
     return found
@@ -355,6 +380,10 @@ def test_the_page_about_the_architecture_names_every_layer_and_only_files_that_e
     assert [path for path in paths if not any(f"/{path}" in f"/{file}" for file in FILES)] == []
 
 
+def test_every_file_that_may_inspect_code_still_does() -> None:
+    assert [path for path in INSPECTING_FILES if not any(inspections(path, [*ast.walk(ast.parse(PACKAGE[path]))]))] == []
+
+
 def test_all_files_of_the_package_are_checked() -> None:
     assert {"rpcnet/__init__.py", "rpcnet/events.py", "rpcnet/_core/__init__.py"} <= set(FILES)
 
@@ -384,6 +413,10 @@ REFUSED = {
     "a private module of trio": ("rpcnet/testing/_run.py", "from trio._core._run import GLOBAL_RUN_CONTEXT"),
     "a private name of trio": ("rpcnet/testing/_run.py", "import trio\nx = trio._threads"),
     "a private attribute of a task": ("rpcnet/_clients/caller.py", "status = task._cancel_status"),
+    "bytecode": ("rpcnet/service.py", "from dis import get_instructions"),
+    "the variables of a frame": ("rpcnet/service.py", "found = frame.f_locals"),
+    "a closure": ("rpcnet/service.py", "cells = getattr(function, '__closure__', ())"),
+    "the references of an object": ("rpcnet/service.py", "from gc import get_referents"),
     "the engine in a machine": ("rpcnet/_core/calls/framing.py", "import aioquic.buffer"),
     "asyncio": ("rpcnet/_tasks/bus.py", "import asyncio"),
     "trio-asyncio": ("rpcnet/node.py", "from trio_asyncio import open_loop"),

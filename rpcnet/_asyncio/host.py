@@ -17,6 +17,7 @@ from typing import Any, Generic, Self, TypeVar
 import trio
 from outcome import Error, Outcome, Value, capture
 
+from rpcnet._util.trio_internals import AsyncioWait
 from rpcnet.errors import CallCancelled
 
 from .bridge import Bridge
@@ -26,8 +27,6 @@ T = TypeVar("T")
 
 async def run_in_host(bridge: Bridge, function: Callable[[], Awaitable[T]]) -> T:
     """Run an asyncio function in the loop, with a copy of the context of this Trio task.
-
-    ``_handlers/abandoning.py`` relies on the names of the variables here.
 
     Raises:
         CallCancelled: the function was cancelled, but not from here.
@@ -43,7 +42,7 @@ async def run_in_host(bridge: Bridge, function: Callable[[], Awaitable[T]]) -> T
         future = loop.create_task(_without_exit(function), context=context)
         future.add_done_callback(done_cb)
         if raise_cancel is not None:
-            future.cancel()
+            abort(raise_cancel)
 
     def done_cb(done: asyncio.Task[Outcome[T]]) -> None:
         trio.lowlevel.reschedule(sleeper, _outcome_of(done, raise_cancel))
@@ -53,6 +52,7 @@ async def run_in_host(bridge: Bridge, function: Callable[[], Awaitable[T]]) -> T
         raise_cancel = cancel
         if future is not None:
             future.cancel()
+            sleeper.custom_sleep_data = AsyncioWait(future, done_cb, cancel)
         return trio.lowlevel.Abort.FAILED
 
     loop.call_soon(begin)

@@ -14,19 +14,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
 
 import trio
 from outcome import capture
 from trio.lowlevel import Task, reschedule
 
 from rpcnet._util.trio_internals import (
+    asyncio_wait,
     is_held_by_thread,
     keep_forever,
     remove_shields,
     stop_resuming,
     take_over_thread,
-    waiting_frame,
 )
 
 log = logging.getLogger("rpcnet.rpc")
@@ -34,8 +33,6 @@ CLEANUP_TIMEOUT = 5.0
 """Seconds that a cancelled handler has for cleaning up when its server stops."""
 _GRACE = 0.2
 """Seconds that threads have to notice the cancellation."""
-_FOR_ASYNCIO = ("run_aio_future", "run_in_host")
-"""The functions that wait for an asyncio task, in trio-asyncio and in ``rpcnet.ext.asyncio``."""
 
 Running = Callable[[], Mapping[Task, str]]
 """Returns the tasks that are still running, each with the name of its handler."""
@@ -88,16 +85,8 @@ def _release(running: Mapping[Task, str], *, asyncio_too: bool) -> None:
             if is_held_by_thread(member):
                 log.warning("%s still runs in a thread, which is abandoned", name)
                 trio.lowlevel.spawn_system_task(take_over_thread, member, name=f"abandoned thread of {name}")
-            elif asyncio_too and (wait := _asyncio_wait(member)) and not wait["future"].done():
+            elif asyncio_too and (wait := asyncio_wait(member)) and not wait.future.done():
                 log.warning("%s still runs in asyncio, where it is abandoned", name)
-                keep_forever(wait["future"])
-                wait["future"].remove_done_callback(wait["done_cb"])
-                reschedule(member, capture(wait["raise_cancel"]))
-
-
-def _asyncio_wait(task: Task) -> Mapping[str, Any]:
-    """Return the local variables of the function in which a cancelled task waits for an asyncio task, if it does."""
-    frame = waiting_frame(task)
-    if frame is None or frame.f_code.co_name not in _FOR_ASYNCIO or not frame.f_locals["raise_cancel"]:
-        return {}
-    return frame.f_locals
+                keep_forever(wait.future)
+                wait.future.remove_done_callback(wait.on_done)
+                reschedule(member, capture(wait.raise_cancel))

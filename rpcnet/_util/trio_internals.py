@@ -6,6 +6,8 @@ The rules of this file:
   end handlers that ignore cancellation, ``trio.from_thread`` must work in the threads of handlers, and the simulated
   cluster kills, pauses and skews nodes that share one run of Trio.
 * Names are looked up when they are used, so that a change in Trio breaks only the feature that needs the name.
+* rpcnet's own waits describe themselves in ``task.custom_sleep_data``. Those of Trio and trio-asyncio are found by the
+  names of their variables.
 * Every function has a test in ``tests/util/test_trio_internals.py``, which fails if Trio changes.
 """
 
@@ -21,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import pairwise
 from types import FrameType, SimpleNamespace
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import trio
 import trio._core._run
@@ -33,7 +35,6 @@ from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, w
 _run: Any = trio._core._run
 _threads: Any = trio._threads
 _MAX_STALE = 1000
-_THREAD_WAITS = ("to_thread_run_sync", "wait_for_thread")
 
 # --- cancel scopes
 
@@ -89,6 +90,25 @@ def _frames(task: Task) -> Iterator[FrameType]:
         coroutine = None if frame is None else frame.f_locals.get("driven")
 
 
+class AsyncioWait(NamedTuple):
+    """A cancelled task's wait for an asyncio task."""
+
+    future: Any
+    on_done: Callable[[Any], None]
+    """The callback of the future that resumes the task."""
+    raise_cancel: Callable[[], object]
+
+
+def asyncio_wait(task: Task) -> AsyncioWait | None:
+    """Return how a task waits for an asyncio task although it is cancelled; None if it does not."""
+    if isinstance(task.custom_sleep_data, AsyncioWait):
+        return task.custom_sleep_data
+    frame = waiting_frame(task)
+    if frame is None or frame.f_code.co_name != "run_aio_future" or not frame.f_locals["raise_cancel"]:
+        return None
+    return AsyncioWait(*(frame.f_locals[name] for name in ("future", "done_cb", "raise_cancel")))
+
+
 class _Ended:
     """Replaces a coroutine that has returned."""
 
@@ -116,6 +136,14 @@ def stop_resuming(task: Task) -> None:
 def forget_idle_threads() -> None:
     """Empty Trio's cache of threads in a forked child, where they do not exist; Trio only notices ``os.fork``."""
     trio._core._thread_cache.clear_worker_threads()
+
+
+class _HeldByThread(NamedTuple):
+    """A cancelled task's wait for a thread."""
+
+    raise_cancel: RaiseCancelT
+    task_register: list[Task | None]
+    """Holds the task that the thread turns to."""
 
 
 class ThreadWait:
@@ -163,13 +191,13 @@ class ThreadWait:
 
     async def wait_for_thread(self) -> Any:
         """Run what the thread asks for, and return its result. A cancellation is only passed on to the thread."""
-        cancel_register, task_register = self._cancel_register, self._task_register  # `_thread_wait` finds them by name
-        task_register[0] = current_task()
+        task = self._task_register[0] = current_task()
         if self._early_request is not None:
             self.token.run_sync_soon(self._early_request)
 
         def abort(raise_cancel: RaiseCancelT) -> Abort:
-            cancel_register[0] = raise_cancel
+            self._cancel_register[0] = raise_cancel
+            task.custom_sleep_data = _HeldByThread(raise_cancel, self._task_register)
             return Abort.FAILED
 
         while not isinstance(message := await wait_task_rescheduled(abort), Outcome):
@@ -190,11 +218,13 @@ def is_held_by_thread(task: Task) -> bool:
     return _thread_wait(task) is not None
 
 
-def _thread_wait(task: Task) -> Mapping[str, Any] | None:
+def _thread_wait(task: Task) -> _HeldByThread | None:
+    if isinstance(task.custom_sleep_data, _HeldByThread):
+        return task.custom_sleep_data
     frame = waiting_frame(task)
-    if frame is None or frame.f_code.co_name not in _THREAD_WAITS or not frame.f_locals["cancel_register"][0]:
+    if frame is None or frame.f_code.co_name != "to_thread_run_sync" or not frame.f_locals["cancel_register"][0]:
         return None
-    return frame.f_locals
+    return _HeldByThread(frame.f_locals["cancel_register"][0], frame.f_locals["task_register"])
 
 
 async def take_over_thread(task: Task) -> None:
@@ -205,9 +235,9 @@ async def take_over_thread(task: Task) -> None:
     wait = _thread_wait(task)
     if wait is None:
         return
-    register = wait["task_register"]
+    register = wait.task_register
     register[0] = current_task()
-    reschedule(task, Value(capture(wait["cancel_register"][0])))
+    reschedule(task, Value(capture(wait.raise_cancel)))
 
     def abort(_: RaiseCancelT) -> Abort:  # called when the run ends
         register[0] = None
