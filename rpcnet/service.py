@@ -164,8 +164,9 @@ def rpc(
 
     A stream is an async generator, or a function, ``async`` or not, that returns an async iterator. In a thread, it is
     a generator, or a function that returns an iterator. Callers see no difference. The method is called in the same way
-    on the service object itself; nothing is converted or sent then. A method with ``asyncio=True`` does not change:
-    called on the object itself, it needs an asyncio loop.
+    on the service object itself; nothing is converted or sent then. In a worker thread, as in a plain handler, a plain
+    ``def`` of the object runs at once instead. A method with ``asyncio=True`` does not change: called on the object
+    itself, it needs an asyncio loop.
 
     Args:
         method: the method.

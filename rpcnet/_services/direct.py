@@ -11,6 +11,8 @@ The rules of this file:
 * Leaving the block ends the generator: a running step is cancelled, then the generator is closed, within
   ``CLOSE_TIMEOUT``. Errors are raised without a group, in place of the next item.
 * In an asyncio task, an async generator runs in the task of its reader, and a plain function in a thread of asyncio.
+* Code in a worker thread cannot await, so for it a plain function runs at once, as if it were not decorated. In the main
+  thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
 * The wrapper keeps the original function, which the server runs.
 """
 
@@ -19,6 +21,7 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+import threading
 import typing
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -29,7 +32,8 @@ import trio
 
 from rpcnet._util.blocks import Block
 from rpcnet._util.introspection import own_annotations
-from rpcnet._util.threads import Portal, in_asyncio_task, run_in_thread, run_with_portal
+from rpcnet._util.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal
+from rpcnet._util.trio_internals import runs_inline
 
 from .annotations import is_plain_stream, is_stream
 from .thread_streams import ValuesForThread, one_by_one, values_from_thread
@@ -60,18 +64,30 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
         if streams is None:
             streams = answers_with_stream(function)
         start = functools.partial(function, *args, **kwargs)
+        is_plain = not streams or streams_from_thread(function)
+        if is_plain and _in_plain_code():
+            return start()
+        if not streams:
+            return _in_thread(start)
         if in_asyncio_task():
-            return _in_asyncio(start, streams=bool(streams))
-        if streams and not streams_from_thread(function):
-            return Block(_open(start), usage)
-        if streams:
-            return Block(values_from_thread(_with_plain_streams(start)), usage)
-        if any(isinstance(value, AsyncIterable) for value in (*args, *kwargs.values())):
-            return run_with_portal(_with_plain_streams(start))
-        return run_in_thread(start)
+            return _in_asyncio(start, streams=True)
+        return Block(values_from_thread(_with_plain_streams(start)) if is_plain else _open(start), usage)
 
     setattr(call, _WRITTEN, (call, function))
     return call
+
+
+def _in_plain_code() -> bool:
+    return not in_event_loop() and (threading.current_thread() is not threading.main_thread() or runs_inline())
+
+
+async def _in_thread(start: functools.partial[Any]) -> Any:
+    """Run a plain function in a thread of whichever event loop awaits it."""
+    if in_asyncio_task():
+        return await _in_asyncio(start, streams=False)
+    if any(isinstance(value, AsyncIterable) for value in (*start.args, *start.keywords.values())):
+        return await run_with_portal(_with_plain_streams(start))
+    return await run_in_thread(start)
 
 
 def _in_asyncio(start: functools.partial[Any], *, streams: bool) -> Any:

@@ -19,6 +19,8 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
+from .trio_internals import runs_inline
+
 T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and a limiter or None as a keyword argument."""
@@ -156,6 +158,14 @@ def in_asyncio_task() -> bool:
         return loop is not None and asyncio.current_task(loop) is not None
     except (AttributeError, KeyError):  # not imported yet, or only in part
         return False
+
+
+def in_event_loop() -> bool:
+    """Whether the current code belongs to Trio or asyncio, so that it must not block."""
+    if trio.lowlevel.in_trio_run():
+        return not runs_inline()
+    running_loop = getattr(_modules.get("asyncio"), "_get_running_loop", None)
+    return running_loop is not None and running_loop() is not None
 
 
 def _misplaced(thread: int) -> RuntimeError:

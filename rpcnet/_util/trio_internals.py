@@ -270,6 +270,12 @@ def worker_state(check_cancelled: Callable[[], None], token: object) -> dict[str
     return {"token": token, "abandon_on_cancel": False, **registers}
 
 
+def runs_inline() -> bool:
+    """Return whether a function that is meant for a thread runs in the current Trio task, as in a simulation."""
+    token = getattr(_threads.PARENT_TASK_DATA, "token", None)
+    return token is not None and trio.lowlevel.in_trio_task() and token is trio.lowlevel.current_trio_token()
+
+
 def set_worker_state(state: Mapping[str, Any]) -> None:
     """Make the current thread a worker with a state from :func:`worker_state`; an empty state undoes this."""
     data = vars(_threads.PARENT_TASK_DATA)

@@ -9,6 +9,7 @@ a cluster of a thousand nodes takes less than a minute. ``SCENARIOS`` holds the 
 The same seed gives the same trace.
 
 ``local_cluster`` and ``open_local_cluster`` start real nodes instead, for plain functions and for asyncio tests.
+``call_plain`` calls a plain method of a service object without any node.
 
 ``check_service``, ``check_balancing``, ``check_seed_source``, ``check_datagram_port`` and ``check_environment`` test
 your own service, balancing strategy, seed source, port or environment against the rules of its interface. Install a
@@ -49,6 +50,7 @@ from ._conformance.seeds import check_seed_source
 from ._conformance.service import check_service
 from ._determinism import Difference, NotDeterministic, first_difference
 from ._local import BlockingLocalCluster, LocalCluster, local_cluster, open_local_cluster
+from ._plain_calls import call_plain
 from ._run import run
 from ._schedules import (
     Bounce,
@@ -107,6 +109,7 @@ __all__ = [
     "Trace",
     "TraceEntry",
     "UpdateTags",
+    "call_plain",
     "check_balancing",
     "check_datagram_port",
     "check_environment",

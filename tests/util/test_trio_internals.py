@@ -165,3 +165,17 @@ def test_a_forgotten_thread_gets_no_work(monkeypatch):
     monkeypatch.setattr(trio._core._thread_cache.THREAD_CACHE, "_idle_workers", {"a thread of the parent": None})
     internals.forget_idle_threads()
     assert not trio._core._thread_cache.THREAD_CACHE._idle_workers
+
+
+async def test_only_a_worker_state_in_the_thread_of_its_own_run_is_inline():
+    async def in_another_run():
+        return internals.runs_inline()
+
+    assert not internals.runs_inline()
+    assert not await trio.to_thread.run_sync(internals.runs_inline)
+    assert not await trio.to_thread.run_sync(trio.run, in_another_run)
+    internals.set_worker_state(internals.worker_state(bool, trio.lowlevel.current_trio_token()))
+    try:
+        assert internals.runs_inline()
+    finally:
+        internals.set_worker_state({})

@@ -1,0 +1,62 @@
+"""Call the plain methods of a service object in a test without async code."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, contextmanager
+from contextvars import copy_context
+from typing import Any, ParamSpec, TypeVar, overload
+
+from rpcnet._services.direct import answers_with_stream, streams_from_thread, written
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@overload
+def call_plain(method: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+@overload
+def call_plain(
+    method: Callable[P, AbstractAsyncContextManager[AsyncIterator[R]]], /, *args: P.args, **kwargs: P.kwargs
+) -> Generator[R, None, None]: ...
+
+
+def call_plain(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Run a plain ``def`` of a service object in a thread; return its result, or an iterator over its stream.
+
+    ``assert call_plain(Shop().order, "tea") == 3``. Nothing is converted or sent. The method can call other plain
+    methods of services, as it does in a node.
+
+    Raises:
+        TypeError: the method is async.
+    """
+    function = written(getattr(method, "__func__", method))
+    streams = answers_with_stream(function)
+    if inspect.iscoroutinefunction(function) or (streams and not streams_from_thread(function)):
+        raise TypeError(f"{function.__qualname__} is not a plain def: call it in an async test")
+    start = functools.partial(method, *args, **kwargs)
+    if streams:
+        return _values_of(start)
+    with _one_thread() as run:
+        return run(start)
+
+
+@contextmanager
+def _one_thread() -> Generator[Callable[..., Any], None, None]:
+    """Yield a function that calls others, always in the same thread and context, and waits for them."""
+    in_context: Callable[..., Any] = copy_context().run
+    with ThreadPoolExecutor(1) as thread:
+        yield lambda *call: thread.submit(in_context, *call).result()
+
+
+def _values_of(start: Callable[[], Iterable[R]]) -> Generator[R, None, None]:
+    with _one_thread() as run:
+        iterator, end = run(lambda: iter(start())), object()
+        try:
+            while (value := run(next, iterator, end)) is not end:
+                yield value
+        finally:
+            run(getattr(iterator, "close", bool))
