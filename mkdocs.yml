@@ -24,6 +24,7 @@ nav:
       - streaming.md
       - batching.md
       - workers.md
+      - state.md
       - nursery.md
       - balancing.md
       - resilience.md

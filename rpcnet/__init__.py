@@ -86,6 +86,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._net.security.identity import Security as Security
     from ._net.seeds.seed_sources import SeedSource as SeedSource
     from ._services.batched import batched as batched
+    from ._services.loaded import LoadedValue as LoadedValue, loaded as loaded
     from ._services.registration import register_type as register_type
     from ._util.context import detached as detached
     from ._util.logs import LogFields as LogFields
@@ -206,6 +207,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
     "_clients.scatter": ("ScatterResults", "scatter"),
     "_services.batched": ("batched",),
+    "_services.loaded": ("LoadedValue", "loaded"),
     "_services.registration": ("register_type",),
     "_util.context": ("detached",),
     "_core.detector.accrual": ("PhiAccrualDetector",),

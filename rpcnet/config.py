@@ -263,9 +263,10 @@ class RpcConfig:
     max_waiting_calls: int = attrs.field(default=10_000, validator=_between(0, 10_000_000))
     """Calls that may wait for a handler. Others are refused with ``ResourceExhausted``, and retried elsewhere."""
     queue_timeout: float | None = attrs.field(default=None, validator=_is_queue_timeout)
-    """Seconds for which a call may wait for a handler, a thread or a batch before it is refused.
+    """Seconds for which a call may wait for a handler, a thread, a batch or room for a loaded value.
 
-    None means 30, but a call then waits for a batch without a limit, and for a thread while a unary handler has one.
+    Then it is refused. None means 30, but a call then waits for a batch and for room without a limit, and for a thread
+    while a unary handler has one.
     """
     refuse_late_calls: bool = attrs.field(default=True, validator=_is_bool)
     """Whether an overloaded node refuses calls that would miss their deadline, so that other nodes can take them."""

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ._net.quic.endpoint import EndpointStatistics
     from ._net.security.identity import Security
     from ._net.security.sealing import SealingStatistics
+    from ._services.loaded import LoadedStatistics
     from .call import ServerCall
 
 __all__ = ["Server", "ServerStatistics"]
@@ -40,6 +41,7 @@ if not TYPE_CHECKING:
             "_net.quic.endpoint.EndpointStatistics",
             "_net.security.identity.Security",
             "_net.security.sealing.SealingStatistics",
+            "_services.loaded.LoadedStatistics",
             "call.ServerCall",
         )
     )
@@ -69,6 +71,8 @@ class ServerStatistics:
     """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
+    loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
+    """The values of the methods with ``@loaded``, by method."""
     processes: tuple[ProcessStatistics, ...] = ()
     """The worker processes of its pools."""
 

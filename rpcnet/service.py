@@ -36,6 +36,7 @@ from ._services.definitions import (
     asyncio_services,
 )
 from ._services.direct import direct, is_covered, written
+from ._services.loaded import LOADER
 from ._services.plain_lifetime import count_entries
 from ._services.signatures import Mark, both, check_name, check_override, define, is_ours, names_in
 from ._util.checks import check_whole
@@ -196,6 +197,8 @@ def _mark(
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"rpc: {method!r} is not a method written with def")
     name = method.__qualname__
+    if hasattr(method, LOADER):
+        raise ConfigError(f"{name}: @loaded must be its only decorator of rpcnet")
     for option, value in (("idempotent", idempotent), ("asyncio", asyncio)):
         if not isinstance(value, bool):
             raise ConfigError(f"rpc: {option} = {value!r} of {name}: must be True or False")

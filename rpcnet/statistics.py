@@ -15,6 +15,7 @@ from ._net.ports import PortStatistics
 from ._net.pump import PumpStatistics
 from ._net.quic.endpoint import EndpointStatistics
 from ._net.security.sealing import SealingStatistics
+from ._services.loaded import LoadedStatistics
 from .processes import ProcessStatistics
 
 __all__ = ["ClientStatistics", "NodeCalls", "NodeStatistics"]
@@ -102,6 +103,8 @@ class NodeStatistics:
     """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
+    loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
+    """The values of the methods with ``@loaded``, by method."""
     client: ClientStatistics
     """The node's default client."""
     processes: tuple[ProcessStatistics, ...] = ()

@@ -381,7 +381,9 @@ def test_the_page_about_the_architecture_names_every_layer_and_only_files_that_e
 
 
 def test_every_file_that_may_inspect_code_still_does() -> None:
-    assert [path for path in INSPECTING_FILES if not any(inspections(path, [*ast.walk(ast.parse(PACKAGE[path]))]))] == []
+    assert [
+        path for path in INSPECTING_FILES if not any(inspections(path, [*ast.walk(ast.parse(PACKAGE[path]))]))
+    ] == []
 
 
 def test_all_files_of_the_package_are_checked() -> None:

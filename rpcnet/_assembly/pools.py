@@ -109,5 +109,6 @@ class ProcessPools:
         for supervisor in self._supervisors:
             counters["processes"] += tuple(supervisor.statistics())
             counters["batches"].update(supervisor.batches())
+            counters["loaded"].update(supervisor.loaded())
             for service, count in supervisor.waiting_calls().items():
                 counters["waiting_calls"][service] += count

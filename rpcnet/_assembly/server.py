@@ -34,6 +34,7 @@ from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.rpc_server import RpcServerTask
 from rpcnet._tasks.supervisor import NodeTask, Supervisor
 from rpcnet._util.checks import checked
+from rpcnet._util.context import own_node
 from rpcnet._util.middleware import Middleware
 from rpcnet._util.randomness import child, random_name
 from rpcnet._util.threads import check_run, enter_run
@@ -106,7 +107,7 @@ class ServerAssembly:
         find_node: Callable[[str], NodeInfo | None] = lambda _: None,
         **settings: Unpack[ServerSettings],
     ) -> None:
-        self._given_name = settings["name"]
+        self._owner, self._given_name = owner, settings["name"]
         self.config = config
         self._bind, self._advertise = settings["bind"], settings["advertise"]
         check_setting("bind", self._bind, is_dialled=False)
@@ -243,6 +244,7 @@ class ServerAssembly:
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Enter the service objects, and run the port and the tasks until cancelled; then close the port."""
+        own_node.set(self._owner)
         try:
             lifetimes = await self._lifetimes()
             async with (
@@ -263,12 +265,12 @@ class ServerAssembly:
     async def _lifetimes(self) -> ServiceLifetimes:
         """Return what is entered before the first call; a simulation has no processes, so it loads their services."""
         if self._workers is None:
-            return ServiceLifetimes(self._services, self.table.contexts)
+            return ServiceLifetimes(self._services, self.table)
         if hasattr(current_environment(), "usual_engine"):  # only simulated ones have it
             loaded = await self._workers.load_here()
-            return ServiceLifetimes([*loaded, *self._services], self.table.contexts)
+            return ServiceLifetimes([*loaded, *self._services], self.table)
         workers = self._workers.running(self.name, self.config, self.endpoint.draining)
-        return ServiceLifetimes(self._services, [*self.table.contexts, workers])
+        return ServiceLifetimes(self._services, self.table, [workers])
 
     def _on_table_complete(self) -> None:
         """Take note of the services of the process pools."""
@@ -376,6 +378,7 @@ class ServerAssembly:
             "shed_calls": endpoint.calls.shed,
             "waiting_calls": self.table.waiting_calls(endpoint.calls.waiting),
             "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
+            "loaded": self.table.loaded.statistics(),
             "processes": (),
             "served": self.table.metered(endpoint.calls.meter),
         }

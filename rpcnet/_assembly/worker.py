@@ -23,7 +23,7 @@ from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import import_list, make_services
-from rpcnet._util.context import logged_as
+from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.middleware import check_middleware
 from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
@@ -122,7 +122,8 @@ class WorkerAssembly:
         """Enter the services, serve until the node says so or is gone, and leave them."""
         self._health.thread = enter_run()
         logged_as.set(self._name)
-        lifetimes = ServiceLifetimes(self._services, self._table.contexts)
+        own_node.set(self._node)
+        lifetimes = ServiceLifetimes(self._services, self._table)
         async with lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever):
             self._socket.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
             async with trio.open_nursery() as nursery:

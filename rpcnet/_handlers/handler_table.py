@@ -41,6 +41,7 @@ from .asyncio.hints import warn_of_asyncio
 from .batcher import Batcher, check_limits_for_batches
 from .capture import Capture, Copying, Encoding
 from .handlers import Handler, Invoke, Offload, Owner, RunLimit, guard_of, in_task, with_middleware
+from .loaded_values import LoadedValues
 from .threads.invoking import in_thread, offloading
 from .threads.limiter import ThreadLimiter
 
@@ -94,6 +95,8 @@ class HandlerTable:
         """The threads of the plain ``def`` handlers."""
         self.batchers: dict[str, Batcher] = {}
         """The queues of the batched methods, by name."""
+        self.loaded = LoadedValues(config.queue_timeout)
+        """The values of the methods with ``@loaded``."""
         self.asyncio: AsyncioLoop | None = None
         """The loop of the asyncio handlers and middleware; None if there are none."""
         if any(hasattr(each, NEEDS_ASYNCIO) for each in self._middleware):
@@ -163,7 +166,8 @@ class HandlerTable:
         definition = definition_of(service)
         self._check_name(definition)
         warn_of_asyncio(service, definition)
-        if definition.asyncio and isinstance(service, AbstractAsyncContextManager):
+        loads_in_asyncio = self.loaded.add(service, definition)
+        if loads_in_asyncio or (definition.asyncio and isinstance(service, AbstractAsyncContextManager)):
             self._asyncio_loop(definition.name)
         methods: list[MethodEntry] = []
         contract = contract_of(definition)
@@ -269,11 +273,6 @@ class HandlerTable:
         if method.service_name.startswith(BUILTIN_PREFIX):
             return (self._watchers,) if method.shape.streams_results else ()
         return tuple([self._limits[name] for name in (method.service_name, method.full_name) if name in self._limits])
-
-    @property
-    def contexts(self) -> tuple[AbstractAsyncContextManager[None], ...]:
-        """Context managers to enter before calls are served, and to leave after the last one."""
-        return () if self.asyncio is None else (self.asyncio.open(),)
 
     @property
     def definitions(self) -> tuple[ServiceDefinition, ...]:

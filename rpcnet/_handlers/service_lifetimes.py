@@ -26,6 +26,7 @@ from rpcnet.service import definition_of
 
 from .abandoning import end_tasks
 from .asyncio.hints import add_hint
+from .handler_table import HandlerTable
 
 log = logging.getLogger("rpcnet.node")
 
@@ -35,12 +36,17 @@ class ServiceLifetimes:
 
     Args:
         services: the service objects; those that are not context managers are ignored.
+        table: has the asyncio loop and the loaded values that they need.
         around: entered before them and left after them.
     """
 
-    def __init__(self, services: Sequence[object], around: Sequence[AbstractAsyncContextManager[Any]] = ()) -> None:
+    def __init__(
+        self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]] = ()
+    ) -> None:
         own = [lifetime for lifetime in map(_lifetime, services) if lifetime is not None]
-        self._managers = [*around, *own]
+        if table.loaded:
+            own = [table.loaded.running(), *own, table.loaded.closing_unused()]
+        self._managers = [*([] if table.asyncio is None else [table.asyncio.open()]), *around, *own]
         self._leaving, self._left = trio.Event(), trio.Event()
         self._task: trio.lowlevel.Task | None = None
 

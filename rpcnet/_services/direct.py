@@ -11,8 +11,8 @@ The rules of this file:
 * Leaving the block ends the generator: a running step is cancelled, then the generator is closed, within
   ``CLOSE_TIMEOUT``. Errors are raised without a group, in place of the next item.
 * In an asyncio task, an async generator runs in the task of its reader, and a plain function in a thread of asyncio.
-* Code in a worker thread cannot await, so for it a plain function runs at once, as if it were not decorated. In the main
-  thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
+* Code in a worker thread cannot await, so for it a plain function runs at once, as if it were not decorated. In the
+  main thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
 * The wrapper keeps the original function, which the server runs.
 """
 

@@ -42,6 +42,9 @@ served_call: ContextVar[ServedCall | None] = ContextVar("rpcnet served call", de
 call_maker: ContextVar[Callable[[Any], Any] | None] = ContextVar("rpcnet call maker", default=None)
 """Creates the result of ``rpcnet.current_call()`` for a served call; the same for all calls of a node."""
 
+own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
+"""The node or server whose services the current task or thread belongs to."""
+
 current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
 """The ``Bridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
 

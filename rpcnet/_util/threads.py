@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from threading import get_ident
 from typing import Any, Protocol, TypeVar
 
 import trio
 
-from .trio_internals import runs_inline
+from .trio_internals import is_worker_thread, runs_inline
 
 T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
@@ -101,6 +102,23 @@ async def run_abandonable(function: Callable[[Portal], T]) -> T:
     """
     limiter = trio.CapacityLimiter(1)
     return await trio.to_thread.run_sync(function, _TrioPortal(), abandon_on_cancel=True, limiter=limiter)
+
+
+turn_portal: ContextVar[Portal | None] = ContextVar("rpcnet portal", default=None)
+"""In a thread of a simulation, its only way into Trio."""
+
+
+def run_from_thread(function: Callable[[], Awaitable[T]], token: trio.lowlevel.TrioToken) -> T:
+    """Run an async function for any thread: in the task that waits for the thread, or else in a new one of a run."""
+    if (portal := turn_portal.get()) is not None:
+        return portal.run(function)
+    return trio.from_thread.run(function, trio_token=None if is_worker_thread() else token)
+
+
+def let_threads_wait() -> None:
+    """In a simulation, give plain functions a thread from now on, so that :func:`run_from_thread` works in them."""
+    if not has_real_threads():
+        _runner.set(lambda function, *args, limiter: run_with_portal(lambda _: function(*args), limiter=limiter))
 
 
 def set_portal_runner(runner: PortalRunner) -> None:

@@ -270,6 +270,11 @@ def worker_state(check_cancelled: Callable[[], None], token: object) -> dict[str
     return {"token": token, "abandon_on_cancel": False, **registers}
 
 
+def is_worker_thread() -> bool:
+    """Return whether the current thread works for a Trio task."""
+    return hasattr(_threads.PARENT_TASK_DATA, "token")
+
+
 def runs_inline() -> bool:
     """Return whether a function that is meant for a thread runs in the current Trio task, as in a simulation."""
     token = getattr(_threads.PARENT_TASK_DATA, "token", None)

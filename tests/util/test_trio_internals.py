@@ -179,3 +179,8 @@ async def test_only_a_worker_state_in_the_thread_of_its_own_run_is_inline():
         assert internals.runs_inline()
     finally:
         internals.set_worker_state({})
+
+
+async def test_only_a_thread_that_a_task_waits_for_is_a_worker():
+    assert not internals.is_worker_thread()
+    assert await trio.to_thread.run_sync(internals.is_worker_thread)

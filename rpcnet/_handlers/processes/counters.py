@@ -9,8 +9,11 @@ from typing import Any
 import attrs
 
 from rpcnet._core.calls.batch_meter import BatchStatistics
+from rpcnet._services.loaded import LoadedStatistics
 
 Batches = Mapping[str, BatchStatistics]
+"""By method."""
+Loaded = Mapping[str, LoadedStatistics]
 """By method."""
 
 
@@ -44,3 +47,14 @@ def _sum(one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         wait_seconds=one.wait_seconds + other.wait_seconds,
         waiting=one.waiting + other.waiting,
     )
+
+
+def total_loaded(running: Iterable[Loaded], ended: Iterable[Loaded]) -> Loaded:
+    """Return the sum of the statistics of loaded values; processes that have ended hold no values and no calls."""
+    parts = [item for part in running for item in part.items()]
+    parts += [(name, attrs.evolve(each, items=0, waiting=0)) for part in ended for name, each in part.items()]
+    found: dict[str, LoadedStatistics] = {}
+    for name, statistics in parts:
+        before = attrs.astuple(found.get(name, LoadedStatistics()))
+        found[name] = LoadedStatistics(*map(operator.add, before, attrs.astuple(statistics)))
+    return found

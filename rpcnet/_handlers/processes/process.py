@@ -31,10 +31,11 @@ import trio
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
 from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._services.loaded import LoadedStatistics
 from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 
 from .claims import ClaimIssuer
-from .counters import Batches, read_batches
+from .counters import Batches, Loaded, read_batches
 from .logs import log_received
 from .worker_socket import CallHeader, Message, WorkerSocket, message_of
 
@@ -98,6 +99,7 @@ class WorkerProcess:
         self.last_call = 0
         """The pool's count of calls when it got its last one."""
         self.batches: Batches = {}
+        self.loaded: Loaded = {}
         """As last reported."""
         self.kill_at = math.inf
         self.was_told_to_stop = False
@@ -312,7 +314,10 @@ class WorkerProcess:
         else:
             self._on_message(self, message, argument)
 
-    def _take_counters(self, waiting: Mapping[str, int], batches: Mapping[str, Any], owners: Sequence[int]) -> None:
+    def _take_counters(
+        self, waiting: Mapping[str, int], batches: Mapping[str, Any], owners: Sequence[int], loaded: Mapping[str, Any]
+    ) -> None:
+        self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
         for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()

@@ -156,7 +156,10 @@ class WorkerServer:
                 self._send_counters()
 
     async def _report_counters(self) -> None:
-        """Send the counters regularly while there are calls."""
+        """Send the counters regularly while there are calls, and when a value was loaded or closed."""
+        if self._table.loaded:
+            self._table.loaded.on_change = self._idle.unpark_all
+            self._send_counters()
         while True:
             if not self._calls:
                 await self._idle.park()
@@ -168,7 +171,8 @@ class WorkerServer:
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
         owners = [call.call_id for batcher in batchers.values() if (call := batcher.owner) is not None]
         waiting = self._table.waiting_calls(())  # the node counts the queue
-        self._socket.tell(Message.COUNTERS, (waiting, batches, owners))
+        loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
+        self._socket.tell(Message.COUNTERS, (waiting, batches, owners, loaded))
 
     def _dispatcher(self, nursery: trio.Nursery, pump: _SocketPump) -> Dispatcher:
         return Dispatcher(

@@ -39,7 +39,7 @@ from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
 
 from . import reaper
-from .counters import Batches, total, without_waiting
+from .counters import Batches, Loaded, total, total_loaded, without_waiting
 from .described import Described, changes
 from .logs import log_levels
 from .process import State, WorkerProcess, spawn
@@ -110,6 +110,7 @@ class PoolSupervisor:
         self._calls = 0
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
+        self._ended_loaded: Loaded = {}
         self._wants_reload = self._is_closing = False
         self._logged_failure = ""
 
@@ -134,6 +135,10 @@ class PoolSupervisor:
     def batches(self) -> Batches:
         """Return the statistics of batches, including those of earlier processes."""
         return total([self._ended_batches, *(process.batches for process in self._processes)])
+
+    def loaded(self) -> Loaded:
+        """Return the statistics of loaded values, including those of earlier processes."""
+        return total_loaded([process.loaded for process in self._processes], [self._ended_loaded])
 
     # --- the life of the pool
 
@@ -294,6 +299,7 @@ class PoolSupervisor:
         finally:
             self._processes.remove(process)
             self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
+            self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
             self._note_change()
         if process.ready_since is not None and not (process.was_told_to_stop and process.has_exited_normally):
             self._logged_failure = ""

@@ -51,7 +51,7 @@ class Message(enum.IntEnum):
     LOG = 6
     """To the node: the fields of a log record."""
     COUNTERS = 7
-    """To the node: the waiting calls by service, the statistics of batches by method, and the calls that own one."""
+    """To the node: the waiting calls, the statistics of batches, the calls that own one, and the loaded values."""
     DRAIN = 8
     """To the worker: no further calls follow."""
     STOP = 9

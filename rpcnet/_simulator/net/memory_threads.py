@@ -9,7 +9,8 @@ The rules of this file:
 * A thread cannot be interrupted, and neither can the delay: a cancelled caller waits for its end, the function runs,
   and ``trio.from_thread.check_cancelled()`` raises in it.
 * A function that exchanges values with Trio cannot run inline, because it waits in between. It gets a thread, and the
-  two take turns: the thread only runs while the event loop waits for it, after a delay each time.
+  two take turns: the thread only runs while the event loop waits for it, after a delay each time. Once a
+  node has values that are loaded on demand, every plain handler of the run may have to wait, and gets such a thread.
 * ``trio.from_thread.run`` and ``run_sync`` need a thread to wait in. They raise RuntimeError, as in Trio's own thread,
   with a note that explains why.
 * A function passed to ``trio.to_thread`` belongs to the calling task: its delay is measured by the clock of that node,
@@ -29,7 +30,7 @@ from typing import Any, NoReturn, TypeVar
 import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
-from rpcnet._util.threads import Portal
+from rpcnet._util.threads import Portal, turn_portal
 from rpcnet._util.trio_internals import set_worker_state, threads_started_by, worker_state
 
 T = TypeVar("T")
@@ -118,6 +119,7 @@ async def run_in_turns(
     await limiter.acquire_on_behalf_of(portal)
     try:
         context = contextvars.copy_context()
+        context.run(turn_portal.set, portal)
         trio.lowlevel.start_thread_soon(lambda: portal.begin(lambda: context.run(function, portal)), portal.asked.put)
         answer: Outcome[Any] = Value(None)
         while True:

@@ -161,6 +161,13 @@ def _worker_calls(statistics: Statistics) -> Reading:
     return calls.items()
 
 
+def _of_loaded(name: str, field: str, description: str) -> Metric[Statistics]:
+    def read(statistics: Statistics) -> Reading:
+        return [(_method(method), getattr(each, field)) for method, each in statistics.loaded.items()]
+
+    return Metric(f"rpcnet_loaded_{name}", description, read, ("service", "method"))
+
+
 COMMON: tuple[Metric[Statistics], ...] = (
     Metric(
         "rpcnet_server_calls_total",
@@ -189,6 +196,13 @@ COMMON: tuple[Metric[Statistics], ...] = (
         ("service", "method"),
         DURATIONS,
     ),
+    _of_loaded("hits_total", "hits", "Uses of a method with @loaded that found their value open."),
+    _of_loaded("loads_total", "loads", "Values that were opened."),
+    _of_loaded("failures_total", "failures", "Loads that failed."),
+    _of_loaded("evictions_total", "evictions", "Values that were closed to make room, or after idle_timeout."),
+    _of_loaded("load_seconds_total", "load_seconds", "Time that loads have taken."),
+    _of_loaded("items", "items", "Values that are open, or are being opened or closed."),
+    _of_loaded("waiting", "waiting", "Uses that wait for a load, or for room."),
     Metric("rpcnet_server_calls_in_flight", "Calls that are waiting or running here.", _one(lambda s: s.active_calls)),
     Metric(
         "rpcnet_server_calls_waiting",

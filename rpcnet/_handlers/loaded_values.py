@@ -1,0 +1,388 @@
+"""The values of methods with ``@loaded``, while a node serves their objects.
+
+The rules of this file:
+
+* Each value has a task of its own, which opens it, waits, and closes it. So no caller can cancel a load, and a
+  generator may keep a nursery open. A plain method does all that in one thread, an asyncio method in one asyncio task.
+* A value has one of the ``max_items`` places from the start of its load until it is closed. Keys get places in the
+  order of their arrival. A key without a place is forgotten when its last caller gives up.
+* Any thread may begin and end a use, under the lock. Everything else happens in the thread of Trio.
+* Values can be used while their service is entered and left. The unused ones are closed before it is left, because they
+  may need what it has opened.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+import attrs
+import trio
+
+from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
+from rpcnet._util.context import inherited_deadline, own_node
+from rpcnet._util.middleware import sole_error
+from rpcnet._util.threads import (
+    Portal,
+    check_thread,
+    in_asyncio_task,
+    let_threads_wait,
+    run_from_thread,
+    run_with_portal,
+)
+from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Unavailable
+from rpcnet.service import ServiceDefinition
+
+from .errors import is_or_has
+
+log = logging.getLogger("rpcnet.rpc")
+
+
+@attrs.define(eq=False)
+class _Entry:
+    """A value, from the first call that wants it until it is closed."""
+
+    key: Hashable
+    start: Callable[[], Any]
+    users: int = 0
+    """The blocks that use it, or wait for it."""
+    value: Any = None
+    is_open: bool = False
+    is_ending: bool = False
+    """Whether it is being closed or has failed, so that further calls need a new entry."""
+    error: BaseException | None = None
+    placed: trio.Event = attrs.field(factory=trio.Event)
+    settled: trio.Event = attrs.field(factory=trio.Event)
+    """Set when it is open, or never will be."""
+    changed: trio.Event = attrs.field(factory=trio.Event)
+    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    abandoned: object = None
+    """Keeps a generator from being closed while a thread that has outlived its node still uses the value."""
+
+
+class ValueCache:
+    """The values of one method of one service object.
+
+    Args:
+        name: of the service and the method.
+        loader: the method.
+        owner: runs the tasks.
+        in_asyncio: whether the method runs under asyncio.
+    """
+
+    def __init__(self, name: str, loader: Loader, owner: LoadedValues, *, in_asyncio: bool) -> None:
+        self.name = name
+        self._loader, self._owner, self._in_asyncio = loader, owner, in_asyncio
+        self._lock = threading.RLock()  # the garbage collector may end a use at any moment
+        self._waiting: dict[Hashable, _Entry] = {}
+        self._placed: OrderedDict[Hashable, _Entry] = OrderedDict()
+        """The least recently used first."""
+        self._n_ending = 0
+        self._hits = self._loads = self._failures = self._evictions = 0
+        self._load_seconds = 0.0
+        self._is_stopping = False
+
+    def statistics(self) -> LoadedStatistics:
+        """Return the counters."""
+        with self._lock:
+            entries = [*self._waiting.values(), *self._placed.values()]
+            waiting = sum(entry.users for entry in entries if not entry.settled.is_set())
+        counts = self._hits, self._loads, self._failures, self._evictions
+        return LoadedStatistics(*counts, self._load_seconds, len(self._placed), waiting)
+
+    # --- using a value
+
+    @contextmanager
+    def use(self, key: Hashable, start: Callable[[], Any]) -> Generator[Any, None, None]:
+        """Use a value in a thread."""
+        entry = self._claim(key, start)
+        try:
+            if not entry.is_open:
+                run_from_thread(partial(self._wait, entry, inherited_deadline()), self._owner.token)
+            yield entry.value
+        finally:
+            self._release(entry)
+
+    @asynccontextmanager
+    async def use_async(self, key: Hashable, start: Callable[[], Any]) -> AsyncGenerator[Any, None]:
+        """Use a value in a task of Trio or asyncio."""
+        check_thread(self._owner.thread)
+        entry = self._claim(key, start)
+        try:
+            if not entry.is_open:
+                wait = partial(self._wait, entry, inherited_deadline())
+                await (_bridge().call(wait) if in_asyncio_task() else wait())
+            yield entry.value
+        finally:
+            self._release(entry)
+
+    def _claim(self, key: Hashable, start: Callable[[], Any]) -> _Entry:
+        with self._lock:
+            entry = self._placed.get(key)
+            if entry is None or entry.is_ending:
+                entry = self._waiting.setdefault(key, _Entry(key, start))
+            entry.users += 1
+            self._hits += entry.is_open
+            return entry
+
+    def _release(self, entry: _Entry) -> None:
+        with self._lock:
+            entry.users -= 1
+            is_unused = not entry.users
+            if entry.is_open:
+                self._placed.move_to_end(entry.key)
+        if is_unused:
+            with suppress(trio.RunFinishedError):  # the thread was abandoned
+                self._owner.token.run_sync_soon(self._on_unused, entry)
+
+    def _on_unused(self, entry: _Entry) -> None:
+        entry.changed.set()
+        self._review()
+
+    async def _wait(self, entry: _Entry, deadline: float) -> None:
+        check_thread(self._owner.thread)
+        self._review()
+        timeout = self._owner.queue_timeout
+        with trio.move_on_at(deadline):  # for tasks and threads that are not cancelled with their call
+            with trio.move_on_after(math.inf if timeout is None else timeout):
+                await entry.placed.wait()
+            if not entry.placed.is_set():
+                full = f"all {self._loader.max_items} values (max_items) are in use"
+                raise ResourceExhausted(f"{self.name} got no room within {timeout:g} s (queue_timeout): {full}")
+            await entry.settled.wait()
+        if not entry.settled.is_set():
+            await trio.lowlevel.checkpoint()
+            raise DeadlineExceeded(f"the deadline passed while the call waited for {self.name}")
+        if entry.error is not None:
+            raise entry.error
+
+    # --- places
+
+    def _review(self) -> None:
+        """Give the free places to waiting keys, and close unused values for the other keys."""
+        with self._lock:
+            for key, entry in list(self._waiting.items()):
+                if self._is_stopping or not entry.users:
+                    del self._waiting[key]
+                    self._refuse(entry)
+                elif len(self._placed) < self._loader.max_items and key not in self._placed:
+                    self._placed[key] = self._waiting.pop(key)
+                    entry.placed.set()
+                    self._owner.start_task(self._keep, entry, name=self.name)
+            lacking = len(self._waiting) - self._n_ending
+            for entry in list(self._placed.values()) if lacking > 0 or self._is_stopping else ():
+                if (lacking > 0 or self._is_stopping) and self._evict(entry):
+                    lacking -= 1
+
+    def _evict(self, entry: _Entry) -> bool:
+        """Let the task of an open value close it, unless it is in use."""
+        with self._lock:
+            if not entry.is_open or entry.users:
+                return False
+            self._evictions += not self._is_stopping
+            self._end(entry)
+        return True
+
+    def _end(self, entry: _Entry) -> None:
+        with self._lock:
+            self._n_ending += not entry.is_ending
+            entry.is_open, entry.is_ending = False, True
+        entry.changed.set()
+
+    def _refuse(self, entry: _Entry) -> None:
+        if not entry.settled.is_set():
+            entry.error = entry.error or Unavailable(f"{self.name} was not loaded, because its node stops")
+            entry.placed.set()
+            entry.settled.set()
+
+    def stop(self) -> None:
+        """Cancel the loads, start no more, and close each value as soon as it is unused."""
+        self._is_stopping = True
+        with self._lock:
+            for entry in self._placed.values():
+                if not entry.settled.is_set():
+                    entry.scope.cancel("the node stops")
+        self._review()
+
+    @property
+    def has_unused(self) -> bool:
+        """Whether a value that is not in use has a place."""
+        with self._lock:
+            return any(not entry.users for entry in self._placed.values())
+
+    # --- the task of a value
+
+    async def _keep(self, entry: _Entry) -> None:
+        begun = trio.current_time()
+        try:
+            with entry.scope:
+                await self._open_and_close(entry, partial(self._stay_open, entry, begun))
+        except BaseException as error:  # a method may raise anything
+            if is_or_has(error, (KeyboardInterrupt, GeneratorExit, trio.Cancelled)):
+                raise
+            if not entry.settled.is_set():
+                entry.error = sole_error(error)
+                self._failures += 1
+                self._load_seconds += trio.current_time() - begun
+            if entry.error is None or not entry.users:  # no call is going to report it
+                log.exception(
+                    "%s failed %s", self.name, "after its value was open" if entry.error is None else "to load"
+                )
+        finally:
+            with self._lock:
+                self._end(entry)
+                del self._placed[entry.key]
+                self._n_ending -= 1
+            self._refuse(entry)
+            self._review()
+            self._owner.note_change()
+
+    async def _open_and_close(self, entry: _Entry, stay_open: Callable[[], Awaitable[None]]) -> None:
+        loader = self._loader
+
+        async def in_task(stay: Callable[[], Awaitable[None]]) -> None:
+            async with loader.manager(entry.start) as entry.value:
+                await stay()
+
+        def in_thread(portal: Portal) -> None:
+            manager = entry.abandoned = loader.manager(entry.start)
+            entry.value = manager.__enter__()
+            try:
+                portal.run(stay_open)
+            finally:
+                if not entry.users:
+                    entry.abandoned = None
+                    manager.__exit__(None, None, None)
+
+        def returning(_: Portal) -> None:
+            entry.value = entry.start()
+
+        if not loader.is_async and loader.is_generator:
+            await run_with_portal(in_thread)
+        elif not loader.is_async:
+            await run_with_portal(returning)
+            await stay_open()
+        elif self._in_asyncio:
+            from rpcnet._asyncio.host import run_in_host  # noqa: PLC0415 - Trio programs do not import asyncio
+
+            bridge = _bridge()
+            await run_in_host(bridge, partial(in_task, partial(bridge.run, lambda _: stay_open())))
+        else:
+            await in_task(stay_open)
+
+    async def _stay_open(self, entry: _Entry, begun: float) -> None:
+        """Give a value to its callers, and return when it is to be closed."""
+        self._loads += 1
+        self._load_seconds += trio.current_time() - begun
+        entry.is_open = True
+        entry.settled.set()
+        self._review()
+        self._owner.note_change()
+        try:
+            while entry.is_open:
+                entry.changed = trio.Event()
+                with trio.move_on_after(math.inf if entry.users else self._loader.idle_timeout):
+                    await entry.changed.wait()
+                if not entry.changed.is_set():
+                    self._evict(entry)
+        finally:
+            self._end(entry)
+            if not entry.users:
+                entry.value = None  # a traceback may still refer to the entry
+
+
+def _bridge() -> Any:
+    from rpcnet._asyncio.guest import bridge_here  # noqa: PLC0415 - Trio programs do not import asyncio
+
+    return bridge_here()
+
+
+class LoadedValues:
+    """The caches of all service objects of a node or a worker process.
+
+    Args:
+        queue_timeout: seconds for which a call may wait for a place; None for no limit.
+    """
+
+    # These exist while it runs.
+    token: trio.lowlevel.TrioToken
+    thread: int
+    start_task: Callable[..., None]
+
+    def __init__(self, queue_timeout: float | None) -> None:
+        self.queue_timeout = queue_timeout
+        self.on_change: Callable[[], object] | None = None
+        """Called when a value was opened or closed."""
+        self._by_object: dict[int, dict[Loader, ValueCache]] = {}
+        self._caches: list[ValueCache] = []
+        self._changes = trio.lowlevel.ParkingLot()
+
+    def __bool__(self) -> bool:
+        """Return whether there are any caches."""
+        return bool(self._caches)
+
+    def add(self, service: object, definition: ServiceDefinition) -> bool:
+        """Create the caches of a service object; return whether they need an asyncio loop."""
+        caches = {
+            loader: ValueCache(f"{definition.name}.{name}", loader, self, in_asyncio=definition.asyncio)
+            for loader, name in loaders_of(type(service)).items()
+        }
+        if caches:
+            self._by_object[id(service)] = caches
+            self._caches += caches.values()
+        return definition.asyncio and any(loader.is_async for loader in caches)
+
+    def statistics(self) -> dict[str, LoadedStatistics]:
+        """Return the counters by method."""
+        return {cache.name: cache.statistics() for cache in self._caches}
+
+    def note_change(self) -> None:
+        """Take note that a value was opened or closed."""
+        self._changes.unpark_all()
+        if self.on_change is not None:
+            self.on_change()
+
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[None, None]:
+        """Keep values for the duration of a block, and close the last ones at its end."""
+        let_threads_wait()
+        self.token, self.thread = trio.lowlevel.current_trio_token(), threading.get_ident()
+        node, failure = own_node.get(), None
+        try:
+            async with trio.open_nursery() as nursery:
+                run: Callable[..., None] = copy_context().run  # not the context of any call
+                self.start_task = partial(run, nursery.start_soon)
+                for identity, caches in self._by_object.items():
+                    served_caches.setdefault(identity, {})[node] = caches
+                try:
+                    yield
+                except Exception as error:  # noqa: BLE001 - raised again below, without a group
+                    failure = error
+                finally:
+                    for cache in self._caches:
+                        cache.stop()
+        finally:
+            for identity in self._by_object:
+                del served_caches[identity][node]
+                if not served_caches[identity]:
+                    del served_caches[identity]
+        if failure is not None:
+            raise failure
+
+    @asynccontextmanager
+    async def closing_unused(self) -> AsyncGenerator[None, None]:
+        """At the end of a block, stop loading, and wait until the values that are not in use are closed."""
+        try:
+            yield
+        finally:
+            for cache in self._caches:
+                cache.stop()
+            while any(cache.has_unused for cache in self._caches):
+                await self._changes.park()

@@ -1,0 +1,239 @@
+"""``@loaded``: a method that opens a value, which the node keeps for later calls.
+
+The rules of this file:
+
+* The decorator returns a method whose result is a block, for ``with`` and ``async with`` alike. The value is in use
+  from the beginning of the block to its end.
+* The node that serves the object keeps the values; see ``_handlers/loaded_values.py``. Without a node nothing could
+  close them later, so each block opens a value of its own, and closes it at its end.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import math
+import types
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterator, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+
+import attrs
+
+from rpcnet._util.checks import check_whole, is_between
+from rpcnet._util.context import own_node, served_call
+from rpcnet._util.introspection import signature_of
+from rpcnet._util.threads import in_event_loop
+from rpcnet.errors import ConfigError
+
+log = logging.getLogger("rpcnet.rpc")
+S = TypeVar("S")
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+LOADER = "__rpcnet_loaded__"
+_RPC_MARK = "__rpcnet_rpc__"
+
+
+@attrs.frozen
+class LoadedStatistics:
+    """Counters of a method with ``@loaded``."""
+
+    hits: int = 0
+    """Uses that found their value open."""
+    loads: int = 0
+    """Values that were opened."""
+    failures: int = 0
+    """Loads that failed."""
+    evictions: int = 0
+    """Values that were closed to make room, or after ``idle_timeout``."""
+    load_seconds: float = 0.0
+    """The total time that loads have taken, including those that failed."""
+    items: int = 0
+    """Values that count towards ``max_items``: the open ones, and those that are being opened or closed."""
+    waiting: int = 0
+    """Uses that wait for a load, or for room."""
+
+
+@attrs.frozen(eq=False)
+class Loader:
+    """What ``@loaded`` has recorded about a method."""
+
+    function: Callable[..., Any]
+    """The method as it is written."""
+    is_async: bool
+    is_generator: bool
+    max_items: int
+    idle_timeout: float
+    """Seconds after which an unused value is closed; may be infinite."""
+
+    def manager(self, start: Callable[[], Any]) -> Any:
+        """Return a context manager, async like the method, that opens the value, given a call of the method."""
+        if self.is_generator:
+            return (asynccontextmanager if self.is_async else contextmanager)(start)()
+        return _awaiting(start) if self.is_async else nullcontext(start())
+
+
+@asynccontextmanager
+async def _awaiting(start: Callable[[], Any]) -> AsyncIterator[Any]:
+    yield await start()
+
+
+class Cache(Protocol):
+    """The values of one method of one object."""
+
+    def use(self, key: Hashable, start: Callable[[], Any]) -> AbstractContextManager[Any]:
+        """Return a block for a thread."""
+
+    def use_async(self, key: Hashable, start: Callable[[], Any]) -> AbstractAsyncContextManager[Any]:
+        """Return a block for a task of Trio or asyncio."""
+
+
+served_caches: dict[int, dict[object, Mapping[Loader, Cache]]] = {}
+"""The caches of each service object that is being served, by its id and then by its node."""
+
+
+class LoadedValue(Generic[T_co]):
+    """The result of a method with :func:`loaded`: a block in which its value is open.
+
+    Enter it with ``with`` in a plain method, and with ``async with`` in an async one. That waits for the load, and
+    raises its error. Cancelling only ends the wait, and the load goes on.
+    """
+
+    def __init__(self, loader: Loader, service: object, key: Hashable, start: Callable[[], Any]) -> None:
+        self._loader, self._service, self._key, self._start = loader, service, key, start
+        self._name = loader.function.__qualname__
+        self._block: Any = None
+
+    def _cache(self) -> Cache | None:
+        if self._block is not None:
+            raise RuntimeError(f"{self._name}: a block can be entered once; call the method again")
+        by_node = served_caches.get(id(self._service), {}).copy()
+        caches = by_node.get(own_node.get()) or next(iter(by_node.values()), None)
+        if caches is None and served_call.get() is not None:
+            log.warning("%s is loaded for each use, because no node serves this object", self._name)
+        return None if caches is None else caches[self._loader]
+
+    def __enter__(self) -> T_co:
+        """Wait for the value, in a thread."""
+        if in_event_loop():
+            raise RuntimeError(f"{self._name}: `with` would block the event loop; write `async with`")
+        cache = self._cache()
+        if cache is None and self._loader.is_async:
+            raise RuntimeError(f"{self._name} is async, and no node serves this object: write `async with`")
+        self._block = self._loader.manager(self._start) if cache is None else cache.use(self._key, self._start)
+        value: T_co = self._block.__enter__()
+        return value
+
+    def __exit__(self, *error: object) -> None:
+        """End the use. The method does not see an error of the block."""
+        block, self._block = self._block, ()
+        block.__exit__(None, None, None)
+
+    async def __aenter__(self) -> T_co:
+        """Wait for the value, in Trio or asyncio. A checkpoint only if it waits."""
+        cache = self._cache()
+        self._block = self._alone() if cache is None else cache.use_async(self._key, self._start)
+        value: T_co = await self._block.__aenter__()
+        return value
+
+    async def __aexit__(self, *error: object) -> None:
+        """End the use. The method does not see an error of the block."""
+        block, self._block = self._block, ()
+        await block.__aexit__(None, None, None)
+
+    @asynccontextmanager
+    async def _alone(self) -> AsyncIterator[Any]:
+        if self._loader.is_async:
+            async with self._loader.manager(self._start) as value:
+                yield value
+        else:
+            with self._loader.manager(self._start) as value:
+                yield value
+
+
+class _Decorator(Protocol):
+    """How ``@loaded(...)`` changes the type of a method."""
+
+    @overload
+    def __call__(
+        self, method: Callable[Concatenate[S, P], Iterator[T] | AsyncIterator[T] | Coroutine[Any, Any, T]], /
+    ) -> Callable[Concatenate[S, P], LoadedValue[T]]: ...
+    @overload
+    def __call__(self, method: Callable[Concatenate[S, P], T], /) -> Callable[Concatenate[S, P], LoadedValue[T]]: ...
+
+
+def loaded(method: None = None, /, *, max_items: int = 1, idle_timeout: float | None = None) -> _Decorator:
+    """Keep the values that a method of a service opens, one for each combination of its arguments.
+
+    The method yields its value once, and closes it after the ``yield``; or it returns the value. It may be plain or
+    async. Handlers write ``with self.model(name) as model:`` or ``async with``. A value is opened once, however many
+    calls wait for it, and is not closed while a block uses it.
+
+    Args:
+        method: must not be given; the decorator is written with parentheses.
+        max_items: the most values in one process. The least recently used one is closed before another is opened. If
+            all are in use, the call waits.
+        idle_timeout: seconds after which an unused value is closed; None for never.
+
+    Raises:
+        ConfigError: a setting is invalid, or the decorated object is not a method; the message names it.
+    """
+    if method is not None:
+        raise ConfigError(f"{getattr(method, '__qualname__', 'loaded')}: write @loaded(max_items=2), with parentheses")
+
+    def decorate(method: Any, /) -> Any:
+        if not isinstance(method, types.FunctionType):
+            raise ConfigError(f"loaded: {method!r} is not a method written with def")
+        name, inner = method.__qualname__, inspect.unwrap(method)
+        check_whole(f"{name}: max_items", max_items, 1)
+        if idle_timeout is not None and not is_between(idle_timeout, 0, math.inf):
+            raise ConfigError(f"{name}: idle_timeout = {idle_timeout!r}: must be None or a number of seconds from 0")
+        if hasattr(method, _RPC_MARK) or hasattr(method, LOADER):
+            raise ConfigError(f"{name}: @loaded must be its only decorator of rpcnet")
+        is_async = inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner)
+        is_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+        timeout = math.inf if idle_timeout is None else idle_timeout
+        return _returning_blocks(Loader(method, is_async, is_generator, max_items, timeout))
+
+    return decorate
+
+
+def _returning_blocks(loader: Loader) -> Callable[..., LoadedValue[Any]]:
+    name, signature = loader.function.__qualname__, signature_of(loader.function)
+    kinds = [parameter.kind for parameter in signature.parameters.values()]
+    if not kinds or kinds[0] > inspect.Parameter.POSITIONAL_OR_KEYWORD:
+        raise ConfigError(f"{name}: the first parameter must be self")
+    if inspect.Parameter.VAR_KEYWORD in kinds:
+        raise ConfigError(f"{name}: **kwargs is not supported, because the arguments are the key of the value")
+
+    @functools.wraps(loader.function)
+    def use(service: object, /, *args: Any, **kwargs: Any) -> LoadedValue[Any]:
+        if not hasattr(service, "__rpcnet_service__"):
+            raise ConfigError(f"{name}: @loaded is for methods of a class with @rpcnet.service")
+        bound = signature.bind(service, *args, **kwargs)
+        bound.apply_defaults()
+        key = tuple(bound.arguments.values())[1:]
+        try:
+            hash(key)
+        except TypeError as error:
+            raise TypeError(f"{name}: its arguments are the key of the value, and must be hashable: {error}") from None
+        return LoadedValue(loader, service, key, functools.partial(loader.function, service, *args, **kwargs))
+
+    setattr(use, LOADER, loader)
+    return use
+
+
+def loaders_of(cls: type) -> dict[Loader, str]:
+    """Return the methods with ``@loaded`` of a class and their names; overridden ones come first, for ``super()``."""
+    members = [item for base in reversed(cls.__mro__) for item in vars(base).items()]
+    marks = [(inspect.getattr_static(member, LOADER, None), name) for name, member in members]
+    return {loader: name for loader, name in marks if isinstance(loader, Loader)}
