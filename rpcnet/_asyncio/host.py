@@ -39,20 +39,27 @@ async def run_in_host(bridge: Bridge, function: Callable[[], Awaitable[T]]) -> T
 
     def begin() -> None:
         nonlocal future
+        if raise_cancel is not None and not is_waiting():
+            return
         future = loop.create_task(_without_exit(function), context=context)
         future.add_done_callback(done_cb)
         if raise_cancel is not None:
             abort(raise_cancel)
 
+    def is_waiting() -> bool:
+        """Return whether the cancelled Trio task has not been resumed without the asyncio task."""
+        return getattr(sleeper.custom_sleep_data, "on_done", None) is done_cb
+
     def done_cb(done: asyncio.Task[Outcome[T]]) -> None:
-        trio.lowlevel.reschedule(sleeper, _outcome_of(done, raise_cancel))
+        if raise_cancel is None or is_waiting():
+            trio.lowlevel.reschedule(sleeper, _outcome_of(done, raise_cancel))
 
     def abort(cancel: Callable[[], object]) -> trio.lowlevel.Abort:
         nonlocal raise_cancel
         raise_cancel = cancel
         if future is not None:
             future.cancel()
-            sleeper.custom_sleep_data = AsyncioWait(future, done_cb, cancel)
+        sleeper.custom_sleep_data = AsyncioWait(future, done_cb, cancel)
         return trio.lowlevel.Abort.FAILED
 
     loop.call_soon(begin)

@@ -16,13 +16,11 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 
 import trio
-from outcome import capture
-from trio.lowlevel import Task, reschedule
+from trio.lowlevel import Task
 
 from rpcnet._util.trio_internals import (
     asyncio_wait,
     is_held_by_thread,
-    keep_forever,
     remove_shields,
     stop_resuming,
     take_over_thread,
@@ -85,8 +83,6 @@ def _release(running: Mapping[Task, str], *, asyncio_too: bool) -> None:
             if is_held_by_thread(member):
                 log.warning("%s still runs in a thread, which is abandoned", name)
                 trio.lowlevel.spawn_system_task(take_over_thread, member, name=f"abandoned thread of {name}")
-            elif asyncio_too and (wait := asyncio_wait(member)) and not wait.future.done():
+            elif asyncio_too and (wait := asyncio_wait(member)) and wait.future and not wait.future.done():
                 log.warning("%s still runs in asyncio, where it is abandoned", name)
-                keep_forever(wait.future)
-                wait.future.remove_done_callback(wait.on_done)
-                reschedule(member, capture(wait.raise_cancel))
+                wait.abandon(member)

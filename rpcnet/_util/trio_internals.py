@@ -94,9 +94,17 @@ class AsyncioWait(NamedTuple):
     """A cancelled task's wait for an asyncio task."""
 
     future: Any
+    """The asyncio task; None if it has not been created yet."""
     on_done: Callable[[Any], None]
     """The callback of the future that resumes the task."""
     raise_cancel: Callable[[], object]
+
+    def abandon(self, task: Task) -> None:
+        """Resume the Trio task with its cancellation, and leave the asyncio task to itself."""
+        if self.future is not None:
+            keep_forever(self.future)
+            self.future.remove_done_callback(self.on_done)
+        reschedule(task, capture(self.raise_cancel))
 
 
 def asyncio_wait(task: Task) -> AsyncioWait | None:

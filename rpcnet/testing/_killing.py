@@ -6,6 +6,7 @@ The rules of this file:
   cancelled instead. Code between two checkpoints, such as in a ``finally``, still runs, but no await succeeds: existing
   and new shields are opened.
 * After each step of such a task, the shields that it has created are opened.
+* The node's asyncio loop ends at once too, so its tasks are abandoned.
 * The task of a node's block, and the one below it that holds all servers, keep their shields: they wait only for the
   other tasks, and report their errors.
 """
@@ -17,7 +18,7 @@ from collections.abc import Iterator
 import trio
 from trio.lowlevel import Task
 
-from rpcnet._util.trio_internals import remove_shields
+from rpcnet._util.trio_internals import AsyncioWait, remove_shields
 
 from ._pausing import ancestry
 
@@ -61,6 +62,14 @@ class ShieldOpener(trio.abc.Instrument):
             return
         if above[1] is not self._root or task.parent_nursery is self._jobs:
             remove_shields(task, task.parent_nursery)
+
+    def after_io_wait(self, timeout: float) -> None:
+        """Resume the cancelled tasks that wait for asyncio."""
+        tasks = [self._root]
+        for task in tasks:
+            tasks += _below(task)
+            if isinstance(task.custom_sleep_data, AsyncioWait):
+                task.custom_sleep_data.abandon(task)
 
 
 def _below(task: Task) -> Iterator[Task]:

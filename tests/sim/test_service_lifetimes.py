@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
+from collections.abc import AsyncIterator
 from typing import Self
 
 import pytest
 import trio
 
 import rpcnet
+from _trio_asyncio import needs_trio_asyncio
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced
@@ -239,4 +242,31 @@ def test_calls_and_service_objects_share_one_drain_timeout(call_seconds: float, 
         stopped.set()
 
     stopping = trio.Event()
+    run(scenario)
+
+
+@needs_trio_asyncio
+def test_a_node_can_be_killed_while_its_asyncio_service_is_entered_and_serves_a_call() -> None:
+    @rpcnet.service(asyncio=True)
+    class Waiting:
+        async def __aenter__(self) -> None:
+            pass
+
+        async def __aexit__(self, *error: object) -> None:
+            await asyncio.sleep(100)
+
+        @rpcnet.rpc
+        async def values(self) -> AsyncIterator[int]:
+            yield 1
+            await asyncio.sleep(100)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        [server] = await cluster.start(services=lambda _: [Waiting()])
+        [client] = await cluster.start()
+        async with client.node.stub(Waiting, wait_for_worker=60).values() as values:
+            assert await anext(values) == 1
+            killed_at = trio.current_time()
+            await cluster.kill(server)
+            assert trio.current_time() == killed_at
+
     run(scenario)
