@@ -33,6 +33,7 @@ nav:
       - blocking.md
       - gateway.md
       - gateway-json.md
+      - relay.md
       - testing.md
   - Clusters:
       - membership.md

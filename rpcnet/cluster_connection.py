@@ -7,13 +7,14 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal
 
 from ._assembly.client import ClientAssembly
-from ._assembly.common import check_seeds
+from ._assembly.common import check_seeds_or_relays
 from ._clients.middleware import ClientCall
 from ._core.balancing.balancing import LoadBalancingStrategy
 from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
 from ._core.balancing.in_flight_limiter import LoadLimit
 from ._core.balancing.resilience import RetryPolicy
+from ._net.relay.urls import RelayUrl
 from ._net.security.identity import Security
 from ._net.seeds.seeds import Seed, SeedSource
 from ._util.blocks import Block
@@ -26,10 +27,12 @@ from .errors import ConfigError
 __all__ = ["connect_cluster"]
 
 
-def _checked(seeds: Sequence[str | SeedSource], join: object, hedge: Any, breaker: Any, limit: Any) -> list[Seed]:
-    """Check the arguments that the client would only use once it is entered, and return the seeds."""
-    checked = check_seeds(seeds)
-    if not checked:
+def _checked(
+    seeds: Sequence[str | SeedSource], join: object, hedge: Any, breaker: Any, limit: Any
+) -> tuple[list[Seed], list[RelayUrl]]:
+    """Check the arguments that the client would only use once it is entered, and return the seeds and relays."""
+    checked = check_seeds_or_relays(seeds)
+    if not any(checked):
         raise ConfigError("seeds: must name at least one node")
     if join not in ("required", "background"):
         raise ConfigError(f"join = {join!r}: must be 'required' or 'background'")
@@ -73,7 +76,7 @@ def connect_cluster(
         seeds: where to find nodes: addresses, ``"host:port"``, and everything else that :class:`Node` accepts. Names,
             files and other sources are queried while entering, for at most ``config.connect_timeout``, and every 30
             seconds after that. All nodes must use the same address family, IPv4 or IPv6, which is detected while
-            entering.
+            entering. Or only relays: ``"ws://host:port"`` or ``"wss://host"``.
         join: with ``"background"``, it opens even if no seed answers, and keeps trying; calls raise ``NoWorkers``.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.
@@ -95,6 +98,6 @@ def connect_cluster(
     checked = _checked(seeds, join, hedge, breaker, limit)
     assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
     opened = assembly.connect_cluster(
-        checked, is_required=join == "required", balancing=balancing, hedge=hedge, breaker=breaker, limit=limit
+        *checked, is_required=join == "required", balancing=balancing, hedge=hedge, breaker=breaker, limit=limit
     )
     return Block(opened, "async with rpcnet.connect_cluster(...) as client:")

@@ -19,10 +19,11 @@ from ._clients.targets import Target
 from ._clients.timeouts import checked_timeout
 from ._core.balancing.resilience import RetryPolicy
 from ._core.calls.bodies import encode_metadata
-from ._net.addresses import check_setting
+from ._net.addresses import check_setting, is_relay
 from ._net.client_ports import ClientPorts
 from ._net.ports import PortStatistics
 from ._net.quic.endpoint import EndpointStatistics
+from ._net.relay.urls import RelayUrl, check_relay
 from ._net.security.identity import Security
 from ._util.blocks import Block
 from ._util.checks import checked
@@ -74,7 +75,7 @@ class Connection:
 
     @property
     def address(self) -> str:
-        """The address to connect to, ``"host:port"``."""
+        """The address to connect to, ``"host:port"``; behind a relay, that of the member."""
         return self._peer.address
 
     @property
@@ -176,7 +177,8 @@ def connect(
     ``idempotent=True``, it is retried on the next connection, as far as ``retry`` allows.
 
     Args:
-        address: ``"host:port"``; IPv6 in brackets, ``"[::1]:7000"``.
+        address: ``"host:port"``; IPv6 in brackets, ``"[::1]:7000"``. Or a relay, ``"ws://host:port"`` or
+            ``"wss://host"``: the connection is then with the member called ``server``, or with any one, and stays so.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.
         server: the name that the server must prove; by default, any server of the same cluster is accepted, that is,
@@ -194,13 +196,18 @@ def connect(
         VersionMismatch: there is no common protocol version.
         NodeCrashed: the client failed internally, which is a bug.
     """
-    check_setting("address", address, is_dialled=True)
+    relay = check_relay("address", address) if is_relay(address) else None
+    if relay is None:
+        check_setting("address", address, is_dialled=True)
     checked("server", server or "", str)
     assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
-    return Block(_connected(assembly, OnePeer(address, server or "")), "async with rpcnet.connect(...) as connection:")
+    opened = _connected(assembly, OnePeer(address, server or ""), relay)
+    return Block(opened, "async with rpcnet.connect(...) as connection:")
 
 
 @asynccontextmanager
-async def _connected(assembly: ClientAssembly, peer: OnePeer) -> AsyncGenerator[Connection, None]:
-    async with assembly.connect(peer) as caller:
-        yield Connection(assembly.ports, caller, peer, assembly.name, assembly.config)
+async def _connected(
+    assembly: ClientAssembly, peer: OnePeer, relay: RelayUrl | None
+) -> AsyncGenerator[Connection, None]:
+    async with assembly.connect(peer, relay) as caller:
+        yield Connection(assembly.ports, caller, caller.peer, assembly.name, assembly.config)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -13,6 +13,7 @@ from rpcnet._builtin.cluster_follower import ClusterFollower
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._core.balancing.resilience import RetryPolicy
+from rpcnet._net.addresses import is_loopback
 from rpcnet._net.client_ports import (
     ClientPorts,
     Route,
@@ -25,8 +26,10 @@ from rpcnet._net.client_ports import (
 from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import DatagramPort, Environment
+from rpcnet._net.relay.urls import RelayUrl
 from rpcnet._net.security.identity import Security
-from rpcnet._net.seeds.seeds import Seed, SeedBook
+from rpcnet._net.seeds.seeds import Seed, SeedBook, check_seed
+from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.checks import checked
@@ -34,11 +37,14 @@ from rpcnet._util.middleware import Middleware, check_middleware
 from rpcnet._util.randomness import child, random_name
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import RpcConfig, SupervisionConfig
-from rpcnet.errors import JoinError, Unavailable
+from rpcnet.errors import ConfigError, JoinError, SecurityError, Unauthenticated, Unavailable
 from rpcnet.views import NodeRegistry
 
 from .common import checked_config, checked_security, hello_of
 from .lifetime import serving
+
+if TYPE_CHECKING:
+    from rpcnet._net.relay.port import RelayPort
 
 _ANY_IPV4 = "127.0.0.1:1"
 """Stands for seeds without an address when a port is opened; it is never dialled."""
@@ -60,6 +66,8 @@ class ClientAssembly:
     _rng: Random
     _registry: NodeRegistry
     _hub: SubscriptionHub
+    _relay: RelayPort | None = None
+    _keep_tunnel: Callable[[], Awaitable[None]] | None = None
 
     def __init__(
         self,
@@ -80,50 +88,61 @@ class ClientAssembly:
         self._middleware = tuple(check_middleware(middleware))
 
     @asynccontextmanager
-    async def connect(self, peer: OnePeer) -> AsyncGenerator[OnePeerCaller, None]:
-        """Connect to one server or node, and yield the caller for it."""
+    async def connect(self, peer: OnePeer, relay: RelayUrl | None = None) -> AsyncGenerator[OnePeerCaller, None]:
+        """Connect to one server or node, or through a relay to a member, and yield the caller for it."""
         environment = current_environment()
         self._rng = environment.rng()
-        routes, failures = await self._open([peer.address], environment, follows_cluster=False)
+        if relay is None:
+            routes, failures = await self._open([peer.address], environment, follows_cluster=False)
+        else:
+            _, routes, failures = await self._open_tunnel([relay], environment, wanted=peer.name)
         if not routes:
-            raise Unavailable(failures[peer.address], never_ran=True)
+            is_refused = self._relay is not None and self._relay.is_refused
+            why = failures[peer.address] if relay is None else f"the relay {peer.address}: {failures[peer.address]}"
+            raise (Unauthenticated if is_refused else Unavailable)(why, never_ran=True)
         routes = [attrs.evolve(route, name=peer.name) for route in routes]
-        self.ports = ports = ClientPorts(endpoints=[route.endpoint for route in routes])
+        self.ports = ports = ClientPorts(endpoints=_endpoints_of(routes), keep_tunnel=self._keep_tunnel)
 
         async def dial() -> None:
+            nonlocal peer
             winner, refusals = await first_to_answer(routes)
             if winner is None:
                 raise most_informative([refusals[route] for route in routes])
             ports.keep_only(winner.endpoint)
+            peer = OnePeer(winner.address, peer.name)
 
         async with serving(ports, dial, self.name):
             yield OnePeerCaller(ports.endpoint, peer, self._retry, child(self._rng), self._middleware, waits=True)
 
     @asynccontextmanager
     async def connect_cluster(
-        self, seeds: list[Seed], *, is_required: bool = True, **policies: Any
+        self, seeds: Sequence[Seed], relays: Sequence[RelayUrl] = (), *, is_required: bool = True, **policies: Any
     ) -> AsyncGenerator[ClusterClient, None]:
-        """Follow a cluster through one of its nodes, and yield a client with these policies."""
+        """Follow a cluster through one of its nodes, found by seeds or by relays, and yield a client."""
         environment = current_environment()
         self._rng = environment.rng()
-        book = SeedBook(seeds, environment=environment, rng=self._rng)
-        addresses = await book.addresses(within=self.config.connect_timeout)
-        routes, failures = await self._open(addresses, environment, follows_cluster=True)
-        answers = book.answers() | failures
-        if not (routes or is_required):  # a name may only resolve once a node runs
+        if relays:
+            endpoints, routes, answers = await self._open_tunnel(relays, environment, is_required=is_required)
+            book = SeedBook([check_seed("seeds", self._relay)], environment=environment, rng=self._rng)
+            addresses = [route.address for route in routes]
+        else:
+            book = SeedBook(seeds, environment=environment, rng=self._rng)
+            addresses = await book.addresses(within=self.config.connect_timeout)
+            routes, failures = await self._open(addresses, environment, follows_cluster=True)
+            endpoints, answers = _endpoints_of(routes), book.answers() | failures
+        if not (endpoints or is_required):  # a name may only resolve once a node runs
             [placeholder], _ = await self._open([_ANY_IPV4], environment, follows_cluster=True)
             endpoints = [placeholder.endpoint]
-        else:
-            endpoints = list(dict.fromkeys(route.endpoint for route in routes))
         if not endpoints:
             listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
-            raise JoinError(f"no node of the cluster could be reached: {listed}", answers)
+            raise JoinError(f"no {'relay' if relays else 'node'} of the cluster could be reached: {listed}", answers)
         supervision = SupervisionConfig()
         bus, self._hub = Bus(supervision.inbox_size), SubscriptionHub(supervision.subscription_size)
         self._registry = NodeRegistry(bus, self._hub)
         self.ports = follower = ClusterFollower(
             endpoints=endpoints,
             keeps_trying=None if is_required else addresses,
+            keep_tunnel=self._keep_tunnel,
             book=book,
             seeds=routes,
             answers=answers,
@@ -157,29 +176,16 @@ class ClientAssembly:
             ConfigError: the name is too long, or no port could be opened for the resolved addresses.
             SecurityError: the security settings do not permit the name or the addresses.
         """
-        security = self._security or Security.default()
-        self.name = self._given_name or security.name or random_name("client", self._rng)
-        security.check_name(self.name)
+        security = self._choose_name()
         may_be_local = not (follows_cluster and allows_other_machines(security))
         found, failures = await resolve_all(addresses, environment, self.config)
-        hello = attrs.evolve(hello_of(self.config), node_id=self._node[0], boot_id=self._node[1])
         ports: dict[bool, DatagramPort] = {}
         endpoints: dict[bool, Endpoint] = {}
         try:
             ips = [ip for ips in found.values() for ip in ips]
             await bind_all(ports, ips, environment, security, may_be_local=may_be_local)
             for is_ipv6, port in ports.items():
-                endpoints[is_ipv6] = Endpoint(
-                    port,
-                    environment=environment,
-                    security=security,
-                    name=self.name,
-                    config=self.config,
-                    hello=lambda: hello,
-                    rng=child(self._rng),
-                    role=Role.CLIENT,
-                    follows_cluster=follows_cluster,
-                )
+                endpoints[is_ipv6] = self._endpoint(port, environment, security, follows_cluster=follows_cluster)
         except BaseException:
             for port in ports.values():
                 port.close()
@@ -191,3 +197,67 @@ class ClientAssembly:
             if is_ipv6 in endpoints
         ]
         return routes, failures
+
+    async def _open_tunnel(
+        self, relays: Sequence[RelayUrl], environment: Environment, *, wanted: str = "", is_required: bool = True
+    ) -> tuple[list[Endpoint], list[Route], dict[str, str]]:
+        """Choose the name, and open a port on one of some relays. A checkpoint.
+
+        Args:
+            relays: the relays.
+            environment: learns of the sockets.
+            wanted: the name of the only member to connect to; empty for any.
+            is_required: whether to give up if no relay can be used now.
+
+        Returns:
+            The endpoint unless it has given up, the routes to some members, and the reasons if there are none.
+        """
+        from rpcnet._net.relay.port import RelayPort  # noqa: PLC0415 - an extra
+
+        if not isinstance(environment, RealEnvironment):
+            raise ConfigError(f"{relays[0].text}: a simulation has no relays")
+        security = self._choose_name()
+        for relay in relays:
+            if not is_loopback(relay.address[0]) and not allows_other_machines(security):
+                raise SecurityError(f"{relay.text}: a relay on another machine needs RPCNET_SECRET or certificates")
+        timeout = self.config.connect_timeout
+        self._relay = port = RelayPort(relays, security, self.name, environment, timeout=timeout, wanted=wanted)
+        with ExitStack() as on_failure:
+            on_failure.callback(port.close)
+            is_open = await port.open()
+            failures = {url: str(error) for url, error in port.failures.items()}
+            if is_open and not port.members:
+                failures[repr(port)] = f"it reaches no member called {wanted!r}" if wanted else "it reaches no member"
+            if failures and is_required:
+                return [], [], failures
+            endpoint = self._endpoint(port, port.environment, security, follows_cluster=not wanted)
+            on_failure.pop_all()
+        port.on_reconnect, self._keep_tunnel = endpoint.on_new_path, port.run
+        return [endpoint], [Route(endpoint, address) for address in port.members], failures
+
+    def _choose_name(self) -> Security:
+        """Choose the client's name, and return the security settings that permit it."""
+        security = self._security or Security.default()
+        self.name = self._given_name or security.name or random_name("client", self._rng)
+        security.check_name(self.name)
+        return security
+
+    def _endpoint(
+        self, port: DatagramPort, environment: Environment, security: Security, *, follows_cluster: bool
+    ) -> Endpoint:
+        hello = attrs.evolve(hello_of(self.config), node_id=self._node[0], boot_id=self._node[1])
+        return Endpoint(
+            port,
+            environment=environment,
+            security=security,
+            name=self.name,
+            config=self.config,
+            hello=lambda: hello,
+            rng=child(self._rng),
+            role=Role.CLIENT,
+            follows_cluster=follows_cluster,
+        )
+
+
+def _endpoints_of(routes: Sequence[Route]) -> list[Endpoint]:
+    return list(dict.fromkeys(route.endpoint for route in routes))

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rpcnet._core.calls.bodies import Hello, ServiceEntry
-from rpcnet._net.addresses import format_address, is_loopback, is_wildcard, parse_address
+from rpcnet._net.addresses import format_address, is_loopback, is_relay, is_wildcard, parse_address
 from rpcnet._net.ports import Environment
+from rpcnet._net.relay.urls import RelayUrl, check_relay
 from rpcnet._net.rpc.session import PROTOCOL_MAX, PROTOCOL_MIN
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import Seed, SeedSource, check_seed
@@ -25,6 +26,21 @@ def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:
     if isinstance(seeds, str):
         raise ConfigError(f"seeds = {seeds!r}: must be a sequence of addresses, not one string")
     return [check_seed("seeds", seed) for seed in checked("seeds", seeds, Iterable)]
+
+
+def check_seeds_or_relays(seeds: Iterable[str | SeedSource]) -> tuple[list[Seed], list[RelayUrl]]:
+    """Return the seeds of a client, and its relays; one of the lists is empty.
+
+    Raises:
+        ConfigError: an item is invalid, or there are both.
+    """
+    if isinstance(seeds, str):
+        return check_seeds(seeds), []
+    given = list(checked("seeds", seeds, Iterable))
+    relays = [check_relay("seeds", str(seed)) for seed in given if is_relay(seed)]
+    if relays and len(relays) < len(given):
+        raise ConfigError(f"seeds: {relays[0].text} is a relay, and other seeds are not; name only relays, or none")
+    return ([] if relays else check_seeds(given)), relays
 
 
 def checked_security(security: Security | None) -> Security | None:

@@ -61,17 +61,17 @@ class OnePeerCaller(Caller[OnePeer]):
         waits: bool = False,
     ) -> None:
         super().__init__(endpoint, retry, rng, middleware)
-        self._peer = peer
+        self.peer = peer
         self._waits = waits
         self._key = (peer.address, peer.name)
         self.active: int = 0
         """Attempts in flight."""
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> OnePeer | None:
-        return None if state is not None and self._key in self._endpoint.redialling.unreachable else self._peer
+        return None if state is not None and self._key in self._endpoint.redialling.unreachable else self.peer
 
     async def _wait_for_peer(self, target: Target, body: bytes) -> OnePeer:
-        return self._peer
+        return self.peer
 
     def _begin(self, peer: OnePeer) -> None:
         self.active += 1

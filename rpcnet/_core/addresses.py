@@ -31,6 +31,12 @@ def parse_address(address: str) -> Address:
     """
     if not isinstance(address, str):
         raise ConfigError(f"address {address!r}: must be a string like 'host:port'")
+    if is_relay(address):
+        shown = re.sub(r"//.*@", "//", address)
+        raise ConfigError(
+            f"address {shown!r}: is a relay, which only clients and commands can use, and only if they are given it "
+            "directly; nodes reach each other over UDP, at 'host:port'"
+        )
     host, colon, port = address.rpartition(":")
     if not colon:
         raise ConfigError(f"address {address!r}: has no port; write 'host:port'")
@@ -45,6 +51,11 @@ def parse_address(address: str) -> Address:
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 0xFFFF):
         raise ConfigError(f"address {address!r}: the port must be a number from 0 to 65535")
     return host, int(port)
+
+
+def is_relay(address: object) -> bool:
+    """Return whether a value is meant as the address of a relay."""
+    return isinstance(address, str) and address[:6].lower().startswith(("ws://", "wss://"))
 
 
 def check_setting(name: str, address: object, *, is_dialled: bool) -> None:

@@ -20,6 +20,7 @@ from rpcnet._core.addresses import (
     format_address,
     is_literal,
     is_loopback,
+    is_relay,
     is_wildcard,
     parse_address,
 )
@@ -33,6 +34,7 @@ __all__ = [
     "is_link_local",
     "is_literal",
     "is_loopback",
+    "is_relay",
     "is_wildcard",
     "parse_address",
     "to_socket",

@@ -11,7 +11,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 import trio
@@ -53,6 +53,8 @@ class ClientPorts:
     """The open ports of a client."""
 
     endpoints: list[Endpoint]
+    keep_tunnel: Callable[[], Awaitable[None]] | None = None
+    """The task of a port on a relay."""
     _scopes: dict[Endpoint, trio.CancelScope] = attrs.field(factory=dict)
     _nursery: trio.Nursery | None = None
 
@@ -72,6 +74,8 @@ class ClientPorts:
             async with trio.open_nursery() as nursery:
                 for endpoint in self.endpoints:
                     await nursery.start(self._serve, endpoint)
+                if self.keep_tunnel is not None:
+                    nursery.start_soon(self.keep_tunnel, name="rpcnet tunnel")
                 self._nursery = nursery
                 self.start_more(nursery)
                 task_status.started()

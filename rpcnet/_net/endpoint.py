@@ -390,6 +390,14 @@ class Endpoint:
             if session.peer_name == name and (hello is None or (hello.node_id and hello.boot_id <= boot_id)):
                 session.close(CLOSE_PEER_FAILED, message)
 
+    def on_new_path(self) -> None:
+        """Show all peers the port's new address, and forget the dials that failed on the old path."""
+        for key in list(self.redialling.unreachable):
+            self.redialling.succeeded(key)
+        for session in self._dialler.sessions():
+            if session.was_open and not session.is_closed:
+                session.link.ping()
+
     def heard_since(self, at: float) -> list[Session]:
         """Return the connections on which data of a verified node arrived after a time."""
         return [

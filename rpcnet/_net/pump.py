@@ -133,6 +133,8 @@ class PortPump:
         """Called by the pump's own reader after a burst: the RPC server wakes a worker, which may take the role."""
         self.answer_health: Callable[[bytes], bytes | None] = lambda _: None
         """Returns the answer to a health check that came as a datagram; None for no answer."""
+        self.explain: Callable[[str], str] | None = getattr(port, "explain", None)
+        """Adds the relay to the message of a failed connection; None for a UDP port."""
         quic.on_dirty = self._on_quic_dirty
 
     def statistics(self) -> PumpStatistics:

@@ -23,6 +23,7 @@ LOGGERS = (
     "rpcnet.node",
     "rpcnet.partition",
     "rpcnet.quic",
+    "rpcnet.relay",
     "rpcnet.rpc",
     "rpcnet.security",
 )

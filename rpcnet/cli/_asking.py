@@ -4,6 +4,7 @@ The rules of this file:
 
 * ``--node`` selects the node: a value with a colon is an address to dial; anything else is a name that the seeds know.
   Without it, one of the seeds is asked; without seeds, the node at :data:`LOCAL`.
+* A relay stands for its cluster, so as ``--node`` it counts as the only seed.
 * A command that changes a node never lets the seeds determine which one: it is the named node or the local one.
 * SIGINT and SIGTERM cancel the request, also at the node; a second signal ends the process immediately.
 * The timeout counts from the start of the command. The remaining time is sent as the deadline of the call.
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from typing import Annotated, NoReturn
 
@@ -24,6 +25,7 @@ import typer
 import rpcnet
 from rpcnet._json.descriptions import Unreadable
 from rpcnet._json.invalid import InvalidInput
+from rpcnet._net.addresses import is_relay
 from rpcnet._net.security.secrets_file import mistake_in_default_secret
 from rpcnet.selectors import Selector
 
@@ -61,7 +63,7 @@ class Question:
             envvar="RPCNET_NODE",
             metavar="NODE",
             show_default=f"one of the seeds, else {LOCAL}",
-            help="Which node to ask: HOST:PORT, or a name.",
+            help="Which node to ask: HOST:PORT, or a name. Or a relay, ws://HOST:PORT, for any node behind it.",
         ),
     ] = None
     seeds: Annotated[
@@ -70,7 +72,7 @@ class Question:
             "--seed",
             envvar=SEED_VARIABLES,
             metavar="HOST:PORT",
-            help="A node through which others are found by name; repeatable, or separated by commas.",
+            help="A node or a relay through which others are found by name; repeatable, or separated by commas.",
         ),
     ] = None
     timeout: Annotated[
@@ -86,6 +88,15 @@ class Question:
     def security(self) -> rpcnet.Security | None:
         """The security settings from these options; None for the default."""
         return security_of(self.ca, self.cert, self.key)
+
+    def seeds_beside(self, address: str) -> Sequence[str]:
+        """Return the seeds for a client of the whole cluster, given the address of the node that was reached."""
+        if self.node is not None and ":" in self.node:
+            return [self.node if is_relay(self.node) else address]
+        return [seed for seed in split_seeds(self.seeds) if is_relay(seed)] or [address]
+
+    def _with_relay_as_seed(self) -> Question:
+        return attrs.evolve(self, node=None, seeds=[self.node]) if self.node and is_relay(self.node) else self
 
     async def show(self, data: object, text: str) -> None:
         """Print a result, as JSON or as text. A checkpoint."""
@@ -105,7 +116,11 @@ class Question:
         """
 
         async def reach() -> None:
-            async with self._reached(serving, changes_it=changes_it) as stub_of:
+            if changes_it and is_relay(self.node):
+                raise rpcnet.ConfigError(
+                    "--node: a relay does not say which node to change; pass it as --seed, and a name as --node"
+                )
+            async with self._with_relay_as_seed()._reached(serving, changes_it=changes_it) as stub_of:  # noqa: SLF001
                 await ask(stub_of)
 
         self._run(reach, needs_reader=needs_reader)
@@ -119,7 +134,7 @@ class Question:
         """
 
         async def reach() -> None:
-            async with self._reached_members(where) as members:
+            async with self._with_relay_as_seed()._reached_members(where) as members:  # noqa: SLF001
                 await ask(members)
 
         self._run(reach)
@@ -189,7 +204,7 @@ class Question:
 
     async def _connect_cluster(self, stack: AsyncExitStack, seeds: Sequence[str]) -> rpcnet.ClusterClient:
         opened = rpcnet.connect_cluster(seeds or (LOCAL,), security=self.security)
-        with _hints():
+        with nullcontext() if any(map(is_relay, seeds)) else _hints():
             return await stack.enter_async_context(opened)
 
     @asynccontextmanager

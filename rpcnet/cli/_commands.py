@@ -29,6 +29,7 @@ SUMMARIES = {
     "call": "Call a method of a service.",
     "schema": "Show services, methods and their types.",
     "gateway": "Offer services over HTTP, with JSON and OpenAPI.",
+    "relay": "Let clients reach the cluster through one TCP address.",
     "ping": "Check whether a node is healthy.",
     "rtt": "Measure the round-trip time between two nodes.",
     "bench": "Measure how many calls a method answers per second.",

@@ -34,7 +34,7 @@ def dashboard(
 
     async def ask(stub_of: StubMaker) -> None:
         seen = await stub_of(rpcnet.Admin).info()
-        async with rpcnet.connect_cluster([seen.address], security=question.security) as client:
+        async with rpcnet.connect_cluster(question.seeds_beside(seen.address), security=question.security) as client:
 
             def admin_of(node_id: str) -> rpcnet.Admin:
                 return client.stub(rpcnet.Admin, node=node_id)

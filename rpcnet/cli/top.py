@@ -52,7 +52,7 @@ def top(
             await _print_pictures(admin, interval, count)
             return
         view = _View(admin)
-        async with in_background(view.listen), in_background(partial(view.count_calls, question.security, interval)):
+        async with in_background(view.listen), in_background(partial(view.count_calls, question, interval)):
             await watch_live(view.look, interval=interval, count=count)
 
     question.ask(ask)
@@ -85,11 +85,11 @@ class _View:
                 time = (dt.datetime.now(dt.UTC) - dt.timedelta(seconds=event.age)).astimezone()
                 self._events.append(f"{time:%H:%M:%S} {event.text}")
 
-    async def count_calls(self, security: rpcnet.Security | None, interval: float) -> None:
+    async def count_calls(self, question: Question, interval: float) -> None:
         """Ask the workers periodically for their call counts, if they can be reached from here."""
         with suppress(rpcnet.RpcNetError):
             here = (await self.admin.info()).address
-            async with rpcnet.connect_cluster([here], security=security) as client:
+            async with rpcnet.connect_cluster(question.seeds_beside(here), security=question.security) as client:
                 while True:
                     workers = sorted(client.registry.alive(), key=lambda node: node.name)
                     asked = [node.id for node in workers if node.services][:MOST_WORKERS]

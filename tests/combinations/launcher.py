@@ -20,7 +20,7 @@ from pathlib import Path
 import rpcnet
 import rpcnet.__main__
 
-from . import caller_process, ledger, node_process
+from . import caller_process, ledger, node_process, relay_process
 from .handlers import HANDLERS, service_class, service_name
 from .values import VALUES
 
@@ -34,7 +34,7 @@ def _command(words):
         ledger.shared().note("exit", code=ending.code)
 
 
-PROGRAMS = {"node": node_process.main, "caller": caller_process.main, "command": _command}
+PROGRAMS = {"node": node_process.main, "caller": caller_process.main, "relay": relay_process.main, "command": _command}
 
 
 class Launcher:

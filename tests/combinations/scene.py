@@ -45,7 +45,8 @@ class Scene(contextlib.ExitStack):
     def connect(self, *, wants_tracebacks):
         """Start the process that makes the following calls."""
         case, name = self.case, f"caller-{next(self.stage.numbers)}"
-        client = {"name": name, "seed": self.stage.address, "services": [self.service]}
+        seed = self.stage.relay if case.settings == "relay" else self.stage.address
+        client = {"name": name, "seed": seed, "services": [self.service]}
         client |= {"has_middleware": case.client_middleware != "none", "wants_tracebacks": wants_tracebacks}
         self.callback(self.stage.kill, self.stage.start("caller", case.engine, caller=case.caller, client=client))
         self._caller, self.wants_tracebacks[name] = name, wants_tracebacks

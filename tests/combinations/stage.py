@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import os
 import signal
@@ -71,6 +72,12 @@ class NodeStage(Stage):
     @property
     def address(self):
         return self.wait_for("the node serves", lambda: self.ledger.find("serving"))[0].address
+
+    @functools.cached_property
+    def relay(self):
+        """The address of a relay, which is started when a case first needs it."""
+        self.start("relay", self.setup.engine, seed=self.address)
+        return self.wait_for("the relay is ready", lambda: self.ledger.find("relaying"))[0].url
 
     def report(self):
         """Return the node's counters."""

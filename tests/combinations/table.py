@@ -14,6 +14,7 @@ SETTINGS = {
     "default": {},
     "custom": {"has_method_limits": True, "has_tracebacks": True, "allow": "!banned", "key": "room"},
 }
+SETTINGS["relay"] = SETTINGS["custom"]  # the same node, which the callers reach through a relay
 
 DIMENSIONS = {
     "caller": list(CALLERS),

@@ -20,6 +20,7 @@ import trio.testing
 sys.path[:0] = [str(Path(__file__).resolve().parent.parent / folder) for folder in ("core", "net")]
 
 from _decoders import DECODERS
+from _relay_fuzz import RELAY_DECODERS
 from _session_programs import against_a_client, against_a_server
 
 __all__ = ["TARGETS", "Target"]
@@ -67,7 +68,7 @@ def _native_targets() -> dict[str, Target]:
 TARGETS: Mapping[str, Target] = {
     **{
         name.replace(" ", "-"): Target(decoder.survive, decoder.seeds, max_bytes=2048)
-        for name, decoder in DECODERS.items()
+        for name, decoder in {**DECODERS, **RELAY_DECODERS}.items()
     },
     "server-session": Target(functools.partial(_play, against_a_server), _PROGRAMS, max_bytes=600, weight=5),
     "client-session": Target(functools.partial(_play, against_a_client), _PROGRAMS, max_bytes=600, weight=5),

@@ -36,6 +36,7 @@ EXTRAS = {
     "numpy": "import numpy",
     "testing": "from rpcnet.testing import strategies, run\nasync def main(cluster): await cluster.start(2)\nrun(main)",
     "dashboard": "import rpcnet._dashboard.server",
+    "relay": "import rpcnet._net.relay.port",
     "reload": "import watchfiles",
     "prometheus": "import rpcnet.ext.prometheus",
     "opentelemetry": "import rpcnet.ext.opentelemetry",

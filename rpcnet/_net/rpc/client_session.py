@@ -77,7 +77,7 @@ _SAMPLE_INTERVAL = 0.05
 _MAX_SKIPPED = 7
 _MIN_SPLIT_BATCH = 8
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
-UDP_HINT = "(rpcnet needs UDP, which a firewall may block and a TCP tunnel cannot carry)"
+UDP_HINT = "(rpcnet needs UDP, which a firewall may block; a client can use TCP through 'rpcnet relay')"
 """Follows the message that an address has not answered at all."""
 _REFUSED_FOR = 0.3
 """Seconds after which a closed port counts; QUIC tries several times meanwhile."""
@@ -599,7 +599,19 @@ class ClientSession(Session):
         self.close(CLOSE_NORMAL, "closed by the client")
 
 
-def error_of_end(reason: LinkClosed | None, failure: Exception | None, peer: str, *, never_ran: bool) -> RpcNetError:
+def unanswered(message: str, explain: Callable[[str], str] | None) -> str:
+    """Add to the message of a dial without an answer what may be in the way."""
+    return f"{message} {UDP_HINT}" if explain is None else explain(message)
+
+
+def error_of_end(
+    reason: LinkClosed | None,
+    failure: Exception | None,
+    peer: str,
+    *,
+    never_ran: bool,
+    explain: Callable[[str], str] | None = None,
+) -> RpcNetError:
     """Return the error of a call on a connection that has ended.
 
     Args:
@@ -607,6 +619,7 @@ def error_of_end(reason: LinkClosed | None, failure: Exception | None, peer: str
         failure: why this side closed it, if the peer violated the protocol.
         peer: names the peer.
         never_ran: whether the call was not sent.
+        explain: adds the relay to a message, if there is one.
     """
     if isinstance(failure, VersionMismatch):
         return failure
@@ -615,12 +628,13 @@ def error_of_end(reason: LinkClosed | None, failure: Exception | None, peer: str
     if reason.kind is CloseKind.UNAUTHENTICATED:
         return Unauthenticated(reason.message, never_ran=True)
     if reason.code == CLOSE_HANDSHAKE_TIMEOUT and reason.kind is CloseKind.HANDSHAKE_FAILED and not reason.by_peer:
-        return Unavailable(f"{reason.message} {UDP_HINT}", never_ran=never_ran)
+        return Unavailable(unanswered(reason.message, explain), never_ran=never_ran)
     if reason.code == CLOSE_VERSION_MISMATCH:
         return VersionMismatch(reason.message)
     if reason.code == CLOSE_TOO_MANY and reason.kind is CloseKind.CLOSED:
         return ResourceExhausted(f"{peer} takes no further connection: {reason.message}", never_ran=never_ran)
-    return Unavailable(f"connection with {peer} ended: {reason.message or reason.kind.name}", never_ran=never_ran)
+    message = f"connection with {peer} ended: {reason.message or reason.kind.name}"
+    return Unavailable(message if explain is None else explain(message), never_ran=never_ran)
 
 
 class LivenessCheck:

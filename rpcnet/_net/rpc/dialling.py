@@ -41,13 +41,11 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unavailable, VersionMismatch
 
-from .client_session import UDP_HINT, ClientSession, error_of_end
+from .client_session import ClientSession, error_of_end, unanswered
 from .early import EarlyClientSession
 from .server_session import ReverseClientSession, ServerSession
 from .session import CLOSE_PEER_FAILED, Session
 from .shared_links import SharedLinks
-
-_NO_ANSWER = f"nobody answered {UDP_HINT}"
 
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
@@ -56,6 +54,10 @@ _MAX_ROUTES = 1024
 
 def _is_unanswered(reason: LinkClosed) -> bool:
     return reason.code == CLOSE_HANDSHAKE_TIMEOUT and reason.kind is CloseKind.HANDSHAKE_FAILED and not reason.by_peer
+
+
+def _no_answer(pump: PortPump) -> str:
+    return unanswered("nobody answered", pump.explain)
 
 
 def _whom(key: DialKey) -> str:
@@ -111,8 +113,9 @@ class DialledSession(EarlyClientSession):
             address, name = self.key
             return Unavailable(f"what answers at {address} is not {name}: {reason.message}", never_ran=True)
         if self._has_expired:
-            return Unavailable(_no_connection(self.key, self._config, _NO_ANSWER), never_ran=never_ran)
-        error = error_of_end(reason, self.failure, self.peer_name or _whom(self.key), never_ran=never_ran)
+            return Unavailable(_no_connection(self.key, self._config, _no_answer(self._pump)), never_ran=never_ran)
+        peer = self.peer_name or _whom(self.key)
+        error = error_of_end(reason, self.failure, peer, never_ran=never_ran, explain=self._pump.explain)
         if self.key[1] and reason is not None and _is_unanswered(reason):
             return Unavailable(
                 f"{self.key[1]} does not answer: {error}", never_ran=never_ran
@@ -354,7 +357,7 @@ class Dialler:
         if isinstance(error, Unauthenticated):
             return Unauthenticated(error.message, never_ran=True)
         kind = ResourceExhausted if isinstance(error, ResourceExhausted) else Unavailable
-        return kind(_no_connection(key, self._config, error or _NO_ANSWER), never_ran=True)
+        return kind(_no_connection(key, self._config, error or _no_answer(self._pump)), never_ran=True)
 
     async def _try(self, key: DialKey, pause: Pause, *, even_draining: bool, is_early: bool) -> ClientSession:
         """Return the connection, after one dial if there is none."""
@@ -474,7 +477,7 @@ class Dialler:
             return
         if trio.current_time() >= session.dialled_at + self._config.connect_timeout:
             del self._current[key]
-            self.redialling.failed(key, Unavailable(_NO_ANSWER, never_ran=True), trio.current_time())
+            self.redialling.failed(key, Unavailable(_no_answer(self._pump), never_ran=True), trio.current_time())
             session.expire()
 
     def forget(self, name: str, message: str) -> None:

@@ -22,7 +22,7 @@ import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet._net.addresses import check_setting, format_address, is_literal, parse_address
+from rpcnet._net.addresses import check_setting, format_address, is_literal, is_relay, parse_address
 from rpcnet._net.ports import Environment, ServiceRecord
 from rpcnet._net.udp.dns_resolver import require_dnspython
 from rpcnet._util.text import decode_text, split_words
@@ -279,7 +279,7 @@ def check_seed(setting: str, seed: object) -> Seed:
             )
         return CustomSeed(repr(seed)[:_MAX_LABEL], seed)  # type: ignore[arg-type] # the signature is checked by the first call
     scheme, mark, rest = seed.partition("://")
-    if not mark:
+    if not mark or is_relay(seed):
         check_setting(setting, seed, is_dialled=True)
         return AddressSeed(seed)
     where = f"{setting} = {seed!r}"

@@ -29,7 +29,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import attrs
 import trio
@@ -80,6 +80,12 @@ _MAX_FILE_BYTES = 1 << 20
 _LOOPBACK_DATAGRAM_BYTES = _MAX_PROBE_BYTES = 16383  # the engine's maximum
 _HEADER_BYTES = 48  # IPv6 and UDP
 _LOOPBACK_MTU_FILE = Path("/sys/class/net/lo/mtu")
+
+
+class HasDescriptor(Protocol):
+    """The owner of a socket."""
+
+    def fileno(self) -> int: ...
 
 
 class UdpPort:
@@ -333,6 +339,9 @@ class RealEnvironment:
             sock.close()
             raise ConfigError(f"bind address {address!r}: {scope_problem(ip) or _why(error)}") from error
         return UdpPort(sock)
+
+    def note_connection(self, connection: HasDescriptor) -> None:
+        """Learn of a TCP connection that a client has opened instead of a port."""
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of a host, the best first; an IP address is returned unchanged. A checkpoint.

@@ -28,7 +28,7 @@ import trio
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.environment import set_environment
 from rpcnet._net.ports import DatagramPort
-from rpcnet._net.udp.udp import RealEnvironment, UdpPort
+from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
@@ -47,11 +47,14 @@ class _RecordingEnvironment(RealEnvironment):
 
     def __init__(self) -> None:
         super().__init__()
-        self.ports: list[UdpPort] = []
+        self.ports: list[HasDescriptor] = []
 
     async def bind(self, address: str) -> DatagramPort:
         self.ports.append(port := cast("UdpPort", await super().bind(address)))
         return port
+
+    def note_connection(self, connection: HasDescriptor) -> None:
+        self.ports = [*(port for port in self.ports if port.fileno() >= 0), connection]
 
 
 class ClientThread:

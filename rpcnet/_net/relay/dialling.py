@@ -1,0 +1,129 @@
+"""Open a tunnel: TCP, an HTTP proxy, TLS, WebSocket, and the proofs.
+
+The rules of this file:
+
+* ``HTTPS_PROXY`` applies to ``ws://`` too (RFC 6455, 4.1), but never to this machine, where a forwarded port is.
+* Errors repeat no text from the network, and no password of a proxy.
+* A client trusts nothing that a relay says before the relay's proof, and follows no redirect.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import ipaddress
+import re
+import ssl
+from urllib.parse import unquote, urlsplit
+from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]
+
+import trio
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import Request
+from wsproto.utilities import ProtocolError
+
+from rpcnet._net.addresses import Address, format_address, is_loopback
+from rpcnet._net.security.identity import Security
+from rpcnet._net.udp.udp import RealEnvironment
+
+from .frames import SUBPROTOCOL, TunnelError
+from .proof import TunnelKeys, challenge_of
+from .tunnel import Tunnel
+from .urls import RelayUrl
+
+_STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
+_MEANINGS = {503: "it is not ready, or has not reached its cluster", 502: "nothing answers behind it"}
+
+
+async def open_tunnel(url: RelayUrl, security: Security, name: str, environment: RealEnvironment) -> Tunnel:
+    """Return a tunnel on which both sides have proved their credentials.
+
+    Raises:
+        TunnelError: any step has failed.
+    """
+    proxy, authorization = proxy_for(url.address)
+    tunnel = Tunnel(await _connect(proxy, url), is_client=True)
+    environment.note_connection(tunnel)
+    with contextlib.ExitStack() as on_failure:
+        on_failure.callback(tunnel.close)
+        if proxy is not None:
+            await _pass_proxy(tunnel, proxy, authorization, format_address(url.address))
+        if url.has_tls:
+            try:
+                await tunnel.start_tls(url.address[0])
+            except ssl.SSLCertVerificationError as error:
+                why = f"{error.verify_message}; SSL_CERT_FILE can name another authority"
+                raise TunnelError(f"its certificate for TLS is not valid: {why}") from None
+            except (OSError, UnicodeError) as error:
+                raise TunnelError(f"TLS has failed, perhaps because it expects ws://: {error}") from None
+        await upgrade(tunnel, url)
+        key = X25519PrivateKey.generate()
+        tunnel.keys = TunnelKeys(key, await tunnel.read_message(), is_client=True)
+        tunnel.write_message(challenge_of(key) + tunnel.keys.prove(security, name))
+        tunnel.keys.check(security, await tunnel.read_message())
+        on_failure.pop_all()
+    return tunnel
+
+
+def proxy_for(relay: Address) -> tuple[Address | None, str]:
+    """Return the proxy on the way to a relay, if any, and the header with its password, if any."""
+    proxies = getproxies_environment()
+    if "https" not in proxies or is_loopback(relay[0]) or _is_exempt(relay, proxies.get("no", "")):
+        return None, ""
+    text = proxies["https"].strip()
+    with contextlib.suppress(ValueError):
+        url = urlsplit(text if "://" in text else f"http://{text}")
+        if url.scheme == "http" and url.hostname:
+            user = base64.b64encode(f"{unquote(url.username or '')}:{unquote(url.password or '')}".encode()).decode()
+            return (url.hostname, url.port or 80), f"Proxy-Authorization: Basic {user}\r\n" if url.username else ""
+    raise TunnelError("HTTPS_PROXY must be like http://host:port; change it, or list the relay in NO_PROXY")
+
+
+def _is_exempt(relay: Address, no_proxy: str) -> bool:
+    for entry in no_proxy.split(","):
+        with contextlib.suppress(ValueError):
+            if ipaddress.ip_address(relay[0]) in ipaddress.ip_network(entry.strip(), strict=False):
+                return True
+    return bool(proxy_bypass_environment(format_address(relay), {"no": no_proxy}))
+
+
+async def _connect(proxy: Address | None, url: RelayUrl) -> trio.SocketStream:
+    try:
+        return await trio.open_tcp_stream(*(proxy or url.address))
+    except (OSError, UnicodeError) as error:
+        cause = error.__cause__.exceptions[0] if isinstance(error.__cause__, ExceptionGroup) else error
+        whom = "" if proxy is None else f" with the proxy {format_address(proxy)}"
+        raise TunnelError(f"no TCP connection{whom}: {cause}") from None
+
+
+async def _pass_proxy(tunnel: Tunnel, proxy: Address, authorization: str, relay: str) -> None:
+    tunnel.write(f"CONNECT {relay} HTTP/1.1\r\nHost: {relay}\r\n{authorization}\r\n".encode())
+    try:
+        status = _status_of(await tunnel.read_head())
+    except TunnelError as error:
+        raise TunnelError(f"the proxy {format_address(proxy)} has failed: {error}") from None
+    if status // 100 != 2:
+        raise TunnelError(f"the proxy {format_address(proxy)} answers with HTTP status {status}")
+
+
+async def upgrade(tunnel: Tunnel, url: RelayUrl) -> None:
+    """Turn a connection into a WebSocket."""
+    handshake = WSConnection(ConnectionType.CLIENT)
+    tunnel.write(handshake.send(Request(url.authority, url.target, subprotocols=[SUBPROTOCOL])))
+    head = await tunnel.read_head()
+    if (status := _status_of(head)) != 101:
+        meaning = _MEANINGS.get(status, "it is not a relay, or something on the way does not pass WebSocket")
+        raise TunnelError(f"it answers with HTTP status {status}: {meaning}")
+    with contextlib.suppress(ProtocolError, ValueError):
+        handshake.receive_data(head)
+        if getattr(next(handshake.events(), None), "subprotocol", None) == SUBPROTOCOL:
+            return
+    raise TunnelError(f"it is not a relay: it does not accept a WebSocket for {SUBPROTOCOL}")
+
+
+def _status_of(head: bytes) -> int:
+    found = _STATUS.match(head)
+    if found is None:
+        raise TunnelError("it does not answer in HTTP")
+    return int(found[1])

@@ -1,0 +1,128 @@
+"""The bytes of a tunnel, without I/O: frames in WebSocket messages.
+
+The rules of this file:
+
+* A message holds whole frames. A frame is a kind, a member's address as text, and data.
+* The receiver skips frames of unknown kinds, so later versions can add some.
+* A message above the limit ends the tunnel as soon as that many bytes have arrived.
+* Anyone on the path can write a Close frame. So only its code is used, and only to explain the end.
+"""
+
+from __future__ import annotations
+
+import struct
+
+from wsproto.connection import Connection, ConnectionState, ConnectionType
+from wsproto.events import BytesMessage, CloseConnection, Ping, Pong
+
+from rpcnet._net.addresses import check_setting
+from rpcnet.errors import ConfigError
+
+SUBPROTOCOL = "rpcnet.relay.v1"
+MAX_MESSAGE_BYTES = 1 << 16
+MAX_DATAGRAM_BYTES = 1 << 14
+MAX_LISTED = 8
+"""The addresses in a frame of the kind ``MEMBERS``."""
+
+DATAGRAM, REFUSED, FIND, MEMBERS = range(4)
+Frame = tuple[int, bytes, bytes]
+"""The kind, the address and the data."""
+_HEAD = struct.Struct(">BHH")
+
+CLOSE_NORMAL, CLOSE_INVALID, CLOSE_FULL, CLOSE_UNAUTHENTICATED = 1000, 1002, 1013, 4001
+_CLOSE_TEXTS = {
+    CLOSE_FULL: "it has reached its limit of clients",
+    CLOSE_UNAUTHENTICATED: "it does not accept these credentials; both sides need the same secret or authority",
+}
+
+
+class TunnelError(Exception):
+    """A tunnel has ended, or could not be opened.
+
+    Args:
+        message: why; it speaks of the other side as "it".
+        code: the code of the Close frame that belongs to this reason.
+    """
+
+    def __init__(self, message: str, code: int = CLOSE_INVALID) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def encode_frame(kind: int, address: bytes = b"", data: bytes = b"") -> bytes:
+    return _HEAD.pack(kind, len(address), len(data)) + address + data
+
+
+def decode_frames(message: bytes) -> list[Frame]:
+    """Return the frames of a message.
+
+    Raises:
+        TunnelError: the last one is incomplete.
+    """
+    frames, at, size = [], 0, len(message)
+    while at + _HEAD.size <= size:
+        kind, address_bytes, data_bytes = _HEAD.unpack_from(message, at)
+        address_at = at + _HEAD.size
+        data_at = address_at + address_bytes
+        at = data_at + data_bytes
+        frames.append((kind, message[address_at:data_at], message[data_at:at]))
+    if at != size:
+        raise TunnelError("it has sent an incomplete frame")
+    return frames
+
+
+def decode_members(data: bytes) -> list[str]:
+    """Return the addresses in a frame of the kind ``MEMBERS``.
+
+    Raises:
+        TunnelError: one is invalid.
+    """
+    try:
+        addresses = data.decode().split()[:MAX_LISTED]
+        for address in addresses:
+            check_setting("member", address, is_dialled=True)
+    except (UnicodeError, ConfigError):
+        raise TunnelError("it has sent an invalid address") from None
+    return addresses
+
+
+class MessageCodec:
+    """One end of a WebSocket, after its HTTP handshake."""
+
+    def __init__(self, *, is_client: bool) -> None:
+        self._websocket = Connection(ConnectionType.CLIENT if is_client else ConnectionType.SERVER)
+        self._begun = bytearray()
+        self.pong = b""
+        """The answer to the latest ping, for the owner to send and clear."""
+
+    def encode(self, message: bytes) -> bytes:
+        return self._websocket.send(BytesMessage(message))
+
+    def encode_close(self, code: int) -> bytes:
+        """Return a Close frame; nothing if the other side has sent one."""
+        return self._websocket.send(CloseConnection(code)) if self._websocket.state is ConnectionState.OPEN else b""
+
+    def decode(self, data: bytes) -> list[bytes]:
+        """Return the messages that some more bytes complete.
+
+        Raises:
+            TunnelError: the bytes are invalid, or close the WebSocket.
+        """
+        messages = []
+        self._websocket.receive_data(data)
+        for event in self._websocket.events():
+            if isinstance(event, BytesMessage):
+                self._begun += event.data
+                if len(self._begun) > MAX_MESSAGE_BYTES:
+                    raise TunnelError(f"it has sent a message of more than {MAX_MESSAGE_BYTES} bytes")
+                if event.message_finished:
+                    messages.append(bytes(self._begun))
+                    self._begun.clear()
+            elif isinstance(event, Ping):
+                self.pong = self._websocket.send(event.response())
+            elif isinstance(event, CloseConnection):  # wsproto also reports invalid frames in this way
+                code = int(event.code)
+                raise TunnelError(_CLOSE_TEXTS.get(code, f"the WebSocket has ended with code {code}"), code)
+            elif not isinstance(event, Pong):
+                raise TunnelError("it has sent text")
+        return messages

@@ -1,0 +1,82 @@
+"""The addresses to which a relay forwards.
+
+The rules of this file:
+
+* Gossip is not enough: whoever has the cluster's credentials can announce a member at any address. The relay connects
+  to each member itself, and forwards only to the IP address at which the member has proved its name.
+* An address stays for a moment after its member has gone, so that the last answers and the goodbye arrive.
+* An address also expires if its member cannot be verified again. So a relay that has lost its cluster forwards nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from random import Random
+
+import trio
+
+from rpcnet._net.addresses import Address, format_address, parse_address
+from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.client_session import ClientSession
+from rpcnet.errors import RpcNetError
+from rpcnet.events import NodeInfo, NodeState
+
+from .frames import MAX_LISTED
+
+_GONE_SECONDS = 5.0
+_UNVERIFIED_SECONDS = 30.0
+
+
+class VerifiedMembers:
+    """The members that have answered the relay."""
+
+    def __init__(self) -> None:
+        self.addresses: dict[bytes, Address] = {}
+        """The IP address and port of each member, by the address that it advertises."""
+        self.bind = ""
+        """The address for a port that reaches them."""
+        self._verified_at: dict[bytes, float] = {}
+        self._by_name: dict[bytes, bytes] = {}
+        self._healthy: list[bytes] = []
+        self._dialled: set[tuple[str, str]] = set()
+        self._rng = Random()
+
+    def find(self, name: bytes) -> list[bytes]:
+        """Return the address of the member with a name, or some addresses in random order if the name is empty."""
+        if name:
+            return [self._by_name[name]] if self._by_name.get(name) in self.addresses else []
+        choice = self._healthy or list(self.addresses)
+        return self._rng.sample(choice, min(MAX_LISTED, len(choice)))
+
+    def review(self, nodes: tuple[NodeInfo, ...], endpoint: Endpoint, nursery: trio.Nursery) -> None:
+        """Start to verify the members without a connection, and forget the addresses that have expired."""
+        self.bind = format_address((parse_address(endpoint.address)[0], 0))
+        self._by_name, self._healthy = {}, []
+        for node in nodes:
+            if node.is_usable:
+                self._by_name[node.name.encode()] = _text_of(node)
+                if (session := endpoint.session(node.address, node.name)) is not None:
+                    self._confirm(node, session)
+                elif (node.address, node.name) not in self._dialled:
+                    self._dialled.add((node.address, node.name))
+                    nursery.start_soon(self._verify, node, endpoint)
+        current, now = set(self._by_name.values()), trio.current_time()
+        for text, at in list(self._verified_at.items()):
+            if now > at + (_UNVERIFIED_SECONDS if text in current else _GONE_SECONDS):
+                del self._verified_at[text], self.addresses[text]
+
+    async def _verify(self, node: NodeInfo, endpoint: Endpoint) -> None:
+        with contextlib.suppress(RpcNetError):
+            self._confirm(node, await endpoint.connect(node.address, node.name))
+        self._dialled.remove((node.address, node.name))
+
+    def _confirm(self, node: NodeInfo, session: ClientSession) -> None:
+        if session.far_end is not None:
+            text = _text_of(node)
+            self.addresses[text], self._verified_at[text] = session.far_end, trio.current_time()
+            if node.state is NodeState.ALIVE and not session.is_draining:
+                self._healthy.append(text)
+
+
+def _text_of(node: NodeInfo) -> bytes:
+    return format_address(parse_address(node.address)).encode()

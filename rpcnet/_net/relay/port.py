@@ -1,0 +1,298 @@
+"""The port of a client whose datagrams go through a relay.
+
+The rules of this file:
+
+* The port outlives its tunnels. When one ends, it opens another, to any of its relays. The members then see a new
+  address, as after a change of NAT, and the connections of QUIC go on.
+* Without a tunnel, the last few datagrams are kept. They are QUIC's probes, whose acknowledgements end its back-off.
+* The client never resolves a member's host. QUIC needs IP addresses of one family, so each host that is not an IPv4
+  address gets an alias from 240.0.0.0/5, which is reserved.
+* The client asks for some members regularly. The answers are its seeds, and show that the tunnel works. Silence is
+  counted in questions, not in seconds, so a blocked event loop does not end a tunnel.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import itertools
+import logging
+import re
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+
+import trio
+from trio.lowlevel import enable_ki_protection
+
+from rpcnet._net.addresses import Address, format_address, is_literal
+from rpcnet._net.ports import SAFE_DATAGRAM_BYTES, PortStatistics
+from rpcnet._net.security.identity import Security
+from rpcnet._net.udp.udp import RealEnvironment
+from rpcnet._util.bounded_dict import BoundedDict
+
+from .dialling import open_tunnel
+from .frames import (
+    CLOSE_NORMAL,
+    CLOSE_UNAUTHENTICATED,
+    DATAGRAM,
+    FIND,
+    MEMBERS,
+    REFUSED,
+    Frame,
+    TunnelError,
+    decode_members,
+    encode_frame,
+)
+from .tunnel import Tunnel
+from .urls import RelayUrl
+
+log = logging.getLogger("rpcnet.relay")
+_ASK_INTERVAL = 1.5
+_MAX_SILENT_CHECKS = 3
+"""So a tunnel that has gone silent is replaced before the default ``silence_timeout`` ends its connections."""
+_HEAD_START = 0.5
+_MIN_PAUSE, _MAX_PAUSE = 0.05, 1.0
+_KEPT_DATAGRAMS = 32
+_MAX_ADDRESSES = 1 << 16
+_ALIASES = ipaddress.IPv4Network("240.0.0.0/5")
+_ALIAS = re.compile(r"\b24[0-7]\.\d+\.\d+\.\d+\b")
+
+
+class AliasEnvironment(RealEnvironment):
+    """Resolves the hosts of members to their aliases."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.hosts: BoundedDict[str, str] = BoundedDict(_MAX_ADDRESSES)
+        """The hosts, by alias."""
+        self._aliases: BoundedDict[str, str] = BoundedDict(_MAX_ADDRESSES)
+        self._numbers = itertools.count(1)
+
+    async def resolve(self, host: str) -> list[str]:
+        await trio.lowlevel.checkpoint()
+        if is_literal(host) and ":" not in host and not _ALIAS.match(host):
+            return [host]
+        if host not in self._aliases:
+            self._aliases[host] = alias = str(_ALIASES[next(self._numbers) % _ALIASES.num_addresses])
+            self.hosts[alias] = host
+        return [self._aliases[host]]
+
+
+class RelayPort:
+    """A :class:`DatagramPort` on a relay, and a source of seeds. Call :meth:`open`, then serve it with :meth:`run`.
+
+    Args:
+        urls: the relays, the preferred one first.
+        security: the credentials.
+        name: the name in the client's certificate.
+        environment: learns of the sockets.
+        timeout: seconds for opening one tunnel.
+        wanted: the name of the only member to ask for; empty for any.
+    """
+
+    local_address = "0.0.0.0:0"
+
+    def __init__(
+        self,
+        urls: Sequence[RelayUrl],
+        security: Security,
+        name: str,
+        environment: RealEnvironment,
+        *,
+        timeout: float,
+        wanted: str = "",
+    ) -> None:
+        self._urls, self._timeout = list(dict.fromkeys(urls)), timeout
+        self._open_tunnel = partial(open_tunnel, security=security, name=name, environment=environment)
+        self._question = encode_frame(FIND, data=wanted.encode()[:1024])
+        self._tunnel: Tunnel | None = None
+        self._tunnel_scope = trio.CancelScope()
+        self._has_changed = trio.Event()
+        self._is_closed = self._may_read = False
+        self._arrived: deque[tuple[bytes, Address]] = deque()
+        self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)
+        self._refused: dict[Address, None] = {}
+        self._texts: BoundedDict[Address, bytes] = BoundedDict(_MAX_ADDRESSES)
+        self._sources: BoundedDict[bytes, Address] = BoundedDict(_MAX_ADDRESSES)
+        self._received = self._received_bytes = self._sent = self._sent_bytes = self._dropped = self._refusals = 0
+        self.environment = AliasEnvironment()
+        """The environment for the endpoint of this port."""
+        self.members: list[str] = []
+        """The addresses in the relay's latest answer."""
+        self.failures: dict[str, TunnelError] = {}
+        """Why there is no tunnel, by the address of the relay."""
+        self.on_reconnect: Callable[[], None] = lambda: None
+
+    def __repr__(self) -> str:
+        return self._urls[0].text
+
+    async def addresses(self) -> list[str]:
+        """Return some members, as a :class:`SeedSource` does."""
+        return self.members
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether one side has not accepted the credentials of the other."""
+        return any(error.code == CLOSE_UNAUTHENTICATED for error in self.failures.values())
+
+    def explain(self, message: str) -> str:
+        """Return the message of a failed connection, with real hosts, and with the state of the tunnel."""
+        message = _ALIAS.sub(lambda alias: self.environment.hosts.get(alias[0], alias[0]), message)
+        if self._tunnel is not None or not self.failures:
+            return f"{message} (through the relay {self!r})"
+        reasons = "; ".join(f"{url}: {error}" for url, error in self.failures.items())
+        return f"{message} (no tunnel to the relay {reasons})"
+
+    # --- tunnels
+
+    async def open(self) -> bool:
+        """Try each relay, with a head start for each, until there is a tunnel; return whether there is one."""
+
+        async def attempt(url: RelayUrl, is_over: trio.Event) -> None:
+            try:
+                with trio.fail_after(self._timeout):
+                    await self._open(url)
+                nursery.cancel_scope.cancel()
+            except TunnelError as error:
+                self.failures[url.text] = error
+            except trio.TooSlowError:
+                self.failures[url.text] = TunnelError(f"no answer within {self._timeout:g} s")
+            is_over.set()
+
+        async with trio.open_nursery() as nursery:
+            for url in list(self._urls):
+                nursery.start_soon(attempt, url, is_over := trio.Event())
+                with trio.move_on_after(_HEAD_START):
+                    await is_over.wait()
+        return self._tunnel is not None
+
+    async def _open(self, url: RelayUrl) -> None:
+        tunnel = await self._open_tunnel(url)
+        try:
+            tunnel.send([self._question])
+            frames: list[Frame] = []
+            while not frames:
+                await tunnel.wait_readable()
+                frames = tunnel.receive()
+            if self._tunnel is None and not self._is_closed:
+                self._tunnel, self._tunnel_scope = tunnel, trio.CancelScope()
+                self._urls.sort(key=lambda other: other != url)
+                self._take(frames)
+                self.failures.clear()
+                self._has_changed.set()
+        finally:
+            if self._tunnel is not tunnel:
+                tunnel.close()
+
+    @enable_ki_protection
+    async def run(self) -> None:
+        """Keep a tunnel open, until cancelled."""
+        rng, pause = Random(), 0.0
+        while True:
+            if (tunnel := self._tunnel) is not None:
+                began = trio.current_time()
+                await self._serve(tunnel)
+                if trio.current_time() > began + _MAX_PAUSE:
+                    pause = 0.0
+            await trio.sleep(pause * rng.uniform(0.5, 1))
+            pause = min(_MAX_PAUSE, max(_MIN_PAUSE, 2 * pause))
+            if await self.open() and self._tunnel is not None:
+                log.info("the tunnel to the relay %r is open again", self)
+                self._tunnel.send(self._kept)
+                self._kept.clear()
+                self.on_reconnect()
+
+    async def _serve(self, tunnel: Tunnel) -> None:
+        with self._tunnel_scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(tunnel.keep_sending)
+                while tunnel.silent_checks < _MAX_SILENT_CHECKS:
+                    tunnel.silent_checks += 1
+                    tunnel.send([self._question])
+                    await trio.sleep(_ASK_INTERVAL)
+                self._lose(TunnelError(f"no answer within {_MAX_SILENT_CHECKS * _ASK_INTERVAL:g} s"))
+
+    def _lose(self, error: TunnelError) -> None:
+        log.warning("the tunnel to the relay %r has ended: %s", self, error)
+        self.failures[self._urls[0].text] = error
+        self._urls.append(self._urls.pop(0))
+        self._end_tunnel()
+
+    def _end_tunnel(self) -> None:
+        self._tunnel_scope.cancel()
+        if self._tunnel is not None:
+            self._tunnel.close(CLOSE_NORMAL)
+            self._tunnel, self._has_changed = None, trio.Event()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._end_tunnel()
+        self._has_changed.set()
+
+    # --- datagrams
+
+    async def wait_readable(self) -> None:
+        if self._arrived:
+            await trio.lowlevel.checkpoint()
+        elif self._tunnel is None:
+            await self._has_changed.wait()
+        else:
+            try:
+                await self._tunnel.wait_readable()
+                self._may_read = True
+            except trio.ClosedResourceError:
+                pass
+        if self._is_closed:
+            raise trio.ClosedResourceError("the port on the relay is closed")
+
+    def receive(self) -> tuple[bytes, Address] | None:
+        if not self._arrived and self._may_read and self._tunnel is not None:
+            self._may_read = False  # a second read would mostly find nothing
+            try:
+                self._take(self._tunnel.receive())
+            except TunnelError as error:
+                self._lose(error)
+        return self._arrived.popleft() if self._arrived else None
+
+    def _take(self, frames: list[Frame]) -> None:
+        for kind, text, data in frames:
+            source = self._sources.get(text)
+            if kind == DATAGRAM and source is not None:
+                self._received += 1
+                self._received_bytes += len(data)
+                self._arrived.append((data, source))
+            elif kind == REFUSED and source is not None:
+                self._refusals += 1
+                self._refused[source] = None
+            elif kind == MEMBERS:
+                self.members = decode_members(data)
+
+    def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> int:
+        frames = []
+        for data, address in datagrams:
+            frames.append(encode_frame(DATAGRAM, self._texts.get(address) or self._text_of(address), data))
+            self._sent_bytes += len(data)
+        if self._tunnel is None:
+            self._kept.extend(frames)
+        dropped = len(frames) if self._tunnel is None else self._tunnel.send(frames)
+        self._dropped += dropped
+        self._sent += len(frames) - dropped
+        return len(frames) - dropped
+
+    def _text_of(self, address: Address) -> bytes:
+        ip, port = address
+        self._texts[address] = text = format_address((self.environment.hosts.get(ip, ip), port)).encode()
+        self._sources[text] = address
+        return text
+
+    def refused(self) -> list[Address]:
+        refused, self._refused = self._refused, {}
+        return list(refused)
+
+    def max_datagram_bytes(self, host: str) -> int:
+        return SAFE_DATAGRAM_BYTES
+
+    def statistics(self) -> PortStatistics:
+        counts = self._received, self._received_bytes, self._sent, self._sent_bytes, self._dropped
+        return PortStatistics(*counts, datagrams_overflowed=0, refusals=self._refusals)

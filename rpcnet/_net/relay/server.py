@@ -1,0 +1,288 @@
+"""The relay: admits the clients of a cluster, and lends each a UDP port.
+
+The rules of this file:
+
+* Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many, the oldest
+  one from the address with the most is closed, so idle connections cannot lock clients out.
+* A request with an ``Origin`` comes from a web page, and is refused: the relay has no pages.
+* Only QUIC goes out, and only to verified members. Only datagrams of the members that a client has written to go back.
+* A tunnel ends when its client is silent, or its certificate is no longer valid.
+* Whatever happens on a connection ends only that connection.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import re
+from collections import Counter
+from http import HTTPStatus
+
+import attrs
+import trio
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection, Request
+from wsproto.utilities import ProtocolError
+
+from rpcnet._net.addresses import Address
+from rpcnet._net.environment import current_environment
+from rpcnet._net.ports import DatagramPort
+from rpcnet._net.security.identity import Security
+from rpcnet.errors import ConfigError
+
+from .frames import (
+    CLOSE_FULL,
+    CLOSE_UNAUTHENTICATED,
+    DATAGRAM,
+    FIND,
+    MAX_DATAGRAM_BYTES,
+    MEMBERS,
+    REFUSED,
+    SUBPROTOCOL,
+    TunnelError,
+    encode_frame,
+)
+from .members import VerifiedMembers
+from .proof import CHALLENGE_BYTES, TunnelKeys, challenge_of, name_in
+from .tunnel import Tunnel
+
+log = logging.getLogger("rpcnet.relay")
+_PROBE = re.compile(rb"(GET|HEAD) \S*/(livez|readyz)[ ?]")
+_CHECK_INTERVAL = 5.0
+_MAX_SILENT_CHECKS = 12
+_LOG_INTERVAL = 10.0
+_BURST = 64
+_BURST_SECONDS = 0.25
+_QUIC_BIT = 0x40
+
+
+@attrs.frozen(kw_only=True)
+class RelayLimits:
+    """The limits of a relay; ``rpcnet relay --help`` describes them."""
+
+    max_clients: int = 256
+    max_unauthenticated: int = 256
+    max_bytes_per_second: int = 256 << 20
+    handshake_timeout: float = 5.0
+
+
+@attrs.define(eq=False)
+class RelayCounters:
+    """What a relay has done since it started."""
+
+    clients: int = 0
+    """Tunnels that are open."""
+    connections: Counter[str] = attrs.field(factory=Counter)
+    """Connections other than health checks, by the outcome of their handshake."""
+    forwarded_bytes: Counter[str] = attrs.field(factory=Counter)
+    """By direction."""
+    dropped: Counter[str] = attrs.field(factory=Counter)
+    """Datagrams, by reason."""
+
+
+class Refusal(Exception):
+    """The request gets an HTTP status instead of a WebSocket."""
+
+    def __init__(self, status: int, text: str, outcome: str = "") -> None:
+        super().__init__(text)
+        self.outcome = outcome
+        head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nConnection: close\r\nContent-Type: text/plain"
+        self.response = f"{head}\r\n\r\n{text}\n".encode()
+
+
+def accept_upgrade(head: bytes, *, is_ready: bool) -> bytes:
+    """Return the response that opens a WebSocket for the head of a request.
+
+    Raises:
+        Refusal: the request is a health check, or anything else.
+    """
+    if probe := _PROBE.match(head):
+        status, text = (200, "live") if probe[2] == b"livez" else (200, "ready") if is_ready else (503, "not ready")
+        raise Refusal(status, text)
+    handshake, request = WSConnection(ConnectionType.SERVER), None
+    with contextlib.suppress(ProtocolError, ValueError):
+        handshake.receive_data(head)
+        request = next(handshake.events(), None)
+    if isinstance(request, Request) and any(name == b"origin" for name, _ in request.extra_headers):
+        raise Refusal(403, "web pages cannot use a relay", "origin")
+    if not isinstance(request, Request) or SUBPROTOCOL not in request.subprotocols:
+        raise Refusal(400, f"a relay of rpcnet accepts only a WebSocket for {SUBPROTOCOL}", "invalid")
+    if not is_ready:
+        raise Refusal(503, "the relay has not reached its cluster", "not_ready")
+    return handshake.send(AcceptConnection(SUBPROTOCOL))
+
+
+class Relay:
+    """Serves the connections of clients.
+
+    Args:
+        security: the credentials of the cluster.
+        name: the name in the relay's certificate.
+        limits: its limits.
+    """
+
+    def __init__(self, security: Security, name: str, limits: RelayLimits) -> None:
+        self.security, self.name, self.limits = security, name, limits
+        self.members = VerifiedMembers()
+        self.counters = RelayCounters()
+        self.unauthenticated: dict[trio.CancelScope, str] = {}
+        """The IP addresses of the connections before their proof, the oldest first."""
+        self._log_at = -math.inf
+
+    async def serve(self, stream: trio.SocketStream) -> None:
+        """Serve one connection until it ends."""
+        try:
+            host = stream.socket.getpeername()[0]
+        except OSError:  # it has ended already
+            return
+        tunnel = Tunnel(stream, is_client=False)
+        try:
+            if (chain := await self._admit(tunnel, host)) is not None:
+                await self._lend_port(tunnel, host, chain)
+        except Exception:
+            log.exception("the connection from %s has failed", host)
+        finally:
+            tunnel.close()
+
+    async def _admit(self, tunnel: Tunnel, host: str) -> list[bytes] | None:
+        """Return the certificates of a client after its proof; None if the connection is refused."""
+        if len(self.unauthenticated) >= self.limits.max_unauthenticated:
+            counts = Counter(self.unauthenticated.values())
+            oldest = max(self.unauthenticated, key=lambda scope: counts[self.unauthenticated[scope]])
+            del self.unauthenticated[oldest]
+            oldest.cancel()
+        with trio.move_on_after(self.limits.handshake_timeout) as scope:
+            self.unauthenticated[scope] = host
+            try:
+                return await self._challenge(tunnel)
+            except Refusal as refusal:
+                tunnel.write(refusal.response)
+                if refusal.outcome:
+                    self._note_refusal(host, refusal.outcome, refusal)
+                return None
+            except TunnelError as error:
+                if tunnel.has_read:  # load balancers check a port by opening and closing a connection
+                    outcome = "unauthenticated" if error.code == CLOSE_UNAUTHENTICATED else "invalid"
+                    self._note_refusal(host, outcome, error)
+                tunnel.close(CLOSE_UNAUTHENTICATED if error.code == CLOSE_UNAUTHENTICATED else None)
+                return None
+            finally:
+                self.unauthenticated.pop(scope, None)
+        self._note_refusal(host, "slow", "it has sent no proof in time, or before others needed its place")
+        return None
+
+    async def _challenge(self, tunnel: Tunnel) -> list[bytes]:
+        tunnel.write(accept_upgrade(await tunnel.read_head(), is_ready=bool(self.members.addresses)))
+        key = X25519PrivateKey.generate()
+        tunnel.write_message(challenge_of(key))
+        answer = await tunnel.read_message()
+        tunnel.keys = TunnelKeys(key, answer[:CHALLENGE_BYTES], is_client=False)
+        return tunnel.keys.check(self.security, answer[CHALLENGE_BYTES:])
+
+    async def _lend_port(self, tunnel: Tunnel, host: str, chain: list[bytes]) -> None:
+        self.counters.clients += 1
+        try:
+            if self.counters.clients > self.limits.max_clients:
+                raise ConfigError(f"there are {self.limits.max_clients} clients already")  # noqa: TRY301
+            port = await current_environment().bind(self.members.bind)
+        except ConfigError as error:
+            self._note_refusal(host, "full", error)
+            tunnel.close(CLOSE_FULL)
+        else:
+            with contextlib.closing(port):
+                self.counters.connections["accepted"] += 1
+                tunnel.write_message(tunnel.keys.prove(self.security, self.name))
+                await _Forwarder(self, tunnel, port).run(host, chain)
+        finally:
+            self.counters.clients -= 1
+
+    def _note_refusal(self, host: str, outcome: str, why: object) -> None:
+        self.counters.connections[outcome] += 1
+        if trio.current_time() >= self._log_at:
+            self._log_at = trio.current_time() + _LOG_INTERVAL
+            log.warning("refused a connection from %s: %.300r", host, str(why))
+
+
+class _Forwarder:
+    """Moves the datagrams of one client between its tunnel and its UDP port."""
+
+    def __init__(self, relay: Relay, tunnel: Tunnel, port: DatagramPort) -> None:
+        self._relay, self._tunnel, self._port = relay, tunnel, port
+        self._addresses, self._counters = relay.members.addresses, relay.counters
+        self._written_to: dict[Address, bytes] = {}
+        self._paid_until = -math.inf
+
+    async def run(self, host: str, chain: list[bytes]) -> None:
+        name = ""
+        try:
+            name = name_in(self._relay.security, chain)
+            log.info("opened a tunnel for %r from %s, with the UDP port %s", name, host, self._port.local_address)
+            async with trio.open_nursery() as nursery:
+                for task in self._to_members, self._to_client, self._tunnel.keep_sending:
+                    nursery.start_soon(task)
+                await self._watch(chain)
+        except* TunnelError as errors:
+            log.info("the tunnel for %r from %s has ended: %s", name, host, errors.exceptions[0])
+
+    async def _watch(self, chain: list[bytes]) -> None:
+        while self._tunnel.silent_checks < _MAX_SILENT_CHECKS:
+            self._tunnel.silent_checks += 1
+            await trio.sleep(_CHECK_INTERVAL)
+            name_in(self._relay.security, chain)
+            self._written_to = {at: text for at, text in self._written_to.items() if self._addresses.get(text) == at}
+        raise TunnelError(f"it was silent for {_MAX_SILENT_CHECKS * _CHECK_INTERVAL:g} s")
+
+    def _may_forward(self, direction: str, datagrams: int, size: int) -> bool:
+        """Count some datagrams, and return whether they are within the client's rate."""
+        now = trio.current_time()
+        if self._paid_until > now + _BURST_SECONDS:
+            self._counters.dropped["rate"] += datagrams
+            return False
+        self._paid_until = max(now, self._paid_until) + size / self._relay.limits.max_bytes_per_second
+        self._counters.forwarded_bytes[direction] += size
+        return True
+
+    async def _to_members(self) -> None:
+        while True:
+            await self._tunnel.wait_readable()
+            datagrams, size, wanted = [], 0, None
+            for kind, text, data in self._tunnel.receive():
+                if kind == FIND:
+                    wanted = data
+                elif kind != DATAGRAM:
+                    continue
+                elif (address := self._addresses.get(text)) is None:
+                    self._counters.dropped["not_a_member"] += 1
+                elif not 0 < len(data) <= MAX_DATAGRAM_BYTES or not data[0] & _QUIC_BIT:
+                    self._counters.dropped["not_quic"] += 1
+                else:
+                    self._written_to[address] = text
+                    datagrams.append((data, address))
+                    size += len(data)
+            if datagrams and self._may_forward("to_members", len(datagrams), size):
+                self._port.send(datagrams)
+            if wanted is not None:
+                self._tunnel.send([encode_frame(MEMBERS, data=b" ".join(self._relay.members.find(wanted)))])
+
+    async def _to_client(self) -> None:
+        while True:
+            await self._port.wait_readable()
+            frames, size = [], 0
+            for _ in range(_BURST):
+                if (got := self._port.receive()) is None:
+                    break
+                data, source = got
+                text = self._written_to.get(source)
+                if text is None or text not in self._addresses or len(data) > MAX_DATAGRAM_BYTES:
+                    self._counters.dropped["stranger"] += 1
+                else:
+                    frames.append(encode_frame(DATAGRAM, text, data))
+                    size += len(data)
+            if frames and self._may_forward("to_clients", len(frames), size) and (dropped := self._tunnel.send(frames)):
+                self._counters.dropped["queue"] += dropped
+            if refused := self._port.refused():
+                self._tunnel.send(
+                    encode_frame(REFUSED, self._written_to[at]) for at in refused if at in self._written_to
+                )

@@ -1,0 +1,196 @@
+"""One end of a tunnel: a TCP connection, with TLS or without, that carries frames.
+
+The rules of this file:
+
+* Sending and receiving frames never waits, as on a UDP socket. What the kernel does not take stays in a short queue.
+* While the queue is full, datagrams are dropped, so that QUIC slows down. Short frames have some more room: they are
+  acknowledgements and small calls.
+* The kernel keeps little that it has not sent (``TCP_NOTSENT_LOWAT``), because nothing can be dropped from there.
+* What may arrive before the proof is limited.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+from collections import deque
+from collections.abc import Iterable
+
+import trio
+
+from .frames import MAX_DATAGRAM_BYTES, MAX_MESSAGE_BYTES, Frame, MessageCodec, TunnelError, decode_frames
+from .proof import TunnelKeys
+
+_QUEUE_BYTES = 1 << 16
+_SHORT_BYTES = 512
+_NOT_SENT_BYTES = 1 << 15
+_FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - 2 * MAX_DATAGRAM_BYTES
+"""A message of this size gets no further frame."""
+_READ_BYTES = 1 << 16
+_MAX_OPENING_BYTES = 1 << 15
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class Tunnel:
+    """A connection between a client and a relay.
+
+    Every method that reads raises :class:`TunnelError` when the connection has ended.
+
+    Args:
+        stream: a new connection; the tunnel takes its socket.
+        is_client: which end this is.
+    """
+
+    keys: TunnelKeys
+    """Set by the handshake."""
+
+    def __init__(self, stream: trio.SocketStream, *, is_client: bool) -> None:
+        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+            with contextlib.suppress(OSError):
+                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _NOT_SENT_BYTES)
+        self._socket = socket.socket(fileno=stream.socket.detach())
+        self._socket.settimeout(0.0)
+        self._codec = MessageCodec(is_client=is_client)
+        self._unsent = bytearray()
+        self._has_unsent = trio.lowlevel.ParkingLot()
+        self._after_head = b""
+        self._messages: deque[bytes] = deque()
+        self._opening_bytes = 0
+        self.silent_checks = 0
+        """For the owner to count up; every message of the other side resets it."""
+
+    def fileno(self) -> int:
+        """Return the descriptor of the socket; -1 if it is closed."""
+        return self._socket.fileno()
+
+    @property
+    def has_read(self) -> bool:
+        """Whether the other side has sent anything."""
+        return self._opening_bytes > 0
+
+    def close(self, code: int | None = None) -> None:
+        """Close the connection without waiting, with a Close frame if there is a code."""
+        if self.fileno() >= 0:
+            if code is not None:
+                self.write(self._codec.encode_close(code))
+            trio.lowlevel.notify_closing(self._socket)
+            self._socket.close()
+
+    # --- opening
+
+    async def start_tls(self, host: str) -> None:
+        """Verify a server by the authorities of the system, and encrypt from now on. Raises OSError if that fails."""
+        context = await trio.to_thread.run_sync(ssl.create_default_context)  # which reads many files
+        self._socket = secure = context.wrap_socket(self._socket, server_hostname=host, do_handshake_on_connect=False)
+        while True:
+            try:
+                return secure.do_handshake()
+            except ssl.SSLWantReadError:
+                await trio.lowlevel.wait_readable(secure)
+            except ssl.SSLWantWriteError:
+                await trio.lowlevel.wait_writable(secure)
+
+    async def read_head(self) -> bytes:
+        """Return the head of an HTTP request or response."""
+        data = bytearray()
+        while b"\r\n\r\n" not in data:
+            data += await self._read_opening()
+            if data and not data[:1].isalpha():
+                raise TunnelError("it does not speak plain HTTP")
+        head, end, self._after_head = bytes(data).partition(b"\r\n\r\n")
+        return head + end
+
+    async def read_message(self) -> bytes:
+        """Return the next message of the handshake."""
+        while not self._messages:
+            data, self._after_head = self._after_head or await self._read_opening(), b""
+            self._messages.extend(self._codec.decode(data))
+        return self._messages.popleft()
+
+    async def _read_opening(self) -> bytes:
+        while self._unsent:
+            await trio.lowlevel.wait_writable(self._socket)
+            self._flush()
+        await self.wait_readable()
+        data = self._read()
+        self._opening_bytes += len(data)
+        if self._opening_bytes > _MAX_OPENING_BYTES:
+            raise TunnelError(f"it has sent more than {_MAX_OPENING_BYTES} bytes before its proof")
+        return data
+
+    def write(self, data: bytes) -> None:
+        """Send bytes, however full the queue is."""
+        self._unsent += data
+        self._flush()
+        if self._unsent:
+            self._has_unsent.unpark()
+
+    def write_message(self, message: bytes) -> None:
+        self.write(self._codec.encode(message))
+
+    # --- frames
+
+    async def wait_readable(self) -> None:
+        """Wait until :meth:`receive` may return something. A checkpoint."""
+        if self._messages:
+            await trio.lowlevel.checkpoint()
+        else:
+            await trio.lowlevel.wait_readable(self._socket)
+
+    def receive(self) -> list[Frame]:
+        """Read once, and return the frames that this completes."""
+        frames = []
+        self._messages.extend(self._codec.decode(self._read()))
+        while self._messages:
+            frames += decode_frames(self.keys.open(self._messages.popleft()))
+            self.silent_checks = 0
+        if self._codec.pong and not self._unsent:
+            pong, self._codec.pong = self._codec.pong, b""
+            self.write(pong)
+        return frames
+
+    def send(self, frames: Iterable[bytes]) -> int:
+        """Send encoded frames, and return how many were dropped."""
+        message, dropped = bytearray(), 0
+        for frame in frames:
+            if len(self._unsent) >= (_QUEUE_BYTES if len(frame) > _SHORT_BYTES else 2 * _QUEUE_BYTES):
+                dropped += 1
+                continue
+            message += frame
+            if len(message) >= _FULL_MESSAGE_BYTES:
+                self.write_message(self.keys.seal(message))
+                message.clear()
+        if message:
+            self.write_message(self.keys.seal(message))
+        return dropped
+
+    async def keep_sending(self) -> None:
+        """Pass the queue to the kernel whenever that has room, until cancelled or closed."""
+        with contextlib.suppress(trio.ClosedResourceError):
+            while self.fileno() >= 0:
+                if self._unsent:
+                    await trio.lowlevel.wait_writable(self._socket)
+                    self._flush()
+                else:
+                    await self._has_unsent.park()
+
+    def _read(self) -> bytes:
+        try:
+            data = self._socket.recv(_READ_BYTES)
+        except _WOULD_BLOCK:
+            return b""
+        except OSError as error:
+            raise TunnelError(f"the connection has broken: {error.strerror or error}") from None
+        if not data:
+            raise TunnelError("it has closed the connection")
+        return data
+
+    def _flush(self) -> None:
+        try:
+            while self._unsent:
+                del self._unsent[: self._socket.send(self._unsent)]
+        except _WOULD_BLOCK:
+            return
+        except OSError:  # the reader reports the end
+            self._unsent.clear()

@@ -1,0 +1,53 @@
+"""The addresses of relays. This file needs none of the relay's libraries."""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+
+import attrs
+
+from rpcnet._net.addresses import Address, check_setting, parse_address
+from rpcnet.errors import ConfigError
+
+_URL = re.compile(
+    r"ws(?P<tls>s?)://(?P<host>\[[\w:.]+\]|[\w.-]+)(?P<port>:\d+)?(?P<target>/[!-\"$-~]*)?", re.ASCII | re.IGNORECASE
+)
+
+
+@attrs.frozen
+class RelayUrl:
+    """Where a client finds a relay."""
+
+    text: str
+    """As the user wrote it."""
+    address: Address
+    has_tls: bool
+    authority: str
+    """The value of the header ``Host``."""
+    target: str
+    """The path, by which an ingress may choose the relay."""
+
+
+def check_relay(setting: str, text: str) -> RelayUrl:
+    """Return the parts of a ``ws://`` or ``wss://`` address.
+
+    Raises:
+        ConfigError: it is invalid, or wsproto is not installed.
+    """
+    if "@" in text:  # the message leaves out what may be a password
+        raise ConfigError(f"{setting}: the address of a relay has no user or password; the cluster's credentials count")
+    url = _URL.fullmatch(text)
+    if url is None:
+        raise ConfigError(f"{setting} = {text!r}: write 'ws://host:port' or 'wss://host:port', and a path if needed")
+    address = url["host"] + (url["port"] or (":443" if url["tls"] else ":80"))
+    check_setting(f"{setting} = {text!r}", address, is_dialled=True)
+    require_wsproto()
+    authority = url["host"] + (url["port"] or "")
+    return RelayUrl(text, parse_address(address), bool(url["tls"]), authority, url["target"] or "/")
+
+
+def require_wsproto() -> None:
+    """Raise a ``ConfigError`` if the library for WebSocket is missing."""
+    if find_spec("wsproto") is None:
+        raise ConfigError("a relay and its clients need wsproto: pip install wsproto")

@@ -1,0 +1,110 @@
+"""``rpcnet relay``: let clients reach a cluster through one TCP address."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AsyncExitStack, closing
+from functools import partial
+from typing import Annotated
+
+import attrs
+import trio
+import typer
+
+import rpcnet
+from rpcnet._net.addresses import check_setting
+from rpcnet._net.relay.urls import require_wsproto
+
+from ._metrics import needing_prometheus
+from ._options import (
+    LOCAL,
+    SEED_VARIABLES,
+    AuthorityOption,
+    CertificateOption,
+    KeyOption,
+    security_of,
+    sharing,
+    split_seeds,
+)
+from ._outcomes import report_error
+from ._running import ending_signals, in_background
+
+__all__ = ["relay"]
+
+
+@attrs.frozen(kw_only=True)
+class _Options:
+    bind: Annotated[
+        str, typer.Option("--bind", metavar="HOST:PORT", help="The TCP address for clients; port 0 picks a free one.")
+    ] = "127.0.0.1:7947"
+    seeds: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A node; repeatable."
+        ),
+    ] = None
+    max_clients: Annotated[int, typer.Option(metavar="N", min=1, help="How many tunnels may be open.")] = 256
+    max_unauthenticated: Annotated[
+        int, typer.Option(metavar="N", min=1, help="How many connections may be open before their proof.")
+    ] = 256
+    max_bytes_per_second: Annotated[
+        int, typer.Option(metavar="N", min=1 << 16, help="The traffic of one client, in both directions together.")
+    ] = 256 << 20
+    handshake_timeout: Annotated[
+        int, typer.Option(metavar="SECONDS", min=1, help="The time in which a client must prove its credentials.")
+    ] = 5
+    metrics: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
+        ),
+    ] = None
+    ca: AuthorityOption = None
+    cert: CertificateOption = None
+    key: KeyOption = None
+
+
+@sharing(_Options)
+def relay(options: _Options) -> None:
+    """Let clients reach a cluster through one TCP address, until Ctrl-C.
+
+    Run it beside the cluster. Commands and clients then take ws://HOST:PORT instead of a node, also through a forwarded
+    port, a proxy or an ingress. They need the credentials of the cluster, and their calls stay encrypted end to end.
+
+    It waits for the cluster. Meanwhile GET /livez answers 200, and GET /readyz answers 503.
+
+    The secret is read from RPCNET_SECRET, or from the user's file.
+    """
+    require_wsproto()
+    check_setting("--bind", options.bind, is_dialled=False)
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.getLogger("rpcnet.relay").setLevel(logging.INFO)
+    try:
+        trio.run(_serve, options)
+    except rpcnet.RpcNetError as error:
+        raise typer.Exit(report_error(error, as_json=False)) from None
+
+
+async def _serve(options: _Options) -> None:
+    from rpcnet._assembly.relay import open_relay  # noqa: PLC0415 - an extra
+    from rpcnet._net.http import HttpListener  # noqa: PLC0415
+    from rpcnet._net.relay.server import RelayLimits  # noqa: PLC0415
+
+    limits = RelayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(RelayLimits)})
+    security = security_of(options.ca, options.cert, options.key)
+    with ending_signals() as signals:
+        async with AsyncExitStack() as stack:
+            opened = open_relay(options.bind, split_seeds(options.seeds) or (LOCAL,), security, limits)
+            running, url = await stack.enter_async_context(opened)
+            if options.metrics is not None:
+                with needing_prometheus("--metrics"):
+                    from rpcnet.ext.prometheus._relay import metrics_application  # noqa: PLC0415 - an extra
+                listener = stack.enter_context(closing(await HttpListener.open("--metrics", options.metrics)))
+                await stack.enter_async_context(in_background(partial(listener.serve, metrics_application(running))))
+                typer.echo(f"metrics at {listener.url}metrics", err=True)
+            typer.echo(f"{url} relays to the cluster")
+            if signals is None:
+                await trio.sleep_forever()
+            else:
+                await anext(signals)

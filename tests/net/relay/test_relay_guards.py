@@ -1,0 +1,393 @@
+"""A relay serves only those who prove the cluster's credentials, forwards only to members, and keeps its limits."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+
+import attrs
+import pytest
+import trio
+from _relay_fuzz import REQUEST
+from _relayed import (
+    PATIENCE,
+    PATIENT,
+    SECURITY,
+    STRANGER,
+    Echo,
+    connect_cluster,
+    dial,
+    eventually,
+    forwarding,
+    listening,
+    node,
+    read_to_end,
+    relay_of,
+)
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+import rpcnet
+from _pki import GOSSIP_KEY, Files, root
+from rpcnet._assembly.relay import open_relay
+from rpcnet._net.environment import current_environment
+from rpcnet._net.relay import members, server
+from rpcnet._net.relay.dialling import open_tunnel, upgrade
+from rpcnet._net.relay.frames import DATAGRAM, FIND, MEMBERS, REFUSED, TunnelError, encode_frame
+from rpcnet._net.relay.proof import TunnelKeys, challenge_of
+from rpcnet._net.relay.server import RelayLimits, accept_upgrade
+from rpcnet._net.relay.tunnel import Tunnel
+from rpcnet._net.relay.urls import check_relay
+
+QUIC = b"@ has the fixed bit of QUIC"
+
+
+@pytest.fixture(autouse=True)
+def no_failure_in_the_relay(caplog):
+    yield
+    assert [record for record in caplog.get_records("call") if record.levelno >= logging.ERROR] == []
+
+
+@contextlib.asynccontextmanager
+async def tunnel_to(url, security=SECURITY):
+    tunnel = await open_tunnel(check_relay("url", url), security, security.name or "tested", current_environment())
+    with contextlib.closing(tunnel), trio.fail_after(PATIENCE):
+        yield tunnel
+
+
+async def next_frames(tunnel):
+    while True:
+        await tunnel.wait_readable()
+        if frames := tunnel.receive():
+            return frames
+
+
+async def exchange(tunnel, *frames):
+    """Send frames, and return what arrives until the relay has handled them."""
+    tunnel.send([*frames, encode_frame(FIND)])
+    seen = []
+    while not any(kind == MEMBERS for kind, _, _ in seen):
+        seen += await next_frames(tunnel)
+    return [frame for frame in seen if frame[0] != MEMBERS]
+
+
+@contextlib.contextmanager
+def udp_socket():
+    with trio.socket.socket(type=socket.SOCK_DGRAM) as port:
+        yield port
+
+
+async def bound(port):
+    await port.bind(("127.0.0.1", 0))
+    return f"127.0.0.1:{port.getsockname()[1]}".encode()
+
+
+# --- the proof
+
+
+async def test_another_secret_is_refused_and_learns_nothing_about_the_cluster():
+    async with node("a") as a, relay_of(a) as (relay, url):
+        with pytest.raises(rpcnet.Unauthenticated, match=f"the relay {url}: it does not accept these credentials"):
+            async with rpcnet.connect(url, security=STRANGER, config=PATIENT):
+                pass
+        assert relay.counters.connections == {"unauthenticated": 1}
+
+
+@pytest.mark.parametrize("kind", ["ed25519", "p256", "p384", "rsa2048"])
+async def test_certificates_prove_credentials_with_every_kind_of_key(kind, tmp_path):
+    authority = root()
+
+    def security(name, issuer=authority, keys=None, **about):
+        return Files(tmp_path / name).write(ca=issuer.pem, leaf=issuer.leaf(name, **about), keys=keys).security()
+
+    async with (
+        node("a", security=security("a", keys=GOSSIP_KEY)) as a,
+        relay_of(a, security=security("relay", kind=kind)) as (_, url),
+    ):
+        chained = Files(tmp_path / "c").write(ca=authority.pem, leaf=authority.authority().leaf("c", kind=kind))
+        async with connect_cluster(url, security=chained.security()) as client:
+            assert await client.stub(Echo).echo(b"") == ("a", b"")
+        for other in security("foreign", root("other")), security("staging", cluster="staging"), SECURITY:
+            with pytest.raises(TunnelError, match="does not accept these credentials"):
+                async with tunnel_to(url, other):
+                    pass
+
+
+async def test_a_tunnel_ends_when_its_authority_is_no_longer_trusted(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "_CHECK_INTERVAL", 0.05)
+    old, new = root("old"), root("new")
+    both = old.pem + new.pem
+    of_node = Files(tmp_path / "a").write(ca=both, leaf=new.leaf("a"), keys=GOSSIP_KEY)
+    of_relay = Files(tmp_path / "relay").write(ca=both, leaf=new.leaf("relay"))
+    of_client = Files(tmp_path / "client").write(ca=both, leaf=old.leaf("client"))
+    monkeypatch.setattr(server, "_MAX_SILENT_CHECKS", 1 << 30)
+    async with (
+        node("a", security=of_node.security()) as a,
+        relay_of(a, security=of_relay.security()) as (_, url),
+        tunnel_to(url, of_client.security()) as tunnel,
+    ):
+        await exchange(tunnel)
+        of_relay.write(ca=new.pem)
+        with pytest.raises(TunnelError):
+            await next_frames(tunnel)
+
+
+async def test_a_recorded_connection_cannot_be_repeated():
+    async with node("a") as a, relay_of(a) as (relay, url), forwarding(url) as path:
+        async with tunnel_to(path.url) as tunnel:
+            await exchange(tunnel)
+        async with await dial(url) as stream:
+            await stream.send_all(b"".join(path.sent))
+            await read_to_end(stream)
+        assert relay.counters.connections == {"accepted": 1, "invalid": 1}
+
+
+@pytest.mark.parametrize("kind", ["repeated", "without the key"])
+async def test_nothing_can_be_added_to_an_open_tunnel(kind):
+    async with node("a") as a, relay_of(a) as (relay, url), tunnel_to(url) as tunnel:
+        question = tunnel.keys.seal(encode_frame(FIND))
+        tunnel.write_message(question)
+        await next_frames(tunnel)
+        tunnel.write_message(question if kind == "repeated" else encode_frame(DATAGRAM, a.address.encode(), QUIC))
+        with pytest.raises(TunnelError):
+            await next_frames(tunnel)
+        assert not relay.counters.forwarded_bytes
+
+
+async def test_a_false_relay_is_not_believed_and_cannot_use_the_proof_that_it_gets():
+    proofs = []
+
+    async def false_relay(stream):
+        with contextlib.closing(Tunnel(stream, is_client=False)) as tunnel:
+            tunnel.write(accept_upgrade(await tunnel.read_head(), is_ready=True))
+            tunnel.write_message(challenge_of(key := X25519PrivateKey.generate()))
+            answer = await tunnel.read_message()
+            keys = TunnelKeys(key, answer[:32], is_client=False)
+            proofs.append(keys.open(answer[32:]))
+            tunnel.write_message(keys.prove(STRANGER, "relay") if len(proofs) == 1 else keys.seal(proofs[-1]))
+
+    async with node("a") as a, relay_of(a) as (relay, url), listening(false_relay) as false_url:
+        for why in "was not issued for cluster", "has not signed this challenge":
+            with pytest.raises(rpcnet.Unauthenticated, match=why):
+                async with rpcnet.connect(false_url, security=SECURITY, config=PATIENT):
+                    pass
+        with contextlib.closing(Tunnel(await dial(url), is_client=True)) as tunnel:
+            await upgrade(tunnel, check_relay("url", url))
+            keys = TunnelKeys(key := X25519PrivateKey.generate(), await tunnel.read_message(), is_client=True)
+            tunnel.write_message(challenge_of(key) + keys.seal(proofs[0]))
+            with pytest.raises(TunnelError, match="does not accept these credentials"):
+                await tunnel.read_message()
+        assert relay.counters.connections == {"unauthenticated": 1}
+
+
+async def test_the_secret_of_a_user_stays_on_this_machine():
+    with pytest.raises(rpcnet.SecurityError, match="binds loopback only"):
+        async with open_relay("0.0.0.0:0", ["127.0.0.1:7946"], None, RelayLimits()):
+            pass
+    with pytest.raises(rpcnet.SecurityError, match="a relay on another machine needs RPCNET_SECRET"):
+        async with rpcnet.connect("wss://relay.invalid"):
+            pass
+
+
+# --- before the proof
+
+
+@pytest.mark.parametrize(
+    ("request_", "status", "outcome"),
+    [
+        (b"GET /livez HTTP/1.1\r\nHost: a\r\n\r\n", b"200", None),
+        (b"GET /behind/an/ingress/readyz HTTP/1.0\r\n\r\n", b"200", None),
+        (REQUEST.replace(b"Host", b"Origin: https://page.test\r\nHost"), b"403", "origin"),
+        (REQUEST.replace(b"Host", b"ORIGIN: null\r\nHost"), b"403", "origin"),
+        (REQUEST.replace(b"v1", b"v2"), b"400", "invalid"),
+        (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"400", "invalid"),
+        (b"\x16\x03\x01 is the start of TLS", b"", "invalid"),
+        (b"GET /" + b"a" * 40_000, b"", "invalid"),
+        (REQUEST + b"\x81\x81\0\0\0\0a", b"101", "invalid"),
+        (REQUEST + b"\x82\xa0\0\0\0\0" + bytes(32), b"101", "invalid"),
+        (REQUEST + b"\x89\x80\0\0\0\0" * 6000, None, "invalid"),
+    ],
+    ids=["live", "ready", "page", "null", "version", "plain", "tls", "long", "text", "zero-key", "pings"],
+)
+async def test_other_requests_end_at_once(request_, status, outcome):
+    async with node("a") as a, relay_of(a, handshake_timeout=10 * PATIENCE) as (relay, url), await dial(url) as stream:
+        await stream.send_all(request_)
+        answer = await read_to_end(stream)
+        assert status in (None, answer[9:12])
+        assert relay.counters.connections == ({outcome: 1} if outcome else {})
+
+
+async def test_a_relay_without_its_cluster_is_live_but_not_ready():
+    with udp_socket() as silent:
+        async with open_relay("127.0.0.1:0", [(await bound(silent)).decode()], SECURITY, RelayLimits()) as (_, url):
+            for path, status in (b"livez", b"200"), (b"readyz", b"503"):
+                async with await dial(url) as stream:
+                    await stream.send_all(b"GET /%b HTTP/1.0\r\n\r\n" % path)
+                    assert (await read_to_end(stream))[9:12] == status
+            with pytest.raises(rpcnet.JoinError, match="503: it is not ready"):
+                async with connect_cluster(url):
+                    pass
+
+
+async def test_a_slow_connection_is_closed():
+    async with node("a") as a, relay_of(a, handshake_timeout=0.1) as (relay, url), await dial(url) as stream:
+        await stream.send_all(REQUEST)
+        await read_to_end(stream)
+        assert relay.counters.connections == {"slow": 1}
+
+
+async def test_idle_connections_do_not_lock_a_client_out():
+    async with node("a") as a, relay_of(a, max_unauthenticated=2) as (relay, url), await dial(url) as oldest:
+        await eventually(lambda: len(relay.unauthenticated) == 1)
+        async with await dial(url):
+            await eventually(lambda: len(relay.unauthenticated) == 2)
+            async with tunnel_to(url):
+                assert await read_to_end(oldest) == b""
+                assert len(relay.unauthenticated) == 1
+
+
+# --- after the proof
+
+
+async def test_the_number_of_clients_is_limited():
+    async with node("a") as a, relay_of(a, max_clients=1) as (relay, url):
+        async with tunnel_to(url):
+            with pytest.raises(rpcnet.JoinError, match="it has reached its limit of clients"):
+                async with connect_cluster(url):
+                    pass
+        await eventually(lambda: not relay.counters.clients)
+        async with tunnel_to(url):
+            pass
+
+
+async def test_a_silent_client_loses_its_place(monkeypatch):
+    monkeypatch.setattr(server, "_CHECK_INTERVAL", 0.01)
+    async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:
+        with pytest.raises(TunnelError):
+            await next_frames(tunnel)
+
+
+async def test_only_quic_goes_out_and_only_to_members():
+    async with node("a") as a, relay_of(a) as (relay, url), tunnel_to(url) as tunnel:
+        with udp_socket() as other:
+            await exchange(
+                tunnel,
+                encode_frame(DATAGRAM, await bound(other), QUIC),
+                encode_frame(DATAGRAM, a.address.encode(), b"\x20 would be gossip"),
+                encode_frame(DATAGRAM, a.address.encode(), b""),
+                encode_frame(DATAGRAM, a.address.encode(), QUIC * 1000),
+                encode_frame(200, a.address.encode(), QUIC),
+            )
+            assert not other.is_readable()
+        assert relay.counters.dropped == {"not_a_member": 1, "not_quic": 3}
+        assert not relay.counters.forwarded_bytes
+
+
+async def test_a_member_cannot_make_the_relay_forward_to_an_address_that_is_not_its_own():
+    async with node("a") as a, relay_of(a) as (relay, url), tunnel_to(url) as tunnel:
+        with udp_socket() as other:
+            address = await bound(other)
+            async with node("b", a.address, advertise=address.decode()):
+                await eventually(lambda: (address.decode(), "b") in relay.members._dialled)
+                await exchange(tunnel, encode_frame(DATAGRAM, address, QUIC))
+                assert relay.counters.dropped == {"not_a_member": 1}
+                assert relay.members.find(b"b") == []
+
+
+@pytest.mark.slow
+async def test_the_address_of_a_member_that_has_left_expires(monkeypatch):
+    monkeypatch.setattr(members, "_GONE_SECONDS", 0)
+    async with node("a") as a, relay_of(a) as (relay, _):
+        async with node("b", a.address):
+            await eventually(lambda: relay.members.find(b"b"))
+        await eventually(lambda: list(relay.members.addresses) == [a.address.encode()])
+
+
+@pytest.mark.slow
+async def test_a_relay_that_has_lost_its_cluster_forwards_nothing(monkeypatch):
+    monkeypatch.setattr(members, "_UNVERIFIED_SECONDS", 0.5)
+    async with trio.open_nursery() as nursery:
+
+        async def serve(task_status):
+            async with node("a") as a:
+                task_status.started(a)
+                await is_over.wait()
+
+        is_over = trio.Event()
+        async with relay_of(await nursery.start(serve)) as (relay, _):
+            is_over.set()
+            await eventually(lambda: not relay.members.addresses)
+
+
+@attrs.frozen
+class Lent:
+    """A tunnel whose relay takes a plain socket for a member."""
+
+    relay: server.Relay
+    tunnel: Tunnel
+    member: trio.socket.SocketType
+    text: bytes
+    port: tuple[str, int]
+    """The UDP port of the tunnel."""
+
+
+@contextlib.asynccontextmanager
+async def lent(**limits):
+    async with node("a") as a, relay_of(a, **limits) as (relay, url), tunnel_to(url) as tunnel:
+        with udp_socket() as member:
+            text = await bound(member)
+            relay.members.addresses[text] = member.getsockname()
+            tunnel.send([encode_frame(DATAGRAM, text, QUIC)])
+            data, port = await member.recvfrom(100)
+            assert data == QUIC
+            yield Lent(relay, tunnel, member, text, port)
+
+
+async def test_only_datagrams_of_members_come_back():
+    async with lent() as it:
+        with udp_socket() as other:
+            await other.sendto(b"from a stranger", it.port)
+        await it.member.sendto(b"from a member", it.port)
+        assert await next_frames(it.tunnel) == [(DATAGRAM, it.text, b"from a member")]
+        del it.relay.members.addresses[it.text]
+        await it.member.sendto(b"from a former member", it.port)
+        await eventually(lambda: it.relay.counters.dropped == {"stranger": 2})
+
+
+@pytest.mark.skipif(not hasattr(socket, "MSG_ERRQUEUE") or not hasattr(socket, "AF_NETLINK"), reason="needs Linux")
+async def test_a_client_learns_that_the_port_of_a_member_is_closed():
+    async with lent() as it:
+        it.member.close()
+        it.tunnel.send([encode_frame(DATAGRAM, it.text, QUIC)])
+        assert await next_frames(it.tunnel) == [(REFUSED, it.text, b"")]
+
+
+async def test_a_client_that_does_not_read_loses_datagrams_instead_of_filling_memory():
+    async with lent() as it:
+        sent = 0
+        while not it.relay.counters.dropped["queue"]:
+            sent += await it.member.sendto(bytes(8000), it.port)
+        assert sent < 8 << 20
+
+
+async def test_the_rate_of_a_client_is_limited():
+    async with lent(max_bytes_per_second=10) as it:
+        await exchange(it.tunnel, encode_frame(DATAGRAM, it.text, QUIC * 500))
+        await exchange(it.tunnel, encode_frame(DATAGRAM, it.text, QUIC))
+        assert it.relay.counters.dropped["rate"] >= 1
+
+
+async def test_an_oversized_message_ends_the_tunnel_before_it_is_complete():
+    async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel, trio.open_nursery() as nursery:
+        nursery.start_soon(tunnel.keep_sending)
+        tunnel.write(b"\x82\xff" + (1 << 40).to_bytes(8) + bytes(70_000))
+        with pytest.raises(TunnelError):
+            await next_frames(tunnel)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_ping_of_a_proxy_is_answered():
+    async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:
+        tunnel.write(b"\x89\x82\0\0\0\0hi")
+        await tunnel.wait_readable()
+        assert tunnel._read() == b"\x8a\x02hi"
