@@ -15,6 +15,7 @@ from _sites import LINES, call, client_of, events_of, in_asyncio, in_both_styles
 
 import rpcnet
 import rpcnet.ext.asyncio
+from rpcnet._builtin.reflection import ReflectionService
 from rpcnet.ext.gateway import Gateway
 
 with_processes = pytest.mark.skipif(sys.platform == "win32", reason="needs worker processes")
@@ -152,3 +153,41 @@ async def test_every_default_works(style):
         assert await call(http, "/Accounts/plan", page=2) == expected
         assert (await call(http, "/Accounts/plan", tags=["a"]))["tags"] == ["k", "a", "1"]
         assert await call(http, "/Accounts/greet", times=3) == "ann 6 6 3"
+
+
+@rpcnet.service(name="People")
+class OlderPeople:
+    @rpcnet.rpc
+    async def find(self, name: str) -> User:
+        return ANN
+
+    @rpcnet.rpc
+    async def count(self) -> int:
+        return 1
+
+
+@rpcnet.service
+class People:
+    @rpcnet.rpc
+    async def find(self, number: int) -> User:
+        return ANN
+
+
+@in_asyncio
+async def test_a_client_cannot_choose_a_node_that_hides_nothing_by_its_arguments(monkeypatch):
+    describe_json = ReflectionService.describe_json
+
+    async def unless_older(self, name: str, style: str):
+        if self._definitions[name].contract is OlderPeople:
+            raise rpcnet.Unimplemented("no such method")
+        return await describe_json(self, name, style)
+
+    monkeypatch.setattr(ReflectionService, "describe_json", unless_older)
+    async with (
+        site(People(), "rpcnet") as (http, node),
+        rpcnet.ext.asyncio.Node(bind="127.0.0.1:0", services=[OlderPeople()], seeds=[node.address]),
+    ):
+        while (await http.post("/People/count", json={})).is_error:  # noqa: ASYNC110 - only the older node has it
+            await asyncio.sleep(0.01)
+        assert await call(http, "/People/find", number=1) == shown()
+        assert "no parameter 'name'" in await refusal(http, "/People/find", name="ann")

@@ -6,6 +6,8 @@ The rules of this file:
 * Each worker process is asked once for each exposed service, in the background, after the first request that sees it.
 * During an upgrade a method has several versions. The highest version number comes first, then one whose nodes
   know what models hide, then the latest to appear.
+* If nodes that know what models hide have a method, older nodes with the same version number get no requests for it.
+  Otherwise a client could reach them with arguments that the others refuse.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
 """
 
@@ -127,7 +129,11 @@ class Catalog:
         return self._methods(service, method)
 
     def _methods(self, service: str, method: str) -> list[Method]:
-        return [version.methods[method] for version in self._versions[service] if method in version.methods]
+        found = [version for version in self._versions[service] if method in version.methods]
+        if len(found) > 1:
+            hiding = {version.rank[0] for version in found if version.json is not None}
+            found = [version for version in found if version.json is not None or version.rank[0] not in hiding]
+        return [version.methods[method] for version in found]
 
     async def newest(self) -> list[Method]:
         """Return the newest version of every exposed method, sorted by name."""
