@@ -44,7 +44,7 @@ _LONG_BYTES = 64 << 10
 _MOST_GROWTH = 8
 """JSON is rarely so many times as long as CBOR."""
 _ENDS_LINES = re.compile("\x85|\u2028|\u2029".encode())
-_LIKE_REPR = re.compile(r"\w+\(")
+_LIKE_REPR = re.compile(r"[\w.]+\(")
 
 
 class NodeCodec(VariantCodec):
@@ -188,7 +188,8 @@ class NodeCodec(VariantCodec):
         fields, hidden = class_fields(declared), self._hidden[declared]
         if "message" in fields:
             return declared.__name__ if "message" in hidden else message
-        if (not hidden and type(error) is declared) or not (_LIKE_REPR.match(message) or message == repr(error)):
+        is_all_shown = not hidden and type(error) is declared and not error.hops  # another node may have had a subclass
+        if is_all_shown or not (_LIKE_REPR.match(message) or message == repr(error)):
             return message
         names = [one.name for one in attrs.fields(declared) if one.repr and one.name in fields]
         shown = (f"{name}={'...' if name in hidden else reprlib.repr(getattr(error, name, None))}" for name in names)

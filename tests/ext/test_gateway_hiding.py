@@ -191,3 +191,29 @@ async def test_a_client_cannot_choose_a_node_that_hides_nothing_by_its_arguments
             await asyncio.sleep(0.01)
         assert await call(http, "/People/find", number=1) == shown()
         assert "no parameter 'name'" in await refusal(http, "/People/find", name="ann")
+
+
+class Errors:
+    class Refused(rpcnet.ApplicationError):
+        tries: int
+
+    class RefusedBy(Refused):
+        by: User
+
+
+@rpcnet.service
+class Door:
+    @rpcnet.rpc(raises=[Errors.Refused])
+    async def check(self) -> None:
+        raise Errors.RefusedBy(3, ANN)
+
+    @rpcnet.rpc(raises=[Errors.Refused])
+    async def open(self) -> None:
+        await rpcnet.current_call().node.stub(Door).check()
+
+
+@in_asyncio
+async def test_the_message_of_an_error_from_a_nested_call_does_not_show_the_fields_of_a_subclass():
+    async with site(Door(), "rpcnet") as (http, _):
+        assert await refusal(http, "/Door/check") == "RefusedBy(tries=3)"
+        assert await refusal(http, "/Door/open") == "Refused(tries=3)"
