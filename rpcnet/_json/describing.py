@@ -290,6 +290,14 @@ def _has_bytes(annotation: Any, written: Any) -> bool:
     return any(part.type is bytes for part in parts(annotation)) and whole_adapter(annotation, written) is not None
 
 
+def _without_hidden_defaults(schema: Mapping[str, Any], found: Schema) -> Schema:
+    """Remove the defaults from the JSON Schema of a class if it has a serializer, which may hide any field."""
+    if "serialization" in schema:
+        for field in (found, *found.get("properties", {}).values()):
+            field.pop("default", None)
+    return found
+
+
 @functools.cache
 def _generator() -> type:
     """Return pydantic's generator of schemas, with the rules of this file."""
@@ -312,6 +320,18 @@ def _generator() -> type:
         def enum_schema(self, schema: Mapping[str, Any]) -> Schema:
             is_flag = issubclass(schema["cls"], enum.Flag)  # for which pydantic would allow no sums
             return _enum(schema["cls"]) if is_flag else super().enum_schema(schema)
+
+        def default_schema(self, schema: Mapping[str, Any]) -> Schema:
+            found: Schema = super().default_schema(schema)
+            if found.get("default") not in (None, [], {}) and self._schema.may_hide(schema["schema"]):
+                del found["default"]  # pydantic writes a default by its class, not by its annotation
+            return found
+
+        def model_schema(self, schema: Mapping[str, Any]) -> Schema:
+            return _without_hidden_defaults(schema, super().model_schema(schema))
+
+        def dataclass_schema(self, schema: Mapping[str, Any]) -> Schema:
+            return _without_hidden_defaults(schema, super().dataclass_schema(schema))
 
         def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
             found: Schema = self.generate_inner(schema["schema"])

@@ -232,6 +232,20 @@ class CoreSchema:
             return self.is_customised(self._named[schema["schema_ref"]], config, seen)
         return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
 
+    def may_hide(self, schema: Mapping[str, Any]) -> bool:
+        """Return whether a part has a secret, an excluded field or a serializer of the application, at any depth."""
+        waiting, seen = [schema], set[str]()
+        while waiting:
+            for part in _all_parts(waiting.pop()):
+                is_secret = "secret" in getattr(part.get("serialization", {}).get("function"), "__name__", "")
+                is_excluded = part.get("serialization_exclude") or part.get("serialization_exclude_if")
+                if is_secret or is_excluded or self._has_serializer(part):
+                    return True
+                if part["type"] == "definition-ref" and part["schema_ref"] not in seen:
+                    seen.add(part["schema_ref"])
+                    waiting.append(self._named[part["schema_ref"]])
+        return False
+
     def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
         serializer = schema.get("serialization")
         return serializer is not None and ("function" not in serializer or _is_foreign(serializer["function"]))

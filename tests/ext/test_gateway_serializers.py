@@ -5,13 +5,13 @@ import dataclasses
 import datetime as dt
 import json
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Generic, NewType, NotRequired, TypeVar
+from typing import Annotated, Generic, NamedTuple, NewType, NotRequired, TypeVar
 
 import attrs
 import jsonschema
 import pydantic
 import pytest
-from _accounts import ANN, HIDDEN, Keys, Masked, Page, Summary, User
+from _accounts import ANN, HIDDEN, Code, Keys, Masked, Page, Summary, User
 from pydantic import BaseModel, Field, PlainSerializer, SecretStr, WrapSerializer
 from pydantic_core import core_schema
 from typing_extensions import TypeAliasType, TypedDict
@@ -175,6 +175,43 @@ def test_a_value_has_the_json_that_pydantic_gives_it(annotation, value, style, c
     outer.__annotations__ = {"inner": annotation}
     assert written(annotation, value, style) == expected
     assert written(outer, outer(value), style) == {"inner": expected}
+    assert caplog.text == ""
+
+
+class Salted(BaseModel):
+    salt: str = HIDDEN
+
+    @pydantic.model_serializer
+    def _nothing(self) -> int:
+        return 0
+
+
+class Coded(NamedTuple):
+    code: Masked = TEXT
+
+
+class Settings(BaseModel, validate_default=True):
+    key: SecretStr = HIDDEN
+    more_keys: list[pydantic.Secret[str]] = [HIDDEN]
+    keys: Keys = {"public": "", "private": HIDDEN}
+    user: User = {"name": "ann", "password_hash": HIDDEN}
+    code: Code = TEXT
+    coded: Coded | None = None
+    salted: Salted | None = None
+    sizes: list[int] = [7]
+
+
+@pytest.mark.parametrize("style", Style)
+def test_a_default_is_only_described_if_it_hides_nothing(style, caplog):
+    @rpcnet.service
+    class Service:
+        @rpcnet.rpc
+        async def echo(self, settings: Settings) -> Settings:
+            return settings
+
+    described = describe_json(definition_of(Service), style)
+    assert HIDDEN not in json.dumps(described)
+    assert described["schemas"]["Settings-Input"]["properties"]["sizes"]["default"] == [7]
     assert caplog.text == ""
 
 
