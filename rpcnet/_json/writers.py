@@ -13,6 +13,7 @@ import collections
 import contextlib
 import datetime as dt
 import decimal
+import functools
 import operator
 import re
 import uuid
@@ -23,7 +24,7 @@ import attrs
 
 from rpcnet._core.contracts.conversion import members_by_class
 from rpcnet._core.contracts.durations import duration_text
-from rpcnet._services.annotations import Description, Form, describe, is_secret, sent_literal, union_tags
+from rpcnet._services.annotations import Description, Form, describe, is_secret, parts, sent_literal, union_tags
 from rpcnet._services.custom_types import CUSTOM_TYPES
 from rpcnet._services.fields import is_default
 from rpcnet._services.models import is_root_model, is_typed_dict
@@ -88,7 +89,7 @@ class Writers:
 
     def _make(self, described: Description) -> Write:
         if is_secret(described):
-            return _masked_bytes if described.type.__name__ == "SecretBytes" else str
+            return functools.partial(_masked, _masked_bytes if described.type.__name__ == "SecretBytes" else str)
         match described.form:
             case Form.PLAIN | Form.LEAF:
                 text = text_type(described.type) if described.form is Form.LEAF else None
@@ -155,6 +156,11 @@ class Writers:
         return write_if_valid
 
 
+def _masked(write: Write, secret: Any) -> Any:
+    """Write a secret. A default may be its plain content, as in ``key: SecretStr = "text"``."""
+    return write(secret) if hasattr(secret, "get_secret_value") else MASK
+
+
 def _masked_bytes(secret: Any) -> str:
     return MASK if secret.get_secret_value() else ""
 
@@ -193,7 +199,7 @@ def _object(
             elif write is _same or inner is None:
                 pass
             elif inner is defaults[name]:
-                inner = _written_default(write, inner)
+                inner = _written_default(write, layout.fields[name])
             else:
                 inner = write(inner)
             if inner is not _ABSENT:
@@ -203,13 +209,14 @@ def _object(
     return write_object
 
 
-def _written_default(write: Write, default: Any) -> Any:
+def _written_default(write: Write, field: JsonField) -> Any:
     """Write a default, which no library checks, as in ``day: date = "2030-01-02"``."""
+    default = field.default
     try:
         return write(default)
     except (TypeError, AttributeError, ValueError, StopIteration):
         if type(default) in (str, int, float, bool):
-            return default
+            return MASK if any(map(is_secret, parts(field.field.annotation))) else default
         raise
 
 

@@ -11,7 +11,7 @@ import attrs
 import jsonschema
 import pydantic
 import pytest
-from _accounts import ANN, HIDDEN, Code, Keys, Masked, Page, Summary, User
+from _accounts import ANN, HIDDEN, MASK, Code, Keys, Masked, Page, Summary, User
 from pydantic import BaseModel, Field, PlainSerializer, SecretStr, WrapSerializer
 from pydantic_core import core_schema
 from typing_extensions import TypeAliasType, TypedDict
@@ -213,6 +213,18 @@ def test_a_default_is_only_described_if_it_hides_nothing(style, caplog):
     assert HIDDEN not in json.dumps(described)
     assert described["schemas"]["Settings-Input"]["properties"]["sizes"]["default"] == [7]
     assert caplog.text == ""
+
+
+class Unvalidated(BaseModel):
+    key: SecretStr = HIDDEN
+    data: pydantic.SecretBytes = HIDDEN.encode()
+    optional: SecretStr | None = HIDDEN
+    several: list[SecretStr] = [HIDDEN]
+
+
+def test_a_secret_whose_default_is_plain_text_is_masked():
+    expected = {"key": MASK, "data": MASK, "optional": MASK, "several": [MASK]}
+    assert written(Unvalidated, Unvalidated(), Style.RPCNET) == expected
 
 
 def test_metadata_stays_known_if_a_class_gets_the_name_of_another_module():
