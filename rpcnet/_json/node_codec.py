@@ -37,6 +37,7 @@ from .libraries import unknown_value, whole_adapter
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text
+from .values import is_deeper
 from .writers import Write, Writers
 
 _LONG_BYTES = 64 << 10
@@ -54,7 +55,7 @@ class NodeCodec(VariantCodec):
         self, definition: MethodDefinition, style: Style, *, max_depth: int, max_bytes: int, engine: Engine | None
     ) -> None:
         super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
-        self._style, self._limit = style, max_bytes
+        self._style, self._limit, self._depth = style, max_bytes, max_depth
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[Any], Any]] = {}
         self._single: dict[str, MethodCodec] = {}
@@ -95,7 +96,7 @@ class NodeCodec(VariantCodec):
         try:
             if name not in self._readers:
                 self._readers[name] = self._reader(name, annotation)
-            return self._readers[name](text)
+            return self._readers[name](_parsed(text, self._depth))
         except Mismatch as mismatch:
             problem = f"{self.definition.full_name}: {name}{mismatch.path}: {mismatch.problem}"
             raise InvalidArgument(problem, never_ran=never_ran) from None
@@ -105,7 +106,7 @@ class NodeCodec(VariantCodec):
         if adapter is not None:
             return PydanticReader(annotation, adapter).read
         if annotation is Forwarded:  # a node shows its middleware what it passes on to a worker process
-            return _untyped_json
+            return lambda data: data
         raise Mismatch("is JSON for pydantic, which this version of the method does not use")
 
     def _refusal(self, problem: str) -> InvalidArgument:
@@ -199,11 +200,17 @@ class NodeCodec(VariantCodec):
         return next(base for base in type(error).__mro__ if base in self.definition.raises)
 
 
-def _untyped_json(text: str | bytes) -> Any:
+def _parsed(sent: str | bytes, max_depth: int) -> Any:
     try:
-        return json.loads(text)
-    except (ValueError, RecursionError):
+        text = sent if isinstance(sent, str) else sent.decode()
+        data = json.loads(text)
+        if not is_deeper(text, data, max_depth):
+            return data
+    except ValueError:
         raise Mismatch("is not valid JSON") from None
+    except RecursionError:
+        pass
+    raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
 
 
 def _on_one_line(text: bytes) -> bytes:

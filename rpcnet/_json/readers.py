@@ -9,7 +9,6 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
-import json
 import types
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -48,14 +47,13 @@ class PydanticReader:
             if (part.form, describe(part.arguments[0]).form) != (Form.DICT, Form.ANY)  # keys stay text
         ]
 
-    def read(self, text: str | bytes) -> Any:
-        """Return the object for a JSON text.
+    def read(self, data: Any) -> Any:
+        """Return the object for JSON data, which it may change.
 
         Raises:
             Mismatch: it is not valid.
         """
         try:
-            data = json.loads(text)
             if self._hashed:
                 self._check_hashes(data)
             if self._names and any(map(self._is_named, _containers(data))):

@@ -47,7 +47,7 @@ from .descriptions import show
 from .invalid import InvalidInput
 from .services import JsonClass
 
-__all__ = ["InvalidInput", "Values", "is_large", "plain", "read_json"]
+__all__ = ["InvalidInput", "Values", "is_deeper", "is_large", "plain", "read_json"]
 
 
 class TooDeep(InvalidInput):
@@ -73,12 +73,15 @@ def read_json(text: str, max_depth: int | None = None) -> Any:
         raise InvalidInput(f"not valid JSON: {error}") from None
     except ArithmeticError:
         raise InvalidInput("not valid JSON: the exponent of a number is too large") from None
-    if max_depth is not None and text.count("[") + text.count("{") > max_depth and _is_deeper(found, max_depth):
+    if max_depth is not None and is_deeper(text, found, max_depth):
         raise TooDeep(too_deep)
     return found
 
 
-def _is_deeper(value: Any, max_depth: int) -> bool:
+def is_deeper(text: str, value: Any, max_depth: int) -> bool:
+    """Return whether the value of a JSON text has more than so many levels of lists and objects."""
+    if text.count("[") + text.count("{") <= max_depth:
+        return False
     level = [value]
     for _ in range(max_depth):
         containers = (one.values() if type(one) is dict else one for one in level if type(one) in (list, dict))

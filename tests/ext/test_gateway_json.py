@@ -288,6 +288,32 @@ async def test_results_are_checked_and_limited_as_for_any_caller(style):
         assert response.is_success is (style == "rpcnet")  # pydantic's text is six times as long
 
 
+class Chain(BaseModel):
+    rest: Chain | None = None
+
+
+@rpcnet.service
+class Chains:
+    @rpcnet.rpc
+    async def one(self, chain: Chain) -> None:
+        pass
+
+    @rpcnet.rpc
+    async def many(self, chains: AsyncIterator[Chain]) -> int:
+        return len([chain async for chain in chains])
+
+
+@in_both_styles
+@in_asyncio
+async def test_requests_nest_no_deeper_than_the_node_allows(style):
+    config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_depth=16))
+    async with site(Chains(), style, config=config) as (http, _):
+        for depth, status in [(10, 200), (20, 400)]:
+            text = '{"rest":' * depth + "null" + "}" * depth
+            assert (await http.post("/Chains/one", json={"chain": json.loads(text)})).status_code == status
+            assert (await http.post("/Chains/many", content=text, headers=LINES)).status_code == status
+
+
 @in_both_styles
 @in_asyncio
 async def test_the_document_has_docstrings_descriptions_and_constraints(style, caplog):
