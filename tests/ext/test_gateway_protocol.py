@@ -201,6 +201,16 @@ def test_a_body_above_the_limit_is_refused_before_it_is_sent(url):
         assert client.socket.recv(12) == b"HTTP/1.1 413"
 
 
+@pytest.mark.parametrize("size", [1, 20_000_000])
+def test_a_connection_is_not_used_again_if_its_client_was_never_asked_for_its_body(url, size):
+    """The client may send the body or not, so nobody knows where the next request starts."""
+    with Client(url, head("/Store/missing", JSON, f"Content-Length: {size}", "Expect: 100-continue")) as client:
+        client.socket.sendall(bytes(size - 1))
+        assert (client.answer()[0], client.headers["connection"]) == (404, "close")
+        client.socket.sendall(b"a")
+        assert is_closed(client.socket)
+
+
 @pytest.mark.parametrize("end", [b"", b"not a chunk\r\n"])
 def test_an_upload_that_breaks_off_does_not_look_complete(url, end):
     with Client(url, head("/Store/upload?name=a", BYTES, CHUNKED) + b"1\r\na\r\n") as client:

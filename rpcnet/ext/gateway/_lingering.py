@@ -18,10 +18,10 @@ _SILENCE_TIMEOUT = 5.0
 
 
 def closes_after_a_body(scope: Scope) -> bool:
-    """Return whether a request has a body, and is the last one on its connection."""
+    """Return whether a request has a body, and may be the last one on its connection."""
     headers = dict(scope["headers"])
     is_last = scope.get("http_version") == "1.0" or b"close" in headers.get(b"connection", b"").lower()
-    return is_last and (b"content-length" in headers or b"transfer-encoding" in headers)
+    return (is_last or b"expect" in headers) and (b"content-length" in headers or b"transfer-encoding" in headers)
 
 
 async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:

@@ -10,6 +10,8 @@ The rules of this file:
 * An offer to upgrade the protocol is ignored, and the request keeps its body. curl and Java make one for HTTP/2.
 * Nothing further is read while a pipelined request waits, or while the application does not take a body.
 * Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
+* If a request is answered instead of its ``100 Continue``, the client may send its body or not. So its connection is
+  not used again (RFC 9110, 10.1.1).
 * The head of a response is sent together with the start of its body, which must follow at once.
 * HTTP/1.0 gets no chunks, so the end of the connection ends a body without a length. Unless that body was sent
   completely, the connection ends with a reset, even if the process is killed.
@@ -113,6 +115,8 @@ class _Request:
 
     def _start(self, status: int, headers: Headers) -> None:
         self.has_started = True
+        if self._expects_continue and self.has_more:
+            self.is_last = True
         if b"content-length" not in dict(headers):
             if self.scope["http_version"] == "1.0":
                 self._connection.reset_unless_answered()
