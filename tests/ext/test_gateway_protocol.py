@@ -142,6 +142,14 @@ def test_pipelined_requests_are_answered_in_order_even_before_invalid_http(url):
         assert client.socket.recv(12) in (b"", b"HTTP/1.1 400")
 
 
+def test_a_pipelined_request_with_an_invalid_body_does_not_cost_the_one_before_it_its_answer(url):
+    with Client(
+        url, request("/Types/customer", name="Ann") + head("/Store/history", JSON, CHUNKED) + b"x\r\n"
+    ) as client:
+        assert json.loads(client.answer()[1])["name"] == "Ann"
+        assert client.socket.recv(12) in (b"", b"HTTP/1.1 400")
+
+
 @slow
 def test_nothing_is_read_while_a_pipelined_request_waits(node):
     with gateway(node, "--drain-timeout", "1") as (_, url), Client(url, request("/Store/wait")) as client:

@@ -258,9 +258,12 @@ class HttpConnection(asyncio.Protocol):
 
     def _refuse(self, reason: bytes) -> None:
         """End the connection because of invalid HTTP, after the answers to the complete requests before it."""
+        if len(self._unanswered) > 1 and self._incoming is not None:  # it has not started
+            self._unanswered.pop()
+            self._incoming = None
         if self._unanswered and self._incoming is None:
             self._parser, self._unanswered[-1].is_last = None, True
-        elif len(self._unanswered) > 1 or (self._unanswered and self._unanswered[0].has_started):
+        elif self._unanswered and self._unanswered[0].has_started:
             self.abort()
         else:
             if (self._incoming is None or not self._incoming.is_over) and not self.transport.is_closing():
