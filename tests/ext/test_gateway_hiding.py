@@ -7,9 +7,11 @@ import base64
 import json
 import sys
 import uuid
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import trio
 from _accounts import ANN, EVERYTHING, HIDDEN, MASK, Accounts, Locked, User, middleware, shown
 from _sites import LINES, call, client_of, events_of, in_asyncio, in_both_styles, refusal, site
 
@@ -217,3 +219,75 @@ async def test_the_message_of_an_error_from_a_nested_call_does_not_show_the_fiel
     async with site(Door(), "rpcnet") as (http, _):
         assert await refusal(http, "/Door/check") == "RefusedBy(tries=3)"
         assert await refusal(http, "/Door/open") == "Refused(tries=3)"
+
+
+@rpcnet.service
+class Desk:
+    def __init__(self):
+        self.waiting, self.is_open = [], False
+
+    @rpcnet.rpc
+    async def wait(self, user: User) -> AsyncIterator[User]:
+        self.waiting.append(user.name)
+        try:
+            yield user
+            while not self.is_open:  # noqa: ASYNC110 - it changes in asyncio
+                await trio.sleep(0.005)
+            yield user
+        finally:
+            self.waiting.remove(user.name)
+
+    @rpcnet.rpc(allow="role=admin")
+    async def guarded(self, user: User) -> User:
+        return user
+
+
+@in_both_styles
+@in_asyncio
+async def test_json_calls_and_other_calls_on_one_connection_share_the_rules_but_no_results(style):
+    async def in_python(name):
+        async with cluster.stub(Desk).wait(User(name=name)) as users:
+            return [user async for user in users]
+
+    async def in_json(name):
+        return await http.post("/Desk/wait", json={"user": {"name": name}})
+
+    async def until_waiting(*names):
+        while sorted(desk.waiting) != sorted(names):  # noqa: ASYNC110 - it changes in Trio
+            await asyncio.sleep(0.005)
+
+    async def mixed_calls(turns):
+        """Both kinds of each call, beside two that are cancelled after so many turns of the loop."""
+        stub = cluster.stub(Accounts)
+        doomed = [asyncio.ensure_future(one) for one in (call(http, "/Accounts/find", name="x"), stub.find("y"))]
+        pairs = [(call(http, f"/Accounts/{name}"), getattr(stub, name)()) for name in ("me", "in_thread", "in_asyncio")]
+        pairs += [(call(http, "/Accounts/find", name="ann"), stub.find("ann"))]
+        calls = asyncio.gather(*(one for pair in pairs for one in pair))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        for task in doomed:
+            task.cancel()
+        assert await calls == [shown(), ANN] * 4
+        await asyncio.gather(*doomed, return_exceptions=True)
+
+    desk, gateway = Desk(), Gateway(["Accounts", "Desk"], json_style=style)
+    config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(method_limits={"Desk.wait": 2}))
+    async with (
+        rpcnet.ext.asyncio.Node(bind="127.0.0.1:0", services=[Accounts(), desk], config=config) as node,
+        rpcnet.ext.asyncio.connect_cluster([node.address]) as cluster,
+        gateway.serving(cluster),
+        client_of(gateway) as http,
+    ):
+        first, second = asyncio.create_task(in_python("a")), asyncio.create_task(in_json("b"))
+        await until_waiting("a", "b")
+        assert (await in_json("c")).status_code == 429
+        with pytest.raises(rpcnet.ResourceExhausted):
+            await in_python("c")
+        assert (await http.post("/Desk/guarded", json={"user": {"name": "c"}})).status_code == 403
+        await asyncio.gather(*(mixed_calls(turns) for turns in (1, 3, 6, 12, 24)))
+        second.cancel()
+        await until_waiting("a")
+        third = asyncio.create_task(in_json("c"))
+        await until_waiting("a", "c")
+        desk.is_open = True
+        assert (await first, events_of(await third)) == ([User(name="a")] * 2, [shown("c")] * 2)
