@@ -58,12 +58,15 @@ cover-rest:
 	$(BIN)/python -m coverage report --omit="rpcnet/_core/*$$($(NATIVE) || echo ',$(NATIVE_FILE)')" --fail-under=95
 
 # The build of torch on PyPI needs gigabytes of CUDA. The other packages come from .venv, so Python's version must match.
-test-torch: prepare ## Test tensors, with the CPU build of torch from conda-forge
+test-torch: prepare ## Test tensors and the chat example, with the CPU build of torch from conda-forge
 	@command -v micromamba >/dev/null || { echo "skipped: micromamba is not installed"; exit 0; }; set -e; \
 	version=$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_python_version())'); \
-	[ -d $(VENV)/torch ] || micromamba create -q -y -p $(CURDIR)/$(VENV)/torch -c conda-forge python=$$version pytorch-cpu; \
+	[ -d $(VENV)/torch ] || micromamba create -q -y -p $(CURDIR)/$(VENV)/torch -c conda-forge python=$$version pytorch-cpu pip; \
+	$(VENV)/torch/bin/python -m pip --disable-pip-version-check install --quiet 'transformers>=5' openai; \
 	$(VENV)/torch/bin/python -c 'import torch'; \
-	PYTHONPATH=.:$(VENV)/lib/python$$version/site-packages $(VENV)/torch/bin/python -m pytest tests/ext/test_torch_tensors.py $(ARGS)
+	packages=lib/python$$version/site-packages; \
+	PYTHONPATH=$(CURDIR):$(CURDIR)/$(VENV)/torch/$$packages:$(CURDIR)/$(VENV)/$$packages $(VENV)/torch/bin/python -m pytest \
+		--release tests/ext/test_torch_tensors.py tests/e2e/test_chat_model.py $(ARGS)
 
 # The Rust tests link to the library of the Python in .venv.
 LIBPYTHON = $(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("LIBDIR"))')

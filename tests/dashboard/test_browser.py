@@ -7,20 +7,18 @@ browser these tests are skipped. A thread drives the browser, while the cluster 
 from __future__ import annotations
 
 import asyncio
-import os
 import re
-import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from unittest import mock
 
-import playwright
 import pytest
 import trio
 from _fake_cluster import World, WorldAdmin
 from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright
 
+from _browser import find_chromium, require_chromium
 from rpcnet import PartitionStatus
 from rpcnet._dashboard import watcher
 from rpcnet._dashboard.server import serve_dashboard
@@ -34,29 +32,9 @@ DESK, PHONE = ViewportSize(width=1280, height=900), ViewportSize(width=390, heig
 PATIENCE = 30_000  # milliseconds
 
 
-def find_chromium(environment: Mapping[str, str]) -> str | None:
-    """Return the path of a Chromium, without starting anything: CHROME_PATH, the PATH, then Playwright's own folder."""
-    if path := environment.get("CHROME_PATH"):
-        return path
-    for name in ("chromium-headless-shell", "chromium", "google-chrome"):
-        if path := shutil.which(name, path=environment.get("PATH")):
-            return path
-    cache = environment.get("XDG_CACHE_HOME") or Path(environment.get("HOME", "/")) / ".cache"
-    browsers = Path(environment.get("PLAYWRIGHT_BROWSERS_PATH") or Path(cache) / "ms-playwright")
-    if browsers == Path("0"):  # inside Playwright's own package
-        browsers = Path(playwright.__file__).parent / "driver/package/.local-browsers"
-    names = ("headless_shell", "chrome-headless-shell", "chrome")
-    found = [path for name in names for path in browsers.glob(f"chromium*-*/chrome-*/{name}")]
-    return str(max(found, key=lambda path: int(path.parts[-3].rpartition("-")[2]))) if found else None
-
-
 @pytest.fixture(scope="module")
 def chromium() -> str:
-    """Return the path of the browser."""
-    path = find_chromium(os.environ)
-    if path is None:
-        pytest.skip("Chromium is not installed: apt-get install chromium-headless-shell, or set CHROME_PATH")
-    return path
+    return require_chromium()
 
 
 def test_a_browser_is_found_in_the_usual_places(tmp_path: Path) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +22,7 @@ from typer.testing import CliRunner
 
 from rpcnet.cli.app import app
 
+ROOT = Path(__file__).resolve().parent.parent.parent
 APPLICATIONS = Path(__file__).parent.parent / "cli"
 SECRET = secrets.token_urlsafe(32)
 ENVIRONMENT = {**os.environ, "RPCNET_SECRET": SECRET, "RPCNET_BIND": "127.0.0.1:0"}
@@ -110,3 +113,20 @@ class Runner:
         assert result.exception is None or isinstance(result.exception, SystemExit)
         assert result.stdout == ""  # results bypass Python's own streams
         return Outcome(result.exit_code, self.capfd.readouterr().out, result.stderr)
+
+
+@contextmanager
+def module_serving(*arguments, **variables):
+    """Run a module; yield the process and the first address of loopback that it prints."""
+    command, environment = [sys.executable, "-m", *arguments], ENVIRONMENT | variables
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(command, cwd=ROOT, env=environment, text=True, **pipes) as process:
+        reader = threading.Thread(target=process.stdout.read)
+        try:
+            address = next(found[0] for line in process.stdout if (found := re.search(r"127\.0\.0\.1:\d+", line)))
+            reader.start()  # or the log of requests would fill the pipe
+            yield process, address
+        finally:
+            process.terminate()
+            if reader.is_alive():
+                reader.join()

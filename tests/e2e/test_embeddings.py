@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from importlib.util import find_spec
-from pathlib import Path
 
 import httpx
 import numpy as np
 import pytest
-from _commands import ENVIRONMENT
+from _commands import ENVIRONMENT, ROOT, module_serving
 from _peer import PATIENCE
 
 import rpcnet
@@ -26,7 +24,6 @@ from _machine import has_curl
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
-ROOT = Path(__file__).resolve().parent.parent.parent
 TEXTS = ["a cup of tea", "a mug of coffee", "tax law", "", "Grüße " * 20]
 DIRECT = """
 import json, sys
@@ -58,23 +55,6 @@ def vectors():
     return dict(zip(TEXTS, np.array(json.loads(done.stdout)), strict=True))
 
 
-@contextmanager
-def started(*arguments, **variables):
-    """Run a module; yield the process and the first address of loopback that it prints."""
-    command, environment = [sys.executable, "-m", *arguments], ENVIRONMENT | variables
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(command, cwd=ROOT, env=environment, text=True, **pipes) as process:
-        reader = threading.Thread(target=process.stdout.read)
-        try:
-            address = next(found[0] for line in process.stdout if (found := re.search(r"127\.0\.0\.1:\d+", line)))
-            reader.start()  # or the log of requests would fill the pipe
-            yield process, address
-        finally:
-            process.terminate()
-            if reader.is_alive():
-                reader.join()
-
-
 def test_flask_and_curl_get_the_vectors_of_a_direct_run_while_a_worker_is_killed_and_all_reload(vectors):
     stop, answered = threading.Event(), threading.Semaphore(0)
 
@@ -100,11 +80,11 @@ def test_flask_and_curl_get_the_vectors_of_a_direct_run_while_a_worker_is_killed
 
     with ExitStack() as stack:
         command = ("rpcnet", "run", "examples.embeddings.embedder:Embedder", "--workers", "2")
-        node, seed = stack.enter_context(started(*command))
+        node, seed = stack.enter_context(module_serving(*command))
         command = ("rpcnet", "gateway", "--expose", "Embedder", "--seed", seed, "--bind", "127.0.0.1:0")
-        _, gateway = stack.enter_context(started(*command))
+        _, gateway = stack.enter_context(module_serving(*command))
         command = ("flask", "--app", "examples.embeddings.web", "run", "--port", "0")
-        _, flask = stack.enter_context(started(*command, RPCNET_SEEDS=seed))
+        _, flask = stack.enter_context(module_serving(*command, RPCNET_SEEDS=seed))
         security = rpcnet.Security.shared_secret(ENVIRONMENT["RPCNET_SECRET"])
         connection = stack.enter_context(rpcnet.ext.sync.connect(seed, security=security))
         admin = connection.stub(rpcnet.Admin, timeout=PATIENCE)
