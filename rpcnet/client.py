@@ -182,7 +182,7 @@ class ClusterClient:
         Raises:
             ConfigError: the class is not a service, or an option is wrong.
         """
-        self._caller.check_key(key)
+        key = self._caller.checked_key(key)
         target = functools.partial(
             Target,
             timeout=checked_timeout(timeout),
@@ -278,7 +278,7 @@ class ClusterClient:
             StatusError: the call failed.
             NoWorkers: no matching node serves the method.
         """
-        self._caller.check_key(key)
+        key = self._caller.checked_key(key)
         target = self._by_name.target(method, args, where=where, node=node, key=key, wait_for_worker=wait_for_worker)
         return await caller_of(self._caller, target, self._host.config)(*args)
 

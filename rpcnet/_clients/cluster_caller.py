@@ -35,6 +35,7 @@ from rpcnet._core.contracts.compatibility import Compatibility, count_arguments,
 from rpcnet._core.registry.readiness import ready_first
 from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
 from rpcnet._net.endpoint import Endpoint
+from rpcnet._services.keys import key_text
 from rpcnet._tasks.channels.subscriptions import EventStream, Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
@@ -163,14 +164,15 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
 
     # --- choosing
 
-    def check_key(self, key: object) -> None:
-        """Check the key of a stub, and warn once if the strategy does not use it.
+    def checked_key(self, key: object) -> str | None:
+        """Return the text of a stub's key, and warn once if the strategy does not use it.
 
         Raises:
-            ConfigError: it is not text.
+            ConfigError: it cannot be a key.
         """
-        if key is not None and not isinstance(key, str):
-            raise ConfigError(f"key = {key!r:.60}: must be a string")
+        text = key_text(key)
+        if key is not None and text is None:
+            raise ConfigError(f"key = {key!r:.60}: must be a str, an int, bytes, a UUID or a member of an enum")
         if key is not None and self._warns_of_keys:
             self._warns_of_keys = False
             logger.warning(
@@ -178,6 +180,7 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
                 "give a strategy that reads workers.key the attribute uses_keys = True",
                 type(self._balancing).__name__,
             )
+        return text
 
     def choose_among(self, nodes: tuple[NodeInfo, ...]) -> NodeInfo:
         """Return the node that the balancing strategy prefers."""

@@ -116,6 +116,8 @@ def service_text(service: ServiceDescription, nodes: Sequence[str] = ()) -> str:
 def _method_lines(method: MethodDescription) -> Iterator[str]:
     yield signature(method)
     notes = ["idempotent"] if method.idempotent else []
+    if method.key is not None:
+        notes.append(f"key {method.key}")
     notes += [f"raises {', '.join(method.errors)}"] if method.errors else []
     if notes:
         yield f"    {'; '.join(notes)}"

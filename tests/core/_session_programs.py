@@ -16,7 +16,7 @@ import trio.testing
 from _session_bench import CODECS, NUMBERS, SMALL, Choices, Link, Pump, as_pump, table
 
 import rpcnet
-from rpcnet._core.calls.bodies import Hello, encode_error, encode_hello, encode_metadata, join_metadata
+from rpcnet._core.calls.bodies import Hello, encode_error, encode_hello, encode_metadata, join_key, join_metadata
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, StreamKind, encode_frame
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.loop_watch import LoopWatch
@@ -134,6 +134,11 @@ class Driver:
         body = CODECS[name].encode_arguments(arguments[choices.below(len(arguments))], {})
         kind = FrameKind.CALL
         match choices.below(64):
+            case 57 | 58:
+                metadata = encode_metadata({"k": "v"}, 100) * choices.below(2)
+                kind, body = FrameKind.CALL_WITH_KEY, join_key(257 * choices.below(256), 0, metadata, body)
+            case 59:
+                kind, body = FrameKind.CALL_WITH_KEY, join_metadata(bytes(choices.below(6)), body)
             case 60 | 61 | 62:
                 kind, body = FrameKind.CALL_WITH_METADATA, join_metadata(encode_metadata({"k": "v"}, 100), body)
             case 63:

@@ -26,7 +26,7 @@ class Rooms:
         return "released"
 
     @rpcnet.rpc
-    async def listen(self, room: str) -> AsyncIterator[str]:
+    async def listen(self, room: str, more: int = 0) -> AsyncIterator[str]:  # so that it reads the other description
         yield "released"
 
 async def main(seed):

@@ -182,8 +182,9 @@ def test_the_key_of_a_stub_is_not_ignored_silently(caplog):
         in_turn = rpcnet.ClusterClient(node, balancing=rpcnet.RoundRobin())
         assert len({await in_turn.stub(Desk, key="k").plain() for _ in range(3)}) == 3
         assert caplog.text.count("key= does not choose the node with the strategy RoundRobin") == 1
-        with pytest.raises(rpcnet.ConfigError, match="key = 42: must be a string"):
-            node.stub(Desk, key=42)
+        assert {await node.stub(Desk, key=42).plain() for _ in range(8)} == {order_of(node, "42")[0]}
+        with pytest.raises(rpcnet.ConfigError, match=r"key = 4\.2: must be a str, an int"):
+            node.stub(Desk, key=4.2)
 
     run(scenario)
 

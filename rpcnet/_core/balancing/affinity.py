@@ -21,6 +21,7 @@ from array import array
 from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import repeat
 from zlib import crc32
 
 from rpcnet._services.keys import NEVER, threshold_of
@@ -78,7 +79,11 @@ def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
     if spill_over == NEVER or loads[0] < spill_over or len(loads) == 1:
         return 0
     total, others = sum(loads), len(loads) - 1
-    return next(place for place, load in enumerate(loads) if (load - spill_over) * others < 2 * (total - load))
+    return next(place for place, load in enumerate(loads) if _has_room(load, total, others, spill_over))
+
+
+def _has_room(load: int, total: int, others: int, spill_over: int) -> bool:
+    return (load - spill_over) * others < 2 * (total - load)
 
 
 class _Slots:
@@ -140,7 +145,10 @@ class Owners:
         """Return the first owner of a key that is not crowded."""
         slots, slot = self._slots.of(workers.nodes), slot_of(key)
         owner = slots.of(slot)
-        if spill_over == NEVER or workers.load(owner.id) < spill_over:
+        if spill_over == NEVER or (load := workers.load(owner.id)) < spill_over:
+            return owner
+        total = sum([sum(map(calls.get, slots.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)])
+        if _has_room(load, total, len(slots.hashes) - 1, spill_over):  # ordering all nodes takes far longer
             return owner
         nodes = slots.in_order(slot)
         return nodes[first_uncrowded([workers.load(node.id) for node in nodes], spill_over)]

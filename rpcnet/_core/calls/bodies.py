@@ -40,6 +40,9 @@ _SHORT_HELLO_BYTES = 16 << 10
 _SHAPE_NUMBERS = {shape: number for number, shape in enumerate(_SHAPES)}
 _read = reader(max_depth=8, other_keys=False)
 _AFFINITY = struct.Struct(">HH")
+_KEY_ALONE = struct.Struct(">IHH")
+KEY_BYTES = _KEY_ALONE.size
+"""The bytes before the arguments in a CALL_WITH_KEY frame without metadata."""
 
 Affinity: TypeAlias = tuple[int, int]
 """The slot of a call's key, and its threshold for spill-over. Every pair of 16-bit numbers is valid."""
@@ -214,6 +217,14 @@ def split_key(metadata: bytes) -> tuple[Affinity, bytes]:
     if len(metadata) < _AFFINITY.size:
         raise ProtocolError("CALL_WITH_KEY frame: it has no key")
     return _AFFINITY.unpack_from(metadata), metadata[_AFFINITY.size :]
+
+
+def key_alone(data: bytes, start: int, end: int) -> Affinity | None:
+    """Return the numbers of the CALL_WITH_KEY body in a part of some data; None if it has metadata, or is invalid."""
+    if end - start < KEY_BYTES:
+        return None
+    size, slot, spill_over = _KEY_ALONE.unpack_from(data, start)
+    return (slot, spill_over) if size == _AFFINITY.size else None
 
 
 def decode_metadata(encoded: bytes, max_bytes: int) -> dict[str, str]:

@@ -37,7 +37,16 @@ import attrs
 import trio
 
 from rpcnet._core.addresses import format_address
-from rpcnet._core.calls.bodies import Affinity, Hello, encode_error, size_error, split_key, split_metadata
+from rpcnet._core.calls.bodies import (
+    KEY_BYTES,
+    Affinity,
+    Hello,
+    encode_error,
+    key_alone,
+    size_error,
+    split_key,
+    split_metadata,
+)
 from rpcnet._core.calls.calls import IncomingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
     CALL,
@@ -415,9 +424,15 @@ class ServerSession(Session):
             length, kind, call_id, number, timeout_ms = unpack_head(data, offset)
             start = offset + HEADER_BYTES
             end = start + length
-            if kind != CALL or end > size or length > limit or not free:
+            if end > size or length > limit or not free:
                 break
-            call = IncomingCall(self, lane, call_id, number, data[start:end])
+            if kind == CALL:
+                call = IncomingCall(self, lane, call_id, number, data[start:end])
+            elif kind == CALL_WITH_KEY and (affinity := key_alone(data, start, end)) is not None:
+                call = IncomingCall(self, lane, call_id, number, data[start + KEY_BYTES : end])
+                call.affinity = affinity
+            else:
+                break
             if incoming.setdefault(call_id, call) is not call:
                 break
             free -= 1

@@ -22,6 +22,7 @@ from rpcnet._core.contracts.contracts import contract_of, described_service
 from rpcnet._core.contracts.fitting import changes
 from rpcnet._core.contracts.schema import read_description
 from rpcnet._core.typed_arrays import Parts
+from rpcnet._json.descriptions import read_service, service_text
 from rpcnet._services.keys import NEVER, KeyRule
 from rpcnet.errors import ConfigError, ProtocolError
 from rpcnet.events import NodeInfo, NodeState
@@ -207,6 +208,7 @@ def test_adding_a_key_changes_no_hash_and_is_compatible():
     found = changes(before.descriptions["method"], after.descriptions["method"])
     assert not found.problems
     assert not found.warnings
+    assert "key value" in service_text(read_service(after.describe()))
     wrong = {**after.descriptions["method"]["key"], "position": -1}
     with pytest.raises(ValueError, match="not the description of a method"):
         read_description({**after.descriptions["method"], "key": wrong})
@@ -245,10 +247,11 @@ def test_a_crowded_key_goes_where_it_would_go_without_its_owner():
     nodes = tuple(NodeInfo(name, name, "127.0.0.1:1", 1, 0, NodeState.ALIVE) for name in "abcde")
     strict, bounded = rpcnet.ConsistentHash(), rpcnet.ConsistentHash(spill_over=3)
     assert [threshold_in(each) for each in (strict, bounded, None)] == [NEVER, 3, None]
-    for key in [*map(str, range(20))] * 2:
+    for key in sorted([*map(str, range(20))] * 2):
         view = rpcnet.WorkerView(nodes, {}, random.Random(1), key=key)
         owner = strict.select(view)
         assert bounded.select(attrs.evolve(view, active={owner.id: 2})) is owner
+        assert bounded.select(attrs.evolve(view, active=dict.fromkeys("abcde", 50))) is owner
         crowded = attrs.evolve(view, active={owner.id: 3})
         others = attrs.evolve(view, nodes=tuple(node for node in nodes if node is not owner))
         assert strict.select(crowded) is owner
@@ -264,6 +267,14 @@ def test_a_call_with_a_key_keeps_its_metadata_and_arguments():
         assert (bodies.split_key(head), arguments) == (((65535, 8), metadata), b"\x80")
     with pytest.raises(ProtocolError, match="CALL_WITH_KEY frame: it has no key"):
         bodies.split_key(b"abc")
+
+
+def test_a_key_without_metadata_is_read_in_place():
+    alone, with_metadata = (bodies.join_key(7, 8, metadata, b"\x80") for metadata in (b"", b"\xa0"))
+    assert bodies.key_alone(b"xy" + alone, 2, 2 + len(alone)) == (7, 8)
+    assert alone[bodies.KEY_BYTES :] == b"\x80"
+    assert bodies.key_alone(alone, 0, bodies.KEY_BYTES - 1) is None
+    assert bodies.key_alone(with_metadata, 0, len(with_metadata)) is None
 
 
 def hello_with(method):
