@@ -3,14 +3,16 @@
 The rules of this file:
 
 * Fields are accepted by name and by alias, and a member of a union also as ``[name, value]``.
+* A field must not come under both its name and an alias: middleware in another process may have checked the first.
 * pydantic builds sets and dicts from any numbers, so those that were chosen to have one hash are refused first.
 """
 
 from __future__ import annotations
 
 import collections
+import functools
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from rpcnet._core.collisions import MAX_COLLISIONS, check_elements, check_keys
@@ -37,7 +39,9 @@ class PydanticReader:
         unions = (part for part in found if part.form is Form.UNION)
         self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
         self._names = {tag for members in self._members.values() for tag in members}
-        self._layouts: dict[Description, Layout] = {}
+        self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
+        classes = (part for part in found if part.form is Form.CLASS and not is_root_model(part.type))
+        self._aliases = {pair for part in classes for pair in _aliases_in(self._layout(part))}
         self._adapters: dict[Any, Any] = {}
         omit = pydantic().OnErrorOmit
         self._hashed = [
@@ -56,6 +60,8 @@ class PydanticReader:
         try:
             if self._hashed:
                 self._check_hashes(data)
+            if self._aliases and any(_given_twice(one, self._aliases) for one in _containers(data)):
+                self._check_aliases(data, self._described)
             if self._names and any(map(self._is_named, _containers(data))):
                 data = self._with_members(data, self._described)
             return _validate(self._adapter, data)
@@ -76,6 +82,26 @@ class PydanticReader:
                     _check_collisions(
                         [hash(one) for one in _validate(adapter, distinct) if type(one) not in _HOLDING], form
                     )
+
+    def _check_aliases(self, data: Any, described: Description) -> None:
+        """Refuse a field that is given twice. In a union, that applies to every member that the data could be."""
+        waiting, seen = [(data, described)], set[tuple[int, Description]]()
+        while waiting:
+            data, described = waiting.pop()
+            if type(data) not in _HOLDING or (id(data), described) in seen:
+                continue
+            seen.add((id(data), described))
+            if described.form is Form.UNION:
+                forms = (data, data[1]) if self._is_named(data) else (data,)
+                waiting += [(form, describe(member)) for form in forms for member in described.arguments]
+            elif described.form is Form.CLASS and is_root_model(described.type):
+                waiting.append((data, describe(root_of(described))))
+            elif described.form is Form.CLASS and (twice := _given_twice(data, _aliases_in(self._layout(described)))):
+                raise Mismatch(f"its field {twice[0]} is given twice, by its name and by an alias")
+            else:
+                annotation_at = self._annotations(described, type(data))
+                steps = data.items() if type(data) is dict else enumerate(data)
+                waiting += [(inner, describe(at)) for step, inner in steps if (at := annotation_at(step)) is not None]
 
     def _is_named(self, value: Any) -> bool:
         return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
@@ -101,9 +127,7 @@ class PydanticReader:
         """Return a function that finds the annotation for a key or an index; it returns None if there is none."""
         arguments = described.arguments
         if described.form is Form.CLASS:
-            if described not in self._layouts:
-                self._layouts[described] = layout_of(described, Style.FASTAPI)
-            fields = enumerate(self._layouts[described].fields.items())
+            fields = enumerate(self._layout(described).fields.items())
             return {key: one.field.annotation for at, (name, one) in fields for key in (at, name, *one.aliases)}.get
         if described.form is Form.TUPLE:
             return dict(enumerate(arguments)).get
@@ -125,6 +149,17 @@ _HOLDING: dict[type, tuple[Form, ...]] = {
     list: (Form.LIST, Form.SET, Form.RUN, Form.TUPLE),
 }
 """The forms of annotations that stand for each of JSON's containers."""
+
+
+def _aliases_in(layout: Layout) -> list[tuple[str, str]]:
+    """Return the name and an alias of each field, except for names that are the alias of another field."""
+    pairs = [(name, alias) for name, one in layout.fields.items() for alias in one.aliases if alias != name]
+    taken = {alias for _, alias in pairs}
+    return [pair for pair in pairs if pair[0] not in taken]
+
+
+def _given_twice(data: Any, aliases: Iterable[tuple[str, str]]) -> list[str]:
+    return [name for name, alias in aliases if name in data and alias in data] if type(data) is dict else []
 
 
 def _by_tag(union: Description) -> dict[str, Any]:

@@ -111,6 +111,10 @@ class Catalog:
         return [type(one).__name__ for one in (search.when, *search.pets)]
 
     @rpcnet.rpc
+    async def tally(self, found: dict[str, list[Search | Cat]], other: dict[str, int]) -> int:
+        return len(found)
+
+    @rpcnet.rpc
     async def shapes(self, shapes: list[Circle | Square]) -> list[Circle | Square]:
         return shapes
 
@@ -204,6 +208,17 @@ async def test_requests_may_have_either_name_and_either_form_of_a_union(style):
         assert [await call(http, "/Catalog/page", **{name: 3}) for name in ("size", "pageSize")] == [3, 3]
         assert "twice" in await refusal(http, "/Catalog/page", size=1, pageSize=2)
         assert "greater than or equal to 1" in await refusal(http, "/Catalog/page", size=0)
+
+
+@in_both_styles
+@in_asyncio
+async def test_an_alias_cannot_replace_the_value_that_middleware_sees_under_the_name_of_a_field(style):
+    twice = {"page_size": 1, "pageSize": 2}
+    async with site(Catalog(), style) as (http, _):
+        assert "given twice" in await refusal(http, "/Catalog/types", search=twice)
+        assert "given twice" in await refusal(http, "/Catalog/tally", found={"a": [["Search", twice]]}, other={})
+        await refusal(http, "/Catalog/tally", found={"a": [twice]}, other={})
+        assert await call(http, "/Catalog/tally", found={"a": [{"pageSize": 1}]}, other=twice) == 1
 
 
 @in_both_styles
