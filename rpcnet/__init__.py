@@ -85,6 +85,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._core.detector.accrual import PhiAccrualDetector as PhiAccrualDetector
     from ._net.security.identity import Security as Security
     from ._net.seeds.seed_sources import SeedSource as SeedSource
+    from ._services.around import around_calls as around_calls
     from ._services.batched import batched as batched
     from ._services.loaded import LoadedValue as LoadedValue, loaded as loaded
     from ._services.registration import register_type as register_type
@@ -206,6 +207,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_clients.middleware": ("ClientAttempt", "ClientCall"),
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
     "_clients.scatter": ("ScatterResults", "scatter"),
+    "_services.around": ("around_calls",),
     "_services.batched": ("batched",),
     "_services.loaded": ("LoadedValue", "loaded"),
     "_services.registration": ("register_type",),

@@ -22,6 +22,7 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
+from contextlib import nullcontext
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -30,6 +31,7 @@ import trio
 from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.around import Around
 from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import Kind, MethodDefinition
@@ -96,6 +98,7 @@ class Batcher:
         function: the handler, which takes a list for each parameter.
         place: runs it in a thread or in asyncio; None for Trio.
         queue_timeout: seconds that a call may wait for its batch; None for no limit.
+        around: surrounds each batch of a plain ``def``, in its thread.
     """
 
     def __init__(
@@ -105,12 +108,14 @@ class Batcher:
         function: Callable[..., Any],
         place: Place | None,
         queue_timeout: float | None,
+        *,
+        around: Around | None = None,
     ) -> None:
         self._method = method
         self._parameters = with_own_defaults(batching.for_one, method)
         self._timeout = math.inf if queue_timeout is None else queue_timeout
         self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
-        self._function, self._place = function, place
+        self._function, self._place, self._around = function, place, around or nullcontext
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         self._leader: _Member | None = None
@@ -258,7 +263,8 @@ class Batcher:
 
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
         try:
-            return _captured(batch, self._rows(self._function(*batch.columns()), batch))
+            with self._around():
+                return _captured(batch, self._rows(self._function(*batch.columns()), batch))
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return _captured(batch, [error] * len(batch.members))
 

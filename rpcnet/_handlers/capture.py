@@ -23,6 +23,7 @@ from rpcnet._core.contracts.private_copies import copy_of_result
 from rpcnet._core.contracts.values import MethodCodec
 from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.around import Around
 from rpcnet._util.middleware import sole_error
 from rpcnet.errors import ApplicationError, StatusError
 
@@ -110,6 +111,18 @@ class Capture(ABC, Generic[T]):
             return self.error(error)
         arguments.clear()  # the result may be one of them
         return self.result(call, held)
+
+    def called_inside(
+        self, around: Around, function: Callable[..., object], call: IncomingCall, arguments: list[object]
+    ) -> Captured[T]:
+        """Call a plain function inside a block, and capture its result before that ends. The block sees its error."""
+        try:
+            with around():
+                held = [function(*arguments)]
+                arguments.clear()  # the result may be one of them
+                return self.result(call, held)
+        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+            return self.error(error)
 
     async def awaited(
         self, function: Callable[..., Awaitable[object]], call: IncomingCall, arguments: list[object]

@@ -20,6 +20,7 @@ from rpcnet._json.bodies import read_head
 from rpcnet._json.styles import Style
 from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.around import Around, around_of
 from rpcnet._services.batched import batching_of
 from rpcnet._services.binding import by_position
 from rpcnet._services.direct import written
@@ -170,11 +171,11 @@ class HandlerTable:
         if loads_in_asyncio or (definition.asyncio and isinstance(service, AbstractAsyncContextManager)):
             self._asyncio_loop(definition.name)
         methods: list[MethodEntry] = []
-        contract = contract_of(definition)
+        contract, around = contract_of(definition), around_of(service, definition)
         codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
         for name, method in definition.methods.items():
             methods.append(self._entry(method, contract.hashes[name], takes_key=False))
-            make = functools.partial(self._handler, service, self._middleware_of(definition, middleware))
+            make = functools.partial(self._handler, service, around, self._middleware_of(definition, middleware))
             handler, other = make(codecs[name]), codecs[name].without_unset()
             self._serve(handler if other is None else attrs.evolve(handler, without_unset=make(other)), make)
         self._definitions.append(definition)
@@ -205,15 +206,17 @@ class HandlerTable:
             self._for_json[key] = self._makers[call.number](codec)
         return self._for_json[key]
 
-    def _handler(self, service: object, middleware: Sequence[Middleware[Any]], codec: MethodCodec) -> Handler:
+    def _handler(
+        self, service: object, around: Around | None, middleware: Sequence[Middleware[Any]], codec: MethodCodec
+    ) -> Handler:
         method = codec.definition
         function, window = implementation_of(service, method), self._config.stream_window_bytes
-        if (batcher := self._batcher(service, method)) is not None:  # its calls wait in Trio
+        if (batcher := self._batcher(service, method, around)) is not None:  # its calls wait in Trio
             return self._general(attrs.evolve(method, kind=Kind.ASYNC), codec, batcher.invoking, middleware)
 
         def invoking(capture: Capture[T]) -> Invoke[T]:
             if method.kind is Kind.THREAD:
-                return in_thread(codec, function, capture, window, self.threads)
+                return in_thread(codec, function, capture, window, self.threads, around=around)
             if method.kind is Kind.ASYNCIO:
                 return self._asyncio_loop(method.full_name).invoking(codec, function, capture, window)
             return in_task(codec, function, capture, window)
@@ -222,7 +225,8 @@ class HandlerTable:
         if middleware or method.shape is not Shape.UNARY:
             return handler
         if method.kind is Kind.THREAD:
-            return attrs.evolve(handler, offload=offloading(method.full_name, function, handler.encoding, self.threads))
+            offload = offloading(method.full_name, function, handler.encoding, self.threads, around)
+            return attrs.evolve(handler, offload=offload)
         if method.kind is Kind.ASYNCIO:
             return attrs.evolve(handler, in_asyncio=function)
         return attrs.evolve(handler, method=function)
@@ -242,7 +246,7 @@ class HandlerTable:
             invoke = invoking(encoding)
         return Handler(method, codec, encoding, invoke, guard_of(method, self._owner), self._limits_of(method))
 
-    def _batcher(self, service: object, method: MethodDefinition) -> Batcher | None:
+    def _batcher(self, service: object, method: MethodDefinition, around: Around | None) -> Batcher | None:
         """Return the queue of a batched method; None for other methods."""
         name, batching = method.full_name, batching_of(written(getattr(type(service), method.name)))
         if batching is not None and name not in self.batchers:
@@ -252,7 +256,7 @@ class HandlerTable:
                 place = functools.partial(run_in_thread, limiter=trio.CapacityLimiter(1))
             elif method.kind is Kind.ASYNCIO:
                 place = functools.partial(self._asyncio_loop(name).run)
-            self.batchers[name] = Batcher(method, batching, function, place, self._config.queue_timeout)
+            self.batchers[name] = Batcher(method, batching, function, place, self._config.queue_timeout, around=around)
         return self.batchers.get(name)
 
     def _asyncio_loop(self, user: str) -> AsyncioLoop:

@@ -29,7 +29,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -37,6 +37,7 @@ import trio
 from rpcnet._util.threads import Portal, has_real_threads, run_abandonable, run_with_portal
 from rpcnet.files import blocks_of, opened_file
 
+from .around import Around
 from .arrays import is_array
 
 T = TypeVar("T")
@@ -162,6 +163,7 @@ async def values_from_thread(
     may_abandon: bool = False,
     wanted: Callable[[], int] = lambda: 1,
     on_error: Callable[[Exception], object] = lambda _: None,
+    around: Around | None = None,
 ) -> AsyncGenerator[AsyncIterator[Any], None]:
     """Run a plain function that returns an iterable in a thread, and yield its values as an async iterator.
 
@@ -176,11 +178,12 @@ async def values_from_thread(
             that value. It does not count towards ``limiter``.
         wanted: without ``encode``, returns how many values to compute when the reader requests one.
         on_error: sees an error of the function or its iterator first, in the thread.
+        around: surrounds the function and its iterator, in the thread.
 
     Raises:
         TypeError: the function returns something else.
     """
-    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, on_error)
+    values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, on_error, around or nullcontext)
     failure: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
@@ -205,9 +208,13 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     """The values of one function; its thread adds them, and one task takes them."""
 
     def __init__(
-        self, encode: Callable[[Any], bytes] | None, wanted: Callable[[], int], on_error: Callable[[Exception], object]
+        self,
+        encode: Callable[[Any], bytes] | None,
+        wanted: Callable[[], int],
+        on_error: Callable[[Exception], object],
+        around: Around,
     ) -> None:
-        self._on_error = on_error
+        self._on_error, self._around = on_error, around
         self._encode = encode
         self._wanted = wanted
         self._n_wanted = 0
@@ -295,7 +302,8 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self, portal: Portal, start: Callable[[Portal], object], on_closing: Callable[[], None] | None = None
     ) -> None:
         try:
-            self._add_all(portal, start(portal), on_closing)
+            with self._around():
+                self._add_all(portal, start(portal), on_closing)
         except Exception as error:
             self._on_error(error)
             raise

@@ -6,6 +6,7 @@ The annotations are evaluated when a method is defined, so this file must not im
 import contextlib
 import dataclasses
 import functools
+import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 import trio
@@ -30,15 +31,18 @@ ROOM = "hall"
 class Handler:
     runtime: str
     is_batched: bool = False
+    has_around: bool = False
 
 
 HANDLERS = {
     "trio": Handler("trio"),
     "asyncio": Handler("asyncio"),
     "def": Handler("thread"),
+    "def_around": Handler("thread", has_around=True),
     "batched_trio": Handler("trio", is_batched=True),
     "batched_asyncio": Handler("asyncio", is_batched=True),
     "batched_def": Handler("thread", is_batched=True),
+    "batched_def_around": Handler("thread", is_batched=True, has_around=True),
 }
 
 
@@ -232,6 +236,15 @@ def _outcome(work, declared):
     return work.error(declared) if work.plan.raises else work.result()
 
 
+def _around(self):
+    thread = threading.get_ident()
+    try:
+        yield
+    finally:
+        if threading.get_ident() != thread:
+            shared().note("violation", text="the code around a call has changed its thread")
+
+
 def service_name(handler_name, value_name):
     return f"{handler_name}_with_{value_name}"
 
@@ -248,4 +261,6 @@ def service_class(name, allow=None, key=None):
         methods = [batched_method(runtime, kind, declared)]
     members = {method.__name__: rpcnet.rpc(raises=[declared], allow=allow, key=key)(method) for method in methods}
     members["probe"] = rpcnet.rpc(idempotent=True)(probe)
+    if handler.has_around:
+        members["around"] = rpcnet.around_calls(_around)
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio")(type(name, (), members))

@@ -8,11 +8,13 @@ The rules of this file:
   ``trio.from_thread.check_cancelled()`` lets a long one notice the cancellation.
 * With streams, it runs in one thread until its last value. It gets requests as a plain iterator, and may be a
   generator. The thread counts towards ``max_threads`` all that time, and the call is only accepted when it has one.
+* The service's ``@around_calls`` runs in the same thread, around the function and all its values.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from rpcnet._core.contracts.values import MethodCodec
@@ -20,6 +22,7 @@ from rpcnet._handlers.capture import Capture, Captured, Encoding
 from rpcnet._handlers.handlers import Invoke, Offload
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
+from rpcnet._services.around import Around
 from rpcnet._services.thread_streams import ValuesForThread
 from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.service import MethodDefinition, Shape
@@ -29,13 +32,26 @@ from .limiter import ThreadLimiter
 T = TypeVar("T")
 
 
-def offloading(name: str, function: Callable[..., Any], encoding: Encoding, threads: ThreadLimiter) -> Offload:
+def _calling(capture: Capture[T], around: Around | None) -> Callable[..., Captured[T]]:
+    return capture.called if around is None else partial(capture.called_inside, around)
+
+
+def offloading(
+    name: str, function: Callable[..., Any], encoding: Encoding, threads: ThreadLimiter, around: Around | None
+) -> Offload:
     """Return a function that starts a unary method in a thread, if one is free."""
-    return lambda call, arguments: threads.start(call, name, encoding.called, (function, call, arguments))
+    called = _calling(encoding, around)
+    return lambda call, arguments: threads.start(call, name, called, (function, call, arguments))
 
 
 def in_thread(
-    codec: MethodCodec, function: Callable[..., Any], capture: Capture[T], window: int, threads: ThreadLimiter
+    codec: MethodCodec,
+    function: Callable[..., Any],
+    capture: Capture[T],
+    window: int,
+    threads: ThreadLimiter,
+    *,
+    around: Around | None,
 ) -> Invoke[T]:
     """Return a function that waits for a thread, and runs a method of any shape there.
 
@@ -45,16 +61,17 @@ def in_thread(
         capture: takes its result or error.
         window: bytes of requests that may be buffered.
         threads: decides when a call gets a thread.
+        around: surrounds each call there.
     """
     method: MethodDefinition = codec.definition
-    index = method.requests_index
+    index, called = method.requests_index, _calling(capture, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         use = await threads.acquire(call, method.full_name, is_stream=method.shape is not Shape.UNARY)
         try:
             if use.is_stream:
                 return await run_with_streams(call, arguments)
-            return await threads.run(call, capture.called, (function, call, arguments))
+            return await threads.run(call, called, (function, call, arguments))
         finally:
             threads.release(use)
 
@@ -68,14 +85,14 @@ def in_thread(
             return function(*arguments)
 
         if not method.shape.streams_results:
-            return await run_with_portal(lambda portal: capture.called(start, call, [portal]), limiter=threads.capacity)
+            return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=threads.capacity)
         failures: list[Captured[T]] = []
 
         def on_error(error: Exception) -> None:
             failures.append(capture.error(error))
 
         try:
-            await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error)
+            await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error, around=around)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return failures.pop() if failures else capture.error(error)
         return capture.result(call, [None])

@@ -32,6 +32,7 @@ import trio
 
 from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
 from rpcnet._core.contracts.private_copies import OuterCopy
+from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._util.threads import Portal, check_thread
@@ -196,6 +197,8 @@ async def send_from_thread(
     encode: Callable[[T], bytes],
     limiter: trio.CapacityLimiter,
     on_error: Callable[[Exception], object],
+    *,
+    around: Around | None = None,
 ) -> None:
     """Run a plain function in a thread, and send the values of the iterator that it returns. A checkpoint.
 
@@ -205,8 +208,9 @@ async def send_from_thread(
         encode: turns a value into bytes, in the thread.
         limiter: limits how many threads run.
         on_error: sees an error of the function or its iterator first, in the thread.
+        around: surrounds the function and its iterator, in the thread.
     """
-    async with values_from_thread(start, encode, limiter=limiter, on_error=on_error) as bodies:
+    async with values_from_thread(start, encode, limiter=limiter, on_error=on_error, around=around) as bodies:
         await _send_all(stream, bodies, _unchanged)
 
 
