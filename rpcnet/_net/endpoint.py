@@ -378,6 +378,14 @@ class Endpoint:
         """Iterate over the addresses of peers that this side has dialled or verified."""
         return (address for session in self.sessions() if (address := session.far_end) is not None)
 
+    def is_starting(self, address: str) -> bool:
+        """Return whether a dial to an address is waiting for a server that has said that it is starting."""
+        return self._dialler.is_starting((address, None))
+
+    def reserve_connections(self, count: int) -> None:
+        """Accept so many connections under this port's own name beyond the limits; they are its worker processes'."""
+        self._quic.reserve_connections(self.name, count)
+
     def has_accepted(self, name: str) -> bool:
         """Return whether a peer of that name has dialled this port and is connected; it may be this node itself."""
         return any(session.peer_name == name and not session.link.is_client for session in self._accepted)

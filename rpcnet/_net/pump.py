@@ -33,6 +33,7 @@ from rpcnet._net.security.health_datagrams import QUESTION_TYPE
 from rpcnet._net.security.sealing import Sealer
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet._net.udp.unknown_sources import UnknownSourceLimiter
+from rpcnet._util.bounded_dict import BoundedDict
 
 from .host_loop import HostedPort, WatchablePort, host_loop
 from .ports import Address, DatagramPort
@@ -46,7 +47,10 @@ _SEALED_FIRST, _SEALED_LAST = 0x20, 0x3F
 _LARGE_BLOCK = 8 << 20
 _MIN_BURST, _MAX_BURST = 4, 64
 _MAX_DROPPED = 512
-_MAX_BEFORE_START = 1024
+_MAX_BEFORE_START = _MAX_STARTING = 1024
+_STARTING = b"\x1e"
+"""The answer of a starting server to the first packet of a connection. Anyone can forge it, so it only words errors."""
+_FIRST_PACKET_BYTES = 1200  # RFC 9000, 14.1
 
 
 class Writer(Protocol):
@@ -111,6 +115,8 @@ class PortPump:
         self._writers: list[Writer] = []
         self._quic_dirty = False
         self._before_start: deque[tuple[bytes, Address]] = deque(maxlen=_MAX_BEFORE_START)
+        self.starting_at: BoundedDict[Address, float] = BoundedDict(_MAX_STARTING)
+        """When an address last said that its server is starting."""
         self._unknown_sources = UnknownSourceLimiter(connected, quic.awaits)
         self._burst = _MIN_BURST
         self._is_crowded = False
@@ -191,6 +197,8 @@ class PortPump:
                     break
                 if got[0] and got[0][0] & 0x40:
                     self._before_start.append(got)
+                    if len(got[0]) >= _FIRST_PACKET_BYTES:
+                        self._port.send([(_STARTING, got[1])])
                 else:
                     self._receive_other(*got)
 
@@ -265,7 +273,10 @@ class PortPump:
         self._adapt(count, limit)
 
     def _receive_other(self, data: bytes, source: Address) -> None:
-        """Answer a health check, and drop any other datagram that is neither QUIC nor membership."""
+        """Answer a health check, note a starting server, and drop any other datagram."""
+        if data == _STARTING:
+            self.starting_at[source] = self.now
+            return
         answer = self.answer_health(data) if data and data[0] == QUESTION_TYPE else None
         if answer is None:
             self._dropped += 1

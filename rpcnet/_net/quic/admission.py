@@ -86,6 +86,8 @@ class Slot:
     """Whether the handshake is in progress."""
     is_verified: bool = False
     """Whether the peer is verified, and within the limits of its address."""
+    reserved_for: str | None = None
+    """The name whose reserve it uses; it does not count towards the limits then."""
     bytes_left: int = 0
     """Bytes of datagrams that are still accepted during the handshake."""
 
@@ -108,6 +110,8 @@ class Admission:
         self._answers = _Allowance(rate, rate, 0.0)
         self._delayed_since: BoundedDict[bytes, float] = BoundedDict(_MAX_DELAYED)
         self._verified = 0
+        self.reserved: dict[str, int] = {}
+        """How many more connections the peers with a name may have beyond the limits."""
         self.reason = ""
         """The limit that caused the last rejection."""
         self.accepted = 0
@@ -188,9 +192,13 @@ class Admission:
         slot.bytes_left -= len(data)
         return True
 
-    def verify(self, slot: Slot) -> bool:
+    def verify(self, slot: Slot, name: str = "") -> bool:
         """Record that the peer of a connection is verified; return whether there is room for it."""
         self._end_handshake(slot)
+        if self.reserved.get(name):
+            self.reserved[name] -= 1
+            slot.reserved_for = name
+            return True
         slot.is_verified = self.has_slot(slot)
         slot.origin.verified += slot.is_verified
         self._verified += slot.is_verified
@@ -212,6 +220,8 @@ class Admission:
         """Record that a connection has ended."""
         if slot.is_handshaking:
             self._end_handshake(slot)
+        if slot.reserved_for is not None:
+            self.reserved[slot.reserved_for] += 1
         slot.origin.slots -= 1
         slot.origin.verified -= slot.is_verified
         self._verified -= slot.is_verified

@@ -346,6 +346,10 @@ class QuicEndpoint(ABC):
         self._log(logging.ERROR, text, format_address(link.address), with_traceback=True)
         link.close(CLOSE_INTERNAL_ERROR, "internal error")
 
+    def reserve_connections(self, name: str, count: int) -> None:
+        """Accept so many connections of the peers with a name beyond the limits."""
+        self._admission.reserved[name] = count
+
     def _begin_early(self, link: QuicLink, event: object) -> None:
         """Handle the first event of a link whose peer sends before the handshake is complete."""
         has_slot = link.slot is None or self._admission.has_slot(link.slot)
@@ -376,7 +380,7 @@ class QuicEndpoint(ABC):
             self._refuse(link, f"{format_address(link.address)} is node {proof.name!r}, not {link.expected_name!r}")
             return
         link.proof, link.peer_name, link.is_early = proof, proof.name, False
-        if link.slot is not None and not self._admission.verify(link.slot):
+        if link.slot is not None and not self._admission.verify(link.slot, proof.name):
             reason = self._admission.reason
             self._count.refused += 1
             self._warn(_NO_ROOM, format_address(link.address), reason)

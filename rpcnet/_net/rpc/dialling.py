@@ -47,6 +47,8 @@ from .server_session import ReverseClientSession, ServerSession
 from .session import CLOSE_PEER_FAILED, Session
 from .shared_links import SharedLinks
 
+STARTING = "it is starting, and takes calls when its services have started"
+
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
 _MAX_ROUTES = 1024
@@ -107,13 +109,27 @@ class DialledSession(EarlyClientSession):
         self.is_to_member = False
         """Whether the address and the name come from membership."""
 
+    @property
+    def is_to_starting_server(self) -> bool:
+        """Whether the server has not accepted the connection, but has said since the dial that it is starting."""
+        address = self.far_end
+        said_at = None if address is None or self.was_open else self._pump.starting_at.get(address)
+        return said_at is not None and said_at >= self.dialled_at
+
+    @property
+    def why_unanswered(self) -> str:
+        """The reason why the dial takes so long."""
+        return STARTING if self.is_to_starting_server else _no_answer(self._pump)
+
     def _why_closed(self, *, never_ran: bool) -> RpcNetError:
         reason = self._closed
         if self.is_to_member and reason is not None and reason.kind is CloseKind.UNAUTHENTICATED and not reason.by_peer:
             address, name = self.key
             return Unavailable(f"what answers at {address} is not {name}: {reason.message}", never_ran=True)
         if self._has_expired:
-            return Unavailable(_no_connection(self.key, self._config, _no_answer(self._pump)), never_ran=never_ran)
+            return Unavailable(_no_connection(self.key, self._config, self.why_unanswered), never_ran=never_ran)
+        if reason is not None and _is_unanswered(reason) and self.is_to_starting_server:
+            return Unavailable(f"{_whom(self.key)} does not answer yet: {STARTING}", never_ran=never_ran)
         peer = self.peer_name or _whom(self.key)
         error = error_of_end(reason, self.failure, peer, never_ran=never_ran, explain=self._pump.explain)
         if self.key[1] and reason is not None and _is_unanswered(reason):
@@ -357,7 +373,13 @@ class Dialler:
         if isinstance(error, Unauthenticated):
             return Unauthenticated(error.message, never_ran=True)
         kind = ResourceExhausted if isinstance(error, ResourceExhausted) else Unavailable
-        return kind(_no_connection(key, self._config, error or _no_answer(self._pump)), never_ran=True)
+        why = error or (STARTING if self.is_starting(key) else _no_answer(self._pump))
+        return kind(_no_connection(key, self._config, why), never_ran=True)
+
+    def is_starting(self, key: DialKey) -> bool:
+        """Return whether a dial is waiting for a server that has said that it is starting."""
+        session = self._current.get(key)
+        return isinstance(session, DialledSession) and session.is_to_starting_server
 
     async def _try(self, key: DialKey, pause: Pause, *, even_draining: bool, is_early: bool) -> ClientSession:
         """Return the connection, after one dial if there is none."""
@@ -477,7 +499,7 @@ class Dialler:
             return
         if trio.current_time() >= session.dialled_at + self._config.connect_timeout:
             del self._current[key]
-            self.redialling.failed(key, Unavailable(_no_answer(self._pump), never_ran=True), trio.current_time())
+            self.redialling.failed(key, Unavailable(session.why_unanswered, never_ran=True), trio.current_time())
             session.expire()
 
     def forget(self, name: str, message: str) -> None:

@@ -23,7 +23,7 @@ from trio.lowlevel import enable_ki_protection
 from rpcnet._net.addresses import is_literal, parse_address
 from rpcnet._net.ports import Environment
 
-from .seed_sources import MAX_ADDRESSES, AddressSeed, EmptyFile, Seed, SeedSource, check_seed
+from .seed_sources import MAX_ADDRESSES, AddressSeed, EmptyFile, NameSeed, Seed, SeedSource, ServiceSeed, check_seed
 
 __all__ = ["Seed", "SeedBook", "SeedResult", "SeedSource", "check_seed"]
 
@@ -104,6 +104,10 @@ class SeedBook:
     def is_address(self, label: str) -> bool:
         """Return whether a seed is a plain address."""
         return self._sources[label].seed.is_static
+
+    def is_in_dns(self, label: str) -> bool:
+        """Return whether DNS provides the addresses of a seed."""
+        return isinstance(self._sources[label].seed, (NameSeed, ServiceSeed))
 
     def last(self, label: str) -> SeedResult:
         """Return the last result of a source."""

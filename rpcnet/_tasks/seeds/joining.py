@@ -34,6 +34,7 @@ from rpcnet._core.signals import SeedsResolved
 from rpcnet._net.endpoint import Endpoint, Pause
 from rpcnet._net.membership_port import ReceivedRecords
 from rpcnet._net.rpc.client_session import UDP_HINT
+from rpcnet._net.rpc.dialling import STARTING
 from rpcnet._net.seeds.seeds import SeedBook, SeedResult
 from rpcnet._net.udp.routes import NoRouteError
 from rpcnet._tasks.bus import Bus
@@ -69,14 +70,29 @@ class Joiner:
         self._config = config
         self._rng = rng
 
-    async def join(self, seeds: SeedBook) -> None:
+    async def join(self, seeds: SeedBook, *, is_patient: bool = False) -> None:
         """Join through the first seed that answers. A checkpoint; cancelling stops the attempt.
+
+        Args:
+            seeds: the seeds.
+            is_patient: whether to begin again while a seed is starting or unknown to DNS, unless another has refused.
 
         Raises:
             JoinError: none answered within ``join_timeout``; the message lists each with its answer.
             NameConflict: another live node has this node's name.
         """
-        attempt = _Attempt(seeds)
+        while True:
+            attempt = _Attempt(seeds)
+            try:
+                return await self._join_once(attempt)
+            except JoinError as error:
+                if not (is_patient and attempt.awaits_seed) or attempt.was_refused:
+                    raise
+                log.warning("%s cannot join yet: %s", self._local.name, error)
+                await trio.sleep(_FIRST_PAUSE)
+
+    async def _join_once(self, attempt: _Attempt) -> None:
+        seeds = attempt.seeds
         with trio.move_on_after(self._config.join_timeout) as limit:
             async with trio.open_nursery() as attempt.nursery:
                 for label in seeds.labels:
@@ -85,6 +101,9 @@ class Joiner:
             raise attempt.conflict
         if attempt.is_joined:
             return
+        attempt.asked |= dict.fromkeys(filter(self._endpoint.is_starting, attempt.asked), STARTING)
+        attempt.awaits_seed |= any(STARTING in answer for answer in attempt.asked.values())
+        attempt.awaits_seed |= any(seeds.is_in_dns(label) and label not in attempt.found for label in seeds.labels)
         answers = attempt.answers()
         if not answers:
             raise JoinError("there are no seeds to join through")
@@ -137,12 +156,13 @@ class Joiner:
                 attempt.found_self(seed)
                 return False
             except (Unauthenticated, VersionMismatch) as error:
-                attempt.asked[seed] = str(error)
+                attempt.asked[seed], attempt.was_refused = str(error), True
                 return False
             except (RpcNetError, OSError) as error:
                 attempt.asked[seed] = str(error)
                 if isinstance(error.__cause__, NoRouteError):
                     return False
+                attempt.awaits_seed |= isinstance(error.__cause__, OSError)  # its name does not resolve
             else:
                 return True
             await trio.sleep(next(pauses))
@@ -222,6 +242,10 @@ class _Attempt:
     """The latest answer of each address."""
     conflict: NameConflict | None = None
     is_joined: bool = False
+    awaits_seed: bool = False
+    """Whether a seed was starting or unknown to DNS at some time."""
+    was_refused: bool = False
+    """Whether a seed has refused permanently."""
 
     def joined(self, why: str) -> None:
         """End the attempt successfully."""
@@ -231,6 +255,7 @@ class _Attempt:
     def take(self, label: str, finding: SeedResult) -> list[str]:
         """Store the result of a source, and return the addresses that are not being contacted yet."""
         self.found[label] = finding
+        self.awaits_seed |= self.seeds.is_in_dns(label) and not finding.addresses
         new = [address for address in finding.addresses if address not in self.asked]
         self.asked.update((address, _IS_SELF if self.seeds.is_own(address) else _NO_ANSWER) for address in new)
         return [address for address in new if not self.seeds.is_own(address)]
