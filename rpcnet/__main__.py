@@ -16,6 +16,7 @@ def main() -> None:
     ``ping``, the health check, is tried first without most of the command line, which takes much longer to import than
     to run.
     """
+    _prepare_serving(next((word for word in sys.argv[1:] if not word.startswith("-")), ""))
     for name in EXTRA:
         if find_spec(name) is None:
             sys.stderr.write(f"rpcnet: the command line needs {name}: pip install {' '.join(EXTRA)}\n")
@@ -33,6 +34,17 @@ def main() -> None:
         app(prog_name="rpcnet")
     finally:
         gc.freeze()  # otherwise the interpreter spends time on garbage collection at exit
+
+
+def _prepare_serving(command: str) -> None:
+    """Do what cannot wait for the imports of a command that serves."""
+    if command in ("run", "agent"):
+        from .cli._first_process import leave_process_one  # noqa: PLC0415 - other commands need neither
+        from .cli._hangup import hold_hangup  # noqa: PLC0415
+
+        leave_process_one()
+        if command == "run":
+            hold_hangup()
 
 
 if __name__ == "__main__":

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
-import math
-import os
 import pickle
-import sys
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Literal
 
 import attrs
 
 from ._services.application import ApplicationConfigError, split_name
 from ._util.checks import is_number, is_whole_number
+from ._util.processors import usable_processors
 from .errors import ConfigError
 
 __all__ = ["ProcessPool", "ProcessStatistics"]
 
 MAX_WORKERS = 256
 PROCESS_STATES = ("starting", "ready", "stalled", "stopping", "down")
-_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 
 @attrs.frozen(kw_only=True)
@@ -59,7 +54,11 @@ class ProcessPool:
         arguments: keyword arguments for the class or the function. Each worker gets a pickled copy of their values
             as they are now.
         workers: how many processes, at most 256; ``"auto"`` for one per processor that this process may use.
-        kill_after: seconds that a cancelled handler may go on before its worker is replaced; infinity for no limit.
+        kill_after: seconds that a cancelled handler may go on, or a worker may start none of its waiting calls, before
+            it is replaced; infinity for no limit.
+        max_calls: calls after which a worker is replaced, as on a :meth:`reload`; None for no limit.
+        max_calls_jitter: each worker adds a random number up to this one to ``max_calls``.
+        max_memory_bytes: resident memory above which a worker is replaced in the same way; None for no limit.
         middleware: ``"module:attribute"`` of a list of middleware that runs in the workers, around the handlers. The
             node's own middleware runs in the node, where results are encoded.
         client_middleware: the same for the calls that handlers make.
@@ -77,6 +76,9 @@ class ProcessPool:
         arguments: Mapping[str, object] | None = None,
         workers: int | Literal["auto"] = "auto",
         kill_after: float = 30.0,
+        max_calls: int | None = None,
+        max_calls_jitter: int = 0,
+        max_memory_bytes: int | None = None,
         middleware: str | None = None,
         client_middleware: str | None = None,
     ) -> None:
@@ -84,17 +86,28 @@ class ProcessPool:
         for argument, name in (("middleware", middleware), ("client_middleware", client_middleware)):
             if name is not None:
                 _check_name(argument, name)
-        count = min(_usable_processors(), MAX_WORKERS) if workers == "auto" else workers
+        count = min(usable_processors(), MAX_WORKERS) if workers == "auto" else workers
         if not (is_whole_number(count) and 1 <= count <= MAX_WORKERS):
             raise ConfigError(f"workers = {workers!r}: must be 'auto' or a whole number from 1 to {MAX_WORKERS}")
         if not (is_number(kill_after) and kill_after > 0):
             raise ConfigError(f"kill_after = {kill_after!r}: must be a number of seconds above 0")
+        for argument, limit in (("max_calls", max_calls), ("max_memory_bytes", max_memory_bytes)):
+            if limit is not None and not (is_whole_number(limit) and limit > 0):
+                raise ConfigError(f"{argument} = {limit!r}: must be a whole number above 0")
+        if not (is_whole_number(max_calls_jitter) and max_calls_jitter >= 0) or (max_calls_jitter and not max_calls):
+            raise ConfigError(f"max_calls_jitter = {max_calls_jitter!r}: must be a whole number, and needs max_calls")
         self.app: str = app
         """The name of the application."""
         self.workers: int = count
         """The number of processes."""
         self.kill_after: float = kill_after
         """Seconds that a cancelled handler may go on."""
+        self.max_calls: int | None = max_calls
+        """Calls after which a worker is replaced."""
+        self.max_calls_jitter: int = max_calls_jitter
+        """The most that a worker adds to that."""
+        self.max_memory_bytes: int | None = max_memory_bytes
+        """Resident memory above which a worker is replaced."""
         self.middleware: str | None = middleware
         """The name of the workers' middleware."""
         self.client_middleware: str | None = client_middleware
@@ -135,14 +148,3 @@ def _check_name(argument: str, name: object) -> None:
         raise ConfigError(f"{argument} = {error}") from None
     if module == "__main__":
         raise ConfigError(f"{argument} = {name!r}: workers cannot import __main__; use the name of its file instead")
-
-
-def _usable_processors() -> int:
-    """Return the number of processors that this process may use, within the limit of its container."""
-    count = os.cpu_count() or 1
-    if sys.platform == "linux":  # pragma: no branch: the tests measure Linux
-        count = len(os.sched_getaffinity(0))
-    with contextlib.suppress(OSError, ValueError):  # there is no such file, or the quota is "max"
-        quota, period = _CPU_QUOTA.read_text(encoding="ascii").split()
-        count = min(count, math.ceil(int(quota) / int(period)))
-    return count

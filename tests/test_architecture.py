@@ -89,6 +89,7 @@ INSPECTING_FILES = {
     "rpcnet/_services/signatures.py": "rejects a decorator that hides a signature",
     "rpcnet/testing/_conformance/balancing.py": "reports what a strategy keeps",
     "rpcnet/_clients/stubs.py": "copies a function of rpcnet itself",
+    "rpcnet/_handlers/processes/logs.py": "makes frames for the traceback of a worker process",
     "rpcnet/_core/ownership.py": "finds the owners of a buffer",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
     # These choose behaviour, and released programs rely on it. Do not add to them.

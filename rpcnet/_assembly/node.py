@@ -25,7 +25,7 @@ from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
 from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
-from rpcnet._core.registry.readiness import with_readiness
+from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._dashboard import ClusterSource, dashboard_task
@@ -177,6 +177,10 @@ class NodeAssembly(ServerAssembly):
         self._check_metadata(self.name, self.tags)
         self.local = attrs.evolve(self.local, services=self.table.service_names)
 
+    def _is_ready_elsewhere(self, service: str) -> bool:
+        others = (node for node in self.registry.alive() if node.id != self.local.id)
+        return any(service in node.services and is_ready(node, service) for node in others)
+
     def _for_workers(self) -> dict[str, object]:
         host, port = parse_address(self.endpoint.address)
         local_host = ("::1" if ":" in host else "127.0.0.1") if is_wildcard(host) else host
@@ -327,7 +331,7 @@ class NodeAssembly(ServerAssembly):
             await trio.lowlevel.checkpoint()
             return
         try:
-            await self._joiner.join(book)
+            await self._joiner.join(book, is_patient=self.is_command and bool(self._seeds))
         except JoinError as error:
             if self._seeds:
                 raise

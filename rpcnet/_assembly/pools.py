@@ -13,8 +13,10 @@ import trio
 from rpcnet._builtin.health import HealthState
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Owner
+from rpcnet._handlers.processes.app_metrics import Part
 from rpcnet._handlers.processes.described import Described, definition_from
 from rpcnet._handlers.processes.forwarding import Forwarder
+from rpcnet._handlers.processes.launching import Launcher
 from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -39,6 +41,7 @@ class ProcessPools:
         owner: knows the callers.
         health: gets their readiness.
         on_complete: called when the table has all methods.
+        is_ready_elsewhere: returns whether another node is ready for a service.
     """
 
     def __init__(
@@ -48,10 +51,13 @@ class ProcessPools:
         owner: Owner,
         health: HealthState,
         on_complete: Callable[[], None],
+        *,
+        is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
         self.pools = tuple(pools)
+        self.n_workers = sum(pool.workers for pool in self.pools)
         self._table, self._owner, self._health = table, owner, health
-        self._on_complete = on_complete
+        self._on_complete, self._is_ready_elsewhere = on_complete, is_ready_elsewhere
         self._supervisors: list[PoolSupervisor] = []
 
     async def load_here(self) -> list[object]:
@@ -80,7 +86,14 @@ class ProcessPools:
         async with AsyncExitStack() as stack:
             for pool in self.pools:
                 supervisor = PoolSupervisor(
-                    pool, name, config, draining=draining, on_described=self._serve, set_ready=self._health.set_ready
+                    pool,
+                    name,
+                    config,
+                    launcher=Launcher(pool.app, self.n_workers),
+                    draining=draining,
+                    on_described=self._serve,
+                    set_ready=self._health.set_ready,
+                    is_ready_elsewhere=self._is_ready_elsewhere,
                 )
                 self._supervisors.append(supervisor)
                 reload, listeners = partial(token.run_sync_soon, supervisor.reload), pool._on_reload  # noqa: SLF001
@@ -103,6 +116,13 @@ class ProcessPools:
         """Tell the worker processes that the node runs, and wait until each pool takes calls."""
         for supervisor in self._supervisors:
             await supervisor.begin(node)
+
+    async def app_metrics(self) -> list[Part]:
+        """Return the application's metrics in the worker processes. A checkpoint."""
+        async with trio.open_nursery() as nursery:
+            for supervisor in self._supervisors:
+                nursery.start_soon(supervisor.fetch_metrics)
+        return [part for supervisor in self._supervisors for part in supervisor.metrics()]
 
     def add_counters(self, counters: dict[str, Any]) -> None:
         """Add the state and the counters of the worker processes to those of their node."""

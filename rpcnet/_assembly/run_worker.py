@@ -16,6 +16,7 @@ import os
 import signal
 import socket
 import sys
+import traceback
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -31,6 +32,8 @@ from rpcnet._services.application import (
     import_named,
     users_traceback,
 )
+from rpcnet._util.default_log import start_default_log
+from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.middleware import sole_error
 from rpcnet.errors import ConfigError
 
@@ -49,6 +52,7 @@ def main(arguments: Sequence[str]) -> int:
         return 1
     sys.path[:] = settings["path"]
     send_log(log_socket, settings["log_levels"])
+    sys.breakpointhook = _skip_breakpoint
     try:
         found = import_named(app)
         run_serving(partial(_serve, app, found, settings, sock, ClaimHolder(descriptors[2])), found)
@@ -64,16 +68,27 @@ def main(arguments: Sequence[str]) -> int:
 
 async def _serve(app: str, found: object, settings: Mapping[str, Any], sock: WorkerSocket, claims: ClaimHolder) -> None:
     services = await services_of_pool(app, found, settings["arguments"])
-    await WorkerAssembly(services, settings, sock, claims).run()
+    assembly = WorkerAssembly(services, settings, sock, claims)
+    start_default_log()
+    await assembly.run()
 
 
 def _disregard_signals() -> None:
     if sys.platform == "win32":
         raise NotImplementedError
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        # Programs that a handler starts would inherit SIG_IGN, and its forks the function.
-        before = signal.signal(number, lambda *_: None)
-        os.register_at_fork(after_in_child=partial(signal.signal, number, before))
+        handle_except_in_forks(number, lambda *_: None)  # programs that a handler starts would inherit SIG_IGN
+
+
+def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
+    """Replace ``breakpoint()``, unless it is switched off or names a debugger, which may need no terminal."""
+    if os.environ.get("PYTHONBREAKPOINT"):
+        sys.__breakpointhook__(*args, **kwargs)  # noqa: T100 - the application has called it
+    else:
+        text = (
+            "breakpoint() in %s, line %d is skipped: a worker process has no terminal; run without --workers to debug"
+        )
+        log.warning(text, *traceback.extract_stack(limit=2)[0][:2])
 
 
 def _receive_settings(sock: WorkerSocket) -> Mapping[str, Any] | None:

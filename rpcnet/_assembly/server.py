@@ -33,6 +33,7 @@ from rpcnet._net.security.identity import Security
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.rpc_server import RpcServerTask
 from rpcnet._tasks.supervisor import NodeTask, Supervisor
+from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.checks import checked
 from rpcnet._util.context import own_node
 from rpcnet._util.middleware import Middleware
@@ -48,9 +49,13 @@ from .common import advertised, checked_config, checked_security, hello_of
 from .lifetime import serving
 
 if TYPE_CHECKING:
+    from rpcnet._handlers.processes.app_metrics import Part
+
     from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
+_CONNECTIONS_PER_WORKER = 32
+"""A worker process has two to its node, and those of crashed ones stay until they are idle."""
 
 
 class ServerSettings(TypedDict):
@@ -127,12 +132,21 @@ class ServerAssembly:
         if self.pools:
             from . import pools  # noqa: PLC0415 - most programs have none
 
-            self._workers = pools.ProcessPools(self.pools, self.table, host, self.health, self._on_table_complete)
+            self._workers = pools.ProcessPools(
+                self.pools,
+                self.table,
+                host,
+                self.health,
+                self._on_table_complete,
+                is_ready_elsewhere=self._is_ready_elsewhere,
+            )
         self._said: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
         self.is_killed = False
         """Whether to skip the goodbye, as if the process were killed; for simulations."""
+        self.is_command = False
+        """Whether ``rpcnet run`` or ``rpcnet agent`` runs it, and no program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
         self._is_entered = self._is_assembled = self._has_started = False
         self._stop_began_at: float | None = None
@@ -180,11 +194,16 @@ class ServerAssembly:
         self._is_assembled = True
         self._before_start()
         self._lifetime = serving(self, self._after_start, self.name)
+        of_app = AppContext(takes_all=self.is_command)
+        of_app.note()
+        token = app_context.set(of_app)
         try:
             await self._lifetime.__aenter__()
         except BaseException:
             self.close()
             raise
+        finally:
+            app_context.reset(token)
 
     async def exit(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -269,6 +288,7 @@ class ServerAssembly:
         if hasattr(current_environment(), "usual_engine"):  # only simulated ones have it
             loaded = await self._workers.load_here()
             return ServiceLifetimes([*loaded, *self._services], self.table)
+        self.endpoint.reserve_connections(_CONNECTIONS_PER_WORKER * self._workers.n_workers)
         workers = self._workers.running(self.name, self.config, self.endpoint.draining)
         return ServiceLifetimes(self._services, self.table, [workers])
 
@@ -276,6 +296,10 @@ class ServerAssembly:
         """Take note of the services of the process pools."""
         self.table.check_limits()
         self.health.know(self.table.service_names)
+
+    def _is_ready_elsewhere(self, service: str) -> bool:
+        """Return whether another node is ready for a service."""
+        return False
 
     def _for_workers(self) -> dict[str, object]:
         """Return what worker processes learn about this server."""
@@ -365,6 +389,10 @@ class ServerAssembly:
         """Count calls by method from now on; calling it again has no effect."""
         if self.endpoint.calls.meter is None:
             self.endpoint.calls.meter = self.table.new_meter()
+
+    async def metrics_of_workers(self) -> list[Part]:
+        """Return the application's own metrics in the worker processes, if there are any."""
+        return [] if self._workers is None else await self._workers.app_metrics()
 
     def counters(self) -> dict[str, Any]:
         """Return the counters that servers and nodes have in common."""

@@ -14,15 +14,18 @@ from rpcnet._builtin.health import HealthState
 from rpcnet._core.registry.readiness import ALL_SERVICES
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.described import describe
 from rpcnet._handlers.processes.serving import WorkerServer, header_of
+from rpcnet._handlers.processes.wear import Wear
 from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import import_list, make_services
+from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.middleware import check_middleware
 from rpcnet._util.threads import enter_run
@@ -114,7 +117,9 @@ class WorkerAssembly:
         host = _WorkerHost(self._node, lambda _: None, lambda: self._draining, config)
         self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
         self._health.know(self._table.service_names)
-        self._server = WorkerServer(sock, claims, self._table, config, self._take)
+        wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
+        self._server = WorkerServer(sock, claims, self._table, config, self._take, wear=wear)
+        self._metrics, self._metrics_wanted = AppMetrics(), trio.Semaphore(0)
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
@@ -122,15 +127,19 @@ class WorkerAssembly:
         """Enter the services, serve until the node says so or is gone, and leave them."""
         self._health.thread = enter_run()
         logged_as.set(self._name)
+        app_context.set(of_app := AppContext(takes_all=True))
+        of_app.note()
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
         async with lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever):
             self._socket.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node)
+                nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
                     await self._server.run()
                 nursery.cancel_scope.cancel()
+            await self._send_metrics()
         if self._crash is not None:
             raise self._crash
 
@@ -144,8 +153,19 @@ class WorkerAssembly:
             self._node_runs.set()
         elif message is Message.DRAIN:
             self._draining.set()
+        elif message is Message.METRICS:
+            self._metrics_wanted.release()
         else:
             self._serving.cancel()
+
+    async def _send_metrics_on_request(self) -> None:
+        while True:
+            await self._metrics_wanted.acquire()
+            await self._send_metrics()
+
+    async def _send_metrics(self) -> None:
+        collected = await self._metrics.collect()
+        self._socket.tell(Message.METRICS, collected and [Family.of(metric) for metric in collected])
 
     async def _join_node(self) -> None:
         await self._node_runs.wait()

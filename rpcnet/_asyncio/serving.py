@@ -23,6 +23,7 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, check_complete, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
+from rpcnet._util.app_context import note_app_context
 from rpcnet._util.middleware import sole_error
 from rpcnet.files import FileBlocks
 
@@ -74,6 +75,7 @@ async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> Async
 
     async def stay() -> None:
         async with service:
+            note_app_context()
             entered.set()
             await leave.wait()
             if failure is not None:

@@ -128,12 +128,17 @@ class ActiveCalls:
 
     # --- the start
 
-    def start(self, call: IncomingCall, base: Context, in_asyncio: bool = False) -> RunningCall | None:  # noqa: FBT001, FBT002 - for speed
+    def start(
+        self,
+        call: IncomingCall,
+        new_context: Callable[[], Context],
+        in_asyncio: bool = False,  # noqa: FBT001, FBT002 - for speed
+    ) -> RunningCall | None:
         """Admit a call and run its first step. If it is returned, the current task must :meth:`suspend` and drive it.
 
         Args:
             call: the call.
-            base: the handler gets a copy of this context.
+            new_context: returns the context for the handler.
             in_asyncio: whether the current task is an asyncio task that exists for this call.
         """
         if call.is_cancelled:
@@ -145,7 +150,7 @@ class ActiveCalls:
             error.never_ran = True
             self._refuse(call, error)
             return None
-        running = RunningCall(call, handler, base.copy())
+        running = RunningCall(call, handler, new_context())
         try:
             captured = running.context.run(running.take_first_step, in_asyncio)
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything

@@ -12,7 +12,7 @@ The rules of this file:
 * The leader starts calls in slices of that length. If it falls behind, it pauses after each, so that answers are sent,
   probes are answered, and calls that would be late are refused.
 * A task enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
-  deadline. Each call gets a copy of a clean context with the environment of its node.
+  deadline. Each call gets a copy of a clean context with the environment of its node; see ``app_context.py``.
 * Only Ctrl-C and a cancellation from outside end a task.
 """
 
@@ -32,6 +32,7 @@ from trio.lowlevel import Abort, RaiseCancelT, current_task, enable_ki_protectio
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.app_context import copier_of
 from rpcnet._util.context import ServingRun, call_maker, serving_run
 from rpcnet._util.threads import has_real_threads
 from rpcnet.config import RpcConfig
@@ -126,6 +127,7 @@ class Dispatcher:
         token = trio.lowlevel.current_trio_token()
         self.base.run(serving_run.set, ServingRun(token, self.calls.now, pump.thread, os.getpid(), has_real_threads()))
         self.base.run(call_maker.set, table.call_of)
+        self.new_context = copier_of(self.base)
         self.asyncio: AsyncioDispatcher | None = None
         """Leads instead of a Trio task while the queue begins with its calls; None without asyncio handlers."""
         if table.asyncio is not None:
@@ -174,7 +176,7 @@ class Dispatcher:
 
     def run_slice(self) -> tuple[RunningCall | None, bool]:
         """Start calls until none waits or one suspends; return that one, and whether the leader has to pause."""
-        calls, waiting, threads, base = self.calls, self._waiting, self._threads, self.base
+        calls, waiting, threads, new_context = self.calls, self._waiting, self._threads, self.new_context
         shedder, clock, running = calls.shedder, calls.watch.clock, None
         if shedder.is_behind:
             self.lead.review()
@@ -185,7 +187,7 @@ class Dispatcher:
             for _ in range(SLICE_CALLS):
                 if not waiting or running is not None or calls.room <= 0 or calls.step_begins > pause_at:
                     break
-                running = calls.start(waiting.popleft(), base)
+                running = calls.start(waiting.popleft(), new_context)
                 if threads.is_crowded and running is None:
                     threads.wait_briefly()
                     calls.step_begins = clock()
@@ -310,7 +312,7 @@ class _HandlerTask:
         first, self._first = self._first, None
         if isinstance(first, IncomingCall):
             self._calls.step_begins = self._calls.watch.clock()
-            first = self._calls.start(first, self._dispatcher.base)
+            first = self._calls.start(first, self._dispatcher.new_context)
         if first is not None:
             await self._drive(first)
 

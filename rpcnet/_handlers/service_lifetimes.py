@@ -21,6 +21,7 @@ import trio
 from trio.lowlevel import current_task, enable_ki_protection
 
 from rpcnet._services.plain_lifetime import lifetime_of
+from rpcnet._util.app_context import note_app_context
 from rpcnet._util.middleware import sole_error
 from rpcnet.service import definition_of
 
@@ -105,6 +106,7 @@ class ServiceLifetimes:
         task_status: trio.TaskStatus[Exception | None],
     ) -> None:
         self._task = current_task()
+        note_app_context()
         failure: Exception | None = None
         are_entered = False
         scope = trio.CancelScope()
@@ -114,6 +116,7 @@ class ServiceLifetimes:
                     try:
                         for manager in self._managers:
                             await stack.enter_async_context(manager)
+                            note_app_context()
                         are_entered = scope.shield = True
                         task_status.started(None)
                         await self._leaving.wait()

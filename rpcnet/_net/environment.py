@@ -11,6 +11,7 @@ from contextvars import Context, ContextVar
 import trio
 
 from rpcnet._net.udp.udp import RealEnvironment
+from rpcnet._util.app_context import app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.threads import set_thread_runner
 
@@ -35,9 +36,11 @@ def environment_of_run() -> Environment:
 
 
 def clean_context() -> Context:
-    """Return a context that keeps only the owner of this task, its name for logging, and the task's own environment."""
+    """Return a context that keeps only the owner of this task, its own environment, and the application's variables."""
     context = Context()
     context.run(logged_as.set, logged_as.get())
+    if (of_app := app_context.get()) is not None:
+        context.run(of_app.apply)
     context.run(own_node.set, own_node.get())
     here = _here.get(None)
     if here is not None:

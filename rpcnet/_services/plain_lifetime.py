@@ -23,6 +23,7 @@ from typing import Any
 
 import trio
 
+from rpcnet._util.app_context import note_app_context
 from rpcnet._util.threads import Portal, run_with_portal
 from rpcnet.errors import ConfigError
 
@@ -113,6 +114,7 @@ async def _in_thread(service: AbstractContextManager[Any]) -> AsyncGenerator[Non
 
     def live(portal: Portal) -> None:
         with service:
+            note_app_context()
             portal.run(stay)
 
     async def run() -> None:

@@ -27,6 +27,7 @@ from ._options import (
     sharing,
     split_seeds,
 )
+from ._serving import LogLevel
 from ._settings import configured, read_file
 
 
@@ -138,6 +139,16 @@ class NodeOptions:
             envvar="RPCNET_METRICS",
             metavar="HOST:PORT",
             help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
+        ),
+    ] = None
+    log_level: Annotated[
+        LogLevel | None,
+        typer.Option(
+            "--log-level",
+            envvar="RPCNET_LOG_LEVEL",
+            case_sensitive=False,
+            show_default="warning",
+            help="The lowest level in the log, for rpcnet and the application.",
         ),
     ] = None
     as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object per line.")] = False

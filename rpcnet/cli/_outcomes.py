@@ -30,7 +30,7 @@ _NOWHERE = logging.NullHandler()
 BROKEN_PIPE_CODE = 141
 """The exit code if the reader of standard output has gone: 128 + SIGPIPE, also on Windows, which has no such signal."""
 
-debugging: ContextVar[bool] = ContextVar("debugging", default=False)
+debugging: ContextVar[bool] = ContextVar("rpcnet debugging", default=False)
 """Whether ``--debug`` was given."""
 
 

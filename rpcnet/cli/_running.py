@@ -22,6 +22,8 @@ from typing import Any
 
 import trio
 
+from rpcnet._util.fork_signals import handle_except_in_forks
+
 _ENDING = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -43,6 +45,7 @@ def ending_signals() -> Iterator[AsyncIterator[int] | None]:
         an iterator with a single element; None if all these signals are ignored.
     """
     obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
+    usual = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
     with receive_signals(*obeyed) if obeyed else nullcontext() as signals:
         receivers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
         has_come = False
@@ -55,7 +58,7 @@ def ending_signals() -> Iterator[AsyncIterator[int] | None]:
             receivers[number](number, frame)
 
         for number in obeyed:
-            signal.signal(number, on_signal)
+            handle_except_in_forks(number, on_signal, usual[number])
         yield signals
 
 

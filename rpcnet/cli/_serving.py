@@ -22,6 +22,7 @@ The rules of this file:
 from __future__ import annotations
 
 import datetime as dt
+import enum
 import logging
 import math
 import os
@@ -42,6 +43,7 @@ from rpcnet._builtin.event_forms import as_data, as_line, timed
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._services.application import ApplicationConfigError, ApplicationFailure, Server, users_traceback
+from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
 
 from ._lines import Output
 from ._metrics import metrics_endpoint
@@ -49,11 +51,20 @@ from ._options import LOCAL, is_taken
 from ._outcomes import may_pass
 from ._running import ending_signals, in_background, started_in_background
 
-__all__ = ["Server", "notify_service_manager", "run_until_signal", "serve"]
+__all__ = ["LogLevel", "Server", "notify_service_manager", "run_until_signal", "serve"]
 
 log = logging.getLogger("rpcnet.cli")
 _SLOW_START = 2.0
-_LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+
+
+class LogLevel(enum.Enum):
+    """The lowest level of the records in the log."""
+
+    DEBUG = "debug"
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+    CRITICAL = "critical"
 
 
 async def serve(
@@ -75,7 +86,9 @@ async def serve(
         ConfigError: metrics cannot be served at that address.
         RpcNetError: the server could not be entered, or crashed.
     """
-    logging.basicConfig(format=_LOG_FORMAT, level=logging.WARNING)
+    start_default_log()
+    if isinstance(server, (rpcnet.Node, rpcnet.Server)):
+        server._assembly.is_command = True  # noqa: SLF001 - the command is part of the package
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
     async with endpoint as serve_metrics:
         with ending_signals() as signals:
@@ -128,7 +141,9 @@ class _Serving:
         """Enter, serve until the end is requested, drain and exit."""
         metrics: AbstractAsyncContextManager[str | None] = nullcontext()
         if self.serve_metrics is not None:
-            metrics = started_in_background(partial(self.serve_metrics, self.server, entered=self._entered))
+            metrics = started_in_background(
+                partial(self.serve_metrics, self.server, entered=self._entered, has_app=True)
+            )
         with self._scope:
             async with metrics as url, self.server:
                 self._entered.set()
@@ -206,16 +221,22 @@ class _Serving:
         self.output.say(text, {"event": event, "time": time, **data})
 
 
-def run_until_signal(serve: Callable[[], Awaitable[int]], application: Callable[[], object] = tuple) -> None:
+def run_until_signal(
+    serve: Callable[[], Awaitable[int]], application: Callable[[], object] = tuple, log_level: LogLevel | None = None
+) -> None:
     """Run a function that serves and returns the exit code; end the command with that code.
 
     Args:
         serve: the function.
         application: imports what it serves, which decides about the event loop.
+        log_level: for the root logger, unless the application sets another.
 
     Raises:
         typer.Exit: always.
     """
+    undo_default_log = set_default_log(standard_error_handler())
+    if log_level is not None:
+        logging.root.setLevel(log_level.name)
     try:
         code = run_serving(serve, application())
     except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError) as error:
@@ -228,15 +249,14 @@ def run_until_signal(serve: Callable[[], Awaitable[int]], application: Callable[
         code = 128 + signal.SIGINT
     except Exception as error:  # noqa: BLE001 - from a service that could not be entered or exited
         code = _say(users_traceback(error), 1)
+    finally:
+        undo_default_log()
     raise typer.Exit(code)
 
 
 def _say(text: str, code: int) -> int:
     typer.echo(text, err=True)
     return code
-
-
-log = logging.getLogger("rpcnet.cli")
 
 
 async def notify_service_manager(asked_to_stop: trio.Event) -> None:

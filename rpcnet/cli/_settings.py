@@ -35,10 +35,10 @@ C = TypeVar("C", bound=attrs.AttrsInstance)
 
 _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
 """Options that are addresses, and whether other nodes dial them."""
-_OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "ca", "cert", "key", "gossip_keys")
+_OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", "ca", "cert", "key", "gossip_keys")
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
 _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
-_OF_RUN = ("workers", "kill_after")
+_OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory")
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
 _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.StaticQuorum, rpcnet.KeepOldest)}
 

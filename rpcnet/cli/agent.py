@@ -33,4 +33,4 @@ def agent(options: NodeOptions) -> None:
             shows_events=True,
         )
 
-    run_until_signal(run)
+    run_until_signal(run, log_level=options.log_level)

@@ -4,8 +4,9 @@ The rules of ``--reload``:
 
 * The command runs in a child process. The old one drains and ends before the next one begins, so that the port is free.
 * If a child ends on its own, for example because of a mistake in the code, it is restarted when a file has changed.
-* The child has a process group of its own. So Ctrl-C reaches only this process, which forwards every signal: the first
-  one drains, the second one ends the child immediately, as without reloading.
+* The child has a session of its own. So Ctrl-C reaches only this process, which forwards every signal: the first one
+  drains, the second one ends the child immediately, as without reloading. A process group would not do, because the
+  terminal would stop the child when a debugger reads from it.
 * The child also drains if this process dies unexpectedly; it notices that the other end of a pipe is closed.
 * Windows has no signals between processes, so there each one is written to that pipe, and the child raises it itself.
 """
@@ -17,8 +18,8 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from functools import cache, partial
 from importlib.util import cache_from_source
 from pathlib import Path
@@ -39,11 +40,13 @@ from rpcnet._services.application import (
     search_current_directory,
 )
 
+from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
 from ._options import pairs
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
 from ._settings import arguments_in
+from ._worker_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 
 if sys.platform == "win32":
     import msvcrt
@@ -66,26 +69,11 @@ def run(
     ],
     words: Annotated[list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Arguments for APP.")] = None,
     *,
-    workers: Annotated[
-        str | None,
-        typer.Option(
-            "--workers",
-            envvar="RPCNET_WORKERS",
-            metavar="N|auto",
-            show_default="none",
-            help="Run the handlers in so many child processes; 'auto' for one per processor.",
-        ),
-    ] = None,
-    kill_after: Annotated[
-        float | None,
-        typer.Option(
-            "--kill-after",
-            envvar="RPCNET_KILL_AFTER",
-            metavar="SECONDS",
-            show_default="30",
-            help="How long a cancelled handler may go on before its worker is replaced.",
-        ),
-    ] = None,
+    workers: WorkersOption = None,
+    kill_after: KillAfterOption = None,
+    max_calls: MaxCallsOption = None,
+    max_calls_jitter: MaxCallsJitterOption = None,
+    max_memory: MaxMemoryOption = None,
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart when a Python file below the current directory changes.")
     ] = False,
@@ -108,6 +96,7 @@ def run(
     --reload is for development, and needs the extra [reload].
     """
     if reload:
+        release_hangup()
         run_until_signal(partial(_run_and_reload, [word for word in sys.argv[1:] if word != "--reload"]))
 
     if ends_with is not None:
@@ -115,21 +104,23 @@ def run(
 
     texts = arguments_in(options.file) | pairs("the argument", words)
     arguments = {name: ArgumentText(text) for name, text in texts.items()}
-    imported = cache(partial(_load, application, arguments, workers, kill_after))
+    limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
+    imported = cache(partial(_load, application, arguments, workers, {**limits, "max_memory_bytes": max_memory}))
     serving = partial(_serve, options, context, application, imported, arguments if workers is None else {})
-    run_until_signal(serving, imported)
+    run_until_signal(serving, imported, options.log_level)
 
 
-def _load(application: str, arguments: Mapping[str, object], workers: str | None, kill_after: float | None) -> object:
+def _load(application: str, arguments: Mapping[str, object], workers: str | None, limits: Mapping[str, Any]) -> object:
     """Import the application, or return a pool of workers that will."""
+    given = {name: value for name, value in limits.items() if value is not None}
     if workers is None:
-        if kill_after is not None:
-            raise ApplicationConfigError("--kill-after: needs --workers, because only a process can be killed")
+        for name in given:
+            flag = name.removesuffix("_bytes").replace("_", "-")
+            raise ApplicationConfigError(f"--{flag}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
     search_current_directory()  # workers get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
-    limits: dict[str, Any] = {} if kill_after is None else {"kill_after": kill_after}
-    return rpcnet.ProcessPool(application, arguments=arguments, workers=count, **limits)
+    return rpcnet.ProcessPool(application, arguments=arguments, workers=count, **given)
 
 
 async def _serve(
@@ -146,24 +137,10 @@ async def _serve(
         _refuse_options(context, application, found)
         server = found
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
-    with _reloading_on_hangup(getattr(getattr(server, "_assembly", None), "pools", ())):
+    with reloading_on_hangup([pool.reload for pool in getattr(getattr(server, "_assembly", None), "pools", ())]):
         return await serve(
             server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
         )
-
-
-@contextmanager
-def _reloading_on_hangup(pools: Sequence[rpcnet.ProcessPool]) -> Iterator[None]:
-    """Reload the pools on SIGHUP; without any, the signal keeps its usual meaning."""
-
-    def reload(*_: object) -> None:
-        for pool in pools:
-            pool.reload()
-
-    with ExitStack() as stack:
-        if sys.platform != "win32" and pools:
-            stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, reload))
-        yield
 
 
 def _refuse_options(context: typer.Context, application: str, server: Server) -> None:
@@ -250,7 +227,7 @@ class _Running:
             self._process.send_signal(number)
 
     async def _start(self) -> trio.Process:
-        """Start the child in a process group of its own, with the reading end of a new pipe."""
+        """Start the child apart from the terminal's signals, with the reading end of a new pipe."""
         if self._pipe is not None:
             os.close(self._pipe)
         reader, self._pipe = os.pipe()
@@ -264,7 +241,7 @@ class _Running:
                     close_fds=False,
                 )
             command = [*self.command, "--ends-with", str(reader)]
-            return await trio.lowlevel.open_process(command, process_group=0, pass_fds=[reader])
+            return await trio.lowlevel.open_process(command, start_new_session=True, pass_fds=[reader])
         finally:
             os.close(reader)
 

@@ -166,3 +166,18 @@ def test_a_pool_passes_the_values_as_they_were_when_it_was_created():
 def test_a_pool_rejects_arguments_that_cannot_reach_a_worker_process(arguments, message):
     with pytest.raises(rpcnet.ConfigError, match=f"arguments: .*{message}"):
         rpcnet.ProcessPool("shop:Shop", arguments=arguments)
+
+
+@pytest.mark.parametrize(("size", "mebibytes"), [("512M", 512), ("1.5 GiB", 1536), ("2gb", 2048), ("1024Ki", 1)])
+def test_the_settings_file_has_the_options_for_worker_processes(tmp_path, monkeypatch, size, mebibytes):
+    async def serve(node, **_):
+        pools.extend(node._assembly.pools)
+        return 0
+
+    pools, settings = [], f'workers = 3\nmax-calls = 100\nmax_calls_jitter = 10\nmax_memory = "{size}"\n'
+    (tmp_path / "node.toml").write_text(settings, "utf-8")
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr("rpcnet.cli.run.serve", serve)
+    assert CliRunner().invoke(app, ["run", "shop:Shop", "--config", str(tmp_path / "node.toml")]).exit_code == 0
+    [pool] = pools
+    assert (pool.workers, pool.max_calls, pool.max_calls_jitter, pool.max_memory_bytes) == (3, 100, 10, mebibytes << 20)

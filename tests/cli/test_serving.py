@@ -60,6 +60,10 @@ def directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("agent --drain-timeout -1", "NodeConfig.drain_timeout = -1.0: must be"),
         ("agent --profile moon", "moon"),
         ("agent --metrics 9464", "rpcnet: --metrics: address '9464': has no port"),
+        ("agent --log-level loud", "'loud' is not one of 'debug'"),
+        ("run _served:door --max-calls 5", "--max-calls: needs --workers"),
+        ("run _served:door --max-memory 1.5GiB", "--max-memory: needs --workers"),
+        ("run _served:door --workers 1 --max-memory 512", "with one of the units K, M, G and T"),
         ("agent --colour", "--colour"),
     ],
 )

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+import subprocess
 import sys
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -73,3 +76,36 @@ async def serving(pool, **options):
 
 def pool_of(workers, app="Work", **options):
     return rpcnet.ProcessPool(f"_worker_apps:{app}", workers=workers, **options)
+
+
+@asynccontextmanager
+async def command(*arguments, directory, python=(), before=(), environment=None):
+    """Start Python in a directory, and yield the process and a function that returns all its output so far."""
+    path = os.pathsep.join(filter(None, (str(Path(__file__).parent), os.environ.get("PYTHONPATH"))))
+    variables = {**os.environ, "RPCNET_BIND": "127.0.0.1:0", "PYTHONPATH": path, **(environment or {})}
+    variables.pop("PYTHONUNBUFFERED", None)
+    with (folder() / "output").open("wb") as file:
+        process = await trio.lowlevel.open_process(
+            [*before, sys.executable, *python, *arguments],
+            cwd=directory,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=file,
+        )
+    try:
+        with trio.fail_after(3 * PATIENCE):
+            yield process, partial((folder() / "output").read_text, "utf-8")
+    finally:
+        process.kill()
+        with trio.CancelScope(shield=True):
+            await process.wait()
+        print((folder() / "output").read_text("utf-8"))
+
+
+@asynccontextmanager
+async def connected(process, output):
+    """Yield a connection with the node of a command, when that is ready."""
+    await until(lambda: "other nodes join" in output() or process.returncode is not None)
+    async with rpcnet.connect(re.search(r"ready: \S+ at ([\d.:]+)", output())[1], config=config().rpc) as connection:
+        yield connection

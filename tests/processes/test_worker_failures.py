@@ -303,7 +303,7 @@ async def test_a_reload_that_fails_leaves_the_workers_running(signs, caplog, cau
         assert pids(node) == old == [(await work.who())[1]]
 
 
-async def test_a_second_reload_gives_up_a_start_that_hangs(signs):
+async def test_a_second_reload_gives_up_a_start_that_hangs(signs, caplog):
     pool = pool_of(1)
     async with serving(pool) as (node, _):
         (signs / "slow").touch()
@@ -314,6 +314,7 @@ async def test_a_second_reload_gives_up_a_start_that_hangs(signs):
         await until(lambda: set(pids(node)) - earlier)
         (signs / "slow").unlink()
         await until(lambda: states(node) == ["ready"] and not earlier & set(pids(node)))
+    assert "ERROR" not in caplog.text
 
 
 async def test_a_service_that_cannot_start_is_raised_with_its_traceback(signs):

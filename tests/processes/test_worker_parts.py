@@ -16,7 +16,6 @@ from _worker_apps import Work
 
 import rpcnet
 from _pki import Files, root
-from rpcnet import processes
 from rpcnet._core.calls.framing import RESULT
 from rpcnet._handlers.processes import reaper
 from rpcnet._handlers.processes.claims import ClaimHolder, ClaimIssuer
@@ -35,21 +34,15 @@ from rpcnet.testing import run
         ({"workers": 257}, "workers = 257"),
         ({"workers": True}, "workers = True"),
         ({"kill_after": float("nan")}, "kill_after = nan: must be a number of seconds above 0"),
+        ({"max_calls": 0}, "max_calls = 0: must be a whole number above 0"),
+        ({"max_memory_bytes": "1G"}, "max_memory_bytes = '1G': must be a whole number"),
+        ({"max_calls_jitter": 5}, "max_calls_jitter = 5: .* needs max_calls"),
         ({"middleware": [print]}, "middleware = .*: must be a name"),
     ],
 )
 def test_a_pool_checks_its_arguments(arguments, message):
     with pytest.raises(rpcnet.ConfigError, match=message):
         rpcnet.ProcessPool(**{"app": "shop:Orders", **arguments})
-
-
-@pytest.mark.parametrize(("quota", "workers"), [("max 100000", 8), ("250000 100000", 3), ("5000 100000", 1)])
-def test_auto_respects_the_limit_of_a_container(tmp_path, monkeypatch, quota, workers):
-    (tmp_path / "cpu.max").write_text(quota, "ascii")
-    monkeypatch.setattr(processes, "_CPU_QUOTA", tmp_path / "cpu.max")
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
-    monkeypatch.setattr(os, "cpu_count", lambda: 8)
-    assert repr(rpcnet.ProcessPool("shop:Orders")) == f"rpcnet.ProcessPool('shop:Orders', workers={workers})"
 
 
 def test_a_simulated_cluster_runs_the_handlers_in_the_node(signs):

@@ -31,6 +31,7 @@ from rpcnet._handlers.lead import Lead
 from rpcnet._handlers.running import RunningCall, drive
 from rpcnet._handlers.turns import SLICE_CALLS, SLICE_SECONDS, pause
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.app_context import copier_of
 from rpcnet._util.trio_internals import keep_forever
 
 from .loop import AsyncioLoop
@@ -65,9 +66,10 @@ class AsyncioDispatcher:
         self._nursery, self._calls, self._lead, self._on_calls = nursery, calls, lead, on_calls
         self._waiting, self._handler_of = lead.waiting, table.get
         self._loop, self._turns = loop.bridge.loop, loop.turns
-        self._base = base.copy()
-        self._base.run(loop.bridge.make_current)
-        self._outer = self._base.copy()  # of the tasks themselves; each handler has a context of its own
+        base = base.copy()
+        base.run(loop.bridge.make_current)
+        self._new_context = copier_of(base)
+        self._outer = base.copy()  # of the tasks themselves; each handler has a context of its own
         self._scopes: dict[RunningCall, _TaskScope] = {}
         self._all_ended = trio.Event()
         self._has_stopped = False
@@ -133,7 +135,7 @@ class AsyncioDispatcher:
         self._started += 1
         pump.busy = True  # the end of the slice flushes
         try:
-            running = calls.start(waiting.popleft(), self._base, in_asyncio=True)
+            running = calls.start(waiting.popleft(), self._new_context, in_asyncio=True)
         finally:
             pump.busy = False
         if running is not None:

@@ -4,62 +4,174 @@ The rules of this file:
 
 * A record is sent by the thread that logs it, on a socket of its own, so that it is not lost in a crash.
 * An application that configures logging in the worker gets what it has configured, and nothing is sent.
+* The node does not import the application. So the fields of a record keep their types if these are common ones of the
+  standard library, and anything else becomes text.
+* An exception arrives as one with the same name, text, causes and traceback, but without local variables.
 """
 
 from __future__ import annotations
 
+import builtins
+import contextlib
+import datetime as dt
 import logging
 import os
-import sys
-from collections.abc import Mapping
-from functools import partial
-from typing import Any
+import pickle
+import traceback
+from collections.abc import Generator, Mapping
+from decimal import Decimal
+from pathlib import PosixPath
+from types import FunctionType, TracebackType
+from typing import Any, NamedTuple
+from uuid import UUID
 
+from rpcnet._util.default_log import set_default_log, standard_error_handler
 from rpcnet._util.logs import LogFields
 
 from .worker_socket import Message, WorkerSocket
+
+_SCALARS = (type(None), bool, int, float, str, bytes, Decimal, UUID, PosixPath, dt.date, dt.timedelta)
+_COLLECTIONS = (list, tuple, set, frozenset)
+_MAX_DEPTH = 16
 
 
 def log_levels() -> dict[str, int]:
     """Return the levels that were set in this process, by the name of their logger."""
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    return {logger.name: logger.level for logger in loggers if isinstance(logger, logging.Logger) and logger.level}
+    levels = {logger.name: logger.level for logger in loggers if isinstance(logger, logging.Logger) and logger.level}
+    return {**levels, logging.root.name: logging.root.level}
 
 
 def send_log(sock: WorkerSocket, levels: Mapping[str, int]) -> None:
-    """Send the records of this process to its node."""
-    if sys.platform == "win32":
-        raise NotImplementedError
+    """Send the records of this process to its node; ``start_default_log`` must follow."""
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
-    os.register_at_fork(after_in_child=partial(setattr, logging, "lastResort", logging.lastResort))
-    logging.lastResort = _Sender(sock)
+    set_default_log(_Sender(sock))
 
 
-def log_received(fields: dict[str, Any]) -> None:
+def log_received(pickled: bytes) -> None:
     """Pass a record of a worker to the handlers of this process."""
+    fields, described = pickle.loads(pickled)  # noqa: S301 - from a child of this process, with the same rights
+    if described is not None:
+        error = described.rebuilt()
+        fields["exc_info"] = type(error), error, error.__traceback__
     logging.getLogger(fields["name"]).handle(logging.makeLogRecord(fields))
 
 
 class _Sender(logging.Handler):
     def __init__(self, sock: WorkerSocket) -> None:
         super().__init__()
-        self._socket = sock
+        self._socket, self._pid = sock, os.getpid()
         self.addFilter(LogFields())
 
     def emit(self, record: logging.LogRecord) -> None:
+        if os.getpid() != self._pid:  # the records of a fork would mix with those of its parent
+            standard_error_handler().handle(record)
+            return
         try:
             self.format(record)  # sets the message, and the text of the traceback
-            fields = {**vars(record), "msg": record.message, "args": None, "exc_info": None}
-            self._socket.tell(Message.LOG, {name: _plain(value) for name, value in fields.items()})
+            fields = {**vars(record), "msg": record.message, "args": (), "exc_info": None}
+            del fields["message"]
+            error = record.exc_info[1] if record.exc_info else None
+            self._socket.tell(Message.LOG, pickle.dumps((_plain(fields, ()), _describe(error, []))))
         except Exception:  # noqa: BLE001 - as in every handler of the standard library
             self.handleError(record)
 
 
-def _plain(value: object) -> object:
-    return value if value is None or type(value) in (bool, int, float) else printable(value)
+def _plain(value: Any, above: tuple[int, ...]) -> Any:
+    """Return a value that the node can unpickle, given the ids of the collections that it is in."""
+    if type(value) in _SCALARS:
+        return value
+    if type(value) is dt.datetime:
+        offset = value.utcoffset()
+        return value.replace(tzinfo=None if offset is None else dt.timezone(offset))
+    if id(value) not in above and len(above) < _MAX_DEPTH:
+        above = (*above, id(value))
+        if isinstance(value, dict):
+            return {_plain(key, above): _plain(each, above) for key, each in list(value.items())}
+        for kind in _COLLECTIONS:
+            if isinstance(value, kind):
+                return kind([_plain(each, above) for each in list(value)])
+    return printable(value)
 
 
 def printable(value: object) -> str:
-    """Return text that can be encoded."""
-    return str(value).encode("utf-8", "backslashreplace").decode()
+    """Return text that can be encoded, even if the value's own code fails."""
+    try:
+        return str(value).encode("utf-8", "backslashreplace").decode()
+    except Exception:  # noqa: BLE001 - it may raise anything
+        return f"<unprintable {type(value).__name__}>"
+
+
+class _Error(NamedTuple):
+    """An exception as data."""
+
+    module: str
+    name: str
+    base: str
+    """The name of its nearest built-in class."""
+    text: str
+    arguments: tuple[object, ...]
+    notes: list[str] | None
+    frames: list[tuple[str, str, str, int]]
+    """The module, the file, the function and the line of each."""
+    cause: _Error | None
+    context: _Error | None
+    members: list[_Error]
+    """Those of a group."""
+
+    def rebuilt(self) -> BaseException:
+        """Return an exception that looks the same to the handlers of a log."""
+        error = self._instance()
+        error.__context__ = self.context and self.context.rebuilt()
+        if self.cause is not None:
+            error.__cause__ = self.cause.rebuilt()
+        if self.notes is not None:
+            error.__notes__ = self.notes
+        trace = None
+        for module, file, function, line in reversed(self.frames):
+            code = _frame.__code__.replace(co_filename=file, co_name=function, co_firstlineno=max(line, 0))
+            trace = TracebackType(trace, FunctionType(code, {"__name__": module})().gi_frame, -1, line)
+        return error.with_traceback(trace)
+
+    def _instance(self) -> BaseException:
+        base, text = getattr(builtins, self.base), self.text
+        is_group = issubclass(base, BaseExceptionGroup)
+        arguments = (str(self.arguments[0]), [each.rebuilt() for each in self.members]) if is_group else self.arguments
+        error: BaseException
+        if self.module == "builtins" and self.name == self.base:
+            with contextlib.suppress(Exception):  # its arguments may have become text
+                if str(error := base(*arguments)) == text:
+                    return error
+        names = {"__module__": self.module, "__qualname__": self.name, "__str__": lambda _: text}
+        bases = (Exception if is_group and not self.members else base,)
+        kind: Any = type(self.name.rpartition(".")[2], bases, names)
+        error = kind.__new__(kind, *arguments)
+        return error
+
+
+def _frame() -> Generator[None]:
+    """Provide a frame without running anything."""
+    yield  # pragma: no cover
+
+
+def _describe(error: BaseException | None, seen: list[BaseException]) -> _Error | None:
+    if error is None or len(seen) >= _MAX_DEPTH or any(error is each for each in seen):
+        return None
+    kind, seen = type(error), [*seen, error]
+    members = [_describe(each, seen) for each in error.exceptions] if isinstance(error, BaseExceptionGroup) else []
+    return _Error(
+        module=kind.__module__,
+        name=kind.__qualname__,
+        base=next(each.__name__ for each in kind.__mro__ if getattr(builtins, each.__name__, None) is each),
+        text=printable(error),
+        arguments=(error.message,) if isinstance(error, BaseExceptionGroup) else _plain(error.args, ()),
+        notes=_plain(getattr(error, "__notes__", None), ()),
+        frames=[
+            (str(frame.f_globals.get("__name__")), frame.f_code.co_filename, frame.f_code.co_name, line or 0)
+            for frame, line in traceback.walk_tb(error.__traceback__)
+        ],
+        cause=_describe(error.__cause__, seen),
+        context=None if error.__suppress_context__ else _describe(error.__context__, seen),
+        members=list(filter(None, members)),
+    )

@@ -23,7 +23,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 import trio
@@ -34,12 +33,13 @@ from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 
+from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, Loaded, read_batches
+from .launching import Launch
 from .logs import log_received
 from .worker_socket import CallHeader, Message, WorkerSocket, message_of
 
-_MAIN = "rpcnet._assembly.run_worker"
 _CALL_IDS = 1 << 32
 _EXIT_TIMEOUT = 5.0
 """Seconds for which a worker process may live on after it has closed its socket without being asked to."""
@@ -77,7 +77,10 @@ class WorkerProcess:
         self._process: trio.Process | None = None
         self._socket: WorkerSocket
         self._claims: ClaimIssuer
-        self._first_unclaimed = self._last_keyed = 0
+        self._n_taken_back = self._last_keyed = 0
+        self._progress = (0, False)
+        """At the last check: how many calls it had started, and whether others waited."""
+        self._metrics_arrived: trio.Event | None = None
         self._service_of: dict[int, str] = {}
         self._waiting_inside: Mapping[str, int] = {}
         self.state = State.STARTING
@@ -94,6 +97,10 @@ class WorkerProcess:
         """The services that its application has marked as not ready."""
         self.stalled_since: float | None = None
         """Since when it is known not to start the calls that wait for it."""
+        self.is_frozen = False
+        """Whether the stall is so long that it does not count as ready."""
+        self.has_given_back = False
+        """Whether its waiting calls went back to their callers during this stall."""
         self.warned_at = -math.inf
         """When the log last reported a stall."""
         self.last_call = 0
@@ -101,6 +108,12 @@ class WorkerProcess:
         self.batches: Batches = {}
         self.loaded: Loaded = {}
         """As last reported."""
+        self.metrics: Sequence[Family] = ()
+        """Those of the application, as last reported."""
+        self.needs_successor = False
+        """Whether it is worn out or frozen."""
+        self.is_superseded = False
+        """Whether its start was given up for a newer reload."""
         self.kill_at = math.inf
         self.was_told_to_stop = False
         self.failure = ""
@@ -124,16 +137,17 @@ class WorkerProcess:
 
     # --- its life
 
-    async def run(self, settings: Mapping[str, object], reap: Callable[[int], None]) -> None:
+    async def run(self, launch: Launch, settings: Mapping[str, object], reap: Callable[[int], None]) -> None:
         """Spawn the process, and serve its socket until it has ended. Cancelling kills it.
 
         Args:
+            launch: how to spawn it.
             settings: the argument of ``Message.START``.
             reap: takes the lines for ``reaper.py``.
         """
         with contextlib.ExitStack() as stack:
             try:
-                process, log_socket = await self._spawn(stack)
+                process, log_socket = await self._spawn(launch, stack)
             except OSError as error:
                 self.state, self.failure = State.ENDED, f"could not be spawned: {error}"
                 return
@@ -158,7 +172,7 @@ class WorkerProcess:
                     self._socket.receive_rest(self._take)
                 self._end(code)
 
-    async def _spawn(self, stack: contextlib.ExitStack) -> tuple[trio.Process, WorkerSocket]:
+    async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, WorkerSocket]:
         with contextlib.ExitStack() as inherited:
             sockets, descriptors = [], []
             for _ in ("calls", "log"):
@@ -168,9 +182,9 @@ class WorkerProcess:
             self._socket, self._claims = sockets[0], ClaimIssuer()
             stack.callback(self._claims.close)
             descriptors.append(self._claims.pipe)
-            command = [sys.executable, "-P", "-m", _MAIN, self.app, *map(str, descriptors)]
+            command = [*launch.command, *map(str, descriptors)]
             self._process = await spawn(
-                command, stdin=subprocess.DEVNULL, env=_environment(self.index), pass_fds=descriptors
+                command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
             )
         return self._process, sockets[1]
 
@@ -202,11 +216,26 @@ class WorkerProcess:
         self.state = State.ENDED
         self.failure = self.failure or _cause_of_exit(code)
         self.take_back()
+        self._take_metrics(None)
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
         for stream in self.calls.values():
             stream.fail(Unavailable(f"{self} {cause}"))
         self.calls.clear()
         self.cancelled.clear()
+
+    async def fetch_metrics(self) -> None:
+        """Ask for :attr:`metrics`, unless that has been done, and wait for the answer. A checkpoint."""
+        if self._metrics_arrived is None:
+            self._metrics_arrived = trio.Event()
+            self.tell(Message.METRICS)
+        await self._metrics_arrived.wait()
+
+    def _take_metrics(self, reported: Sequence[Any] | None) -> None:
+        if reported is not None:
+            self.metrics = [Family(*fields) for fields in reported]
+        if self._metrics_arrived is not None:
+            self._metrics_arrived.set()
+            self._metrics_arrived = None
 
     # --- calls
 
@@ -267,18 +296,23 @@ class WorkerProcess:
     def check_progress(self, now: float) -> None:
         """Note a stall if a call that waited at the last check is still the next one."""
         unclaimed = self._claims.unclaimed
-        first = self._claims.issued - unclaimed + 1 if unclaimed else 0
-        if first and first != self._first_unclaimed:
+        before, self._progress = self._progress, (self._claims.issued - unclaimed - self._n_taken_back, unclaimed > 0)
+        if self._progress[0] != before[0]:
             self.stalled_since = None
-        elif first and self.stalled_since is None:
+        elif unclaimed and before[1] and self.stalled_since is None:
             self.stalled_since = now
-        self._first_unclaimed = first
 
-    def take_back(self) -> None:
+    @property
+    def has_started_calls(self) -> bool:
+        """Whether it has started a call that it has not answered."""
+        return len(self.calls) > self._claims.unclaimed
+
+    def take_back(self, error: Callable[[], RpcNetError] = NotStarted) -> None:
         """End the calls that it has not started. It answers them when it runs again, which ends a stall."""
         for claim in self._claims.take_back():
+            self._n_taken_back += 1
             if (stream := self._forget(claim % _CALL_IDS)) is not None:
-                stream.fail(NotStarted())
+                stream.fail(error())
 
     def _forget(self, call_id: int) -> CallStream | None:
         self.cancelled.pop(call_id, None)
@@ -311,6 +345,8 @@ class WorkerProcess:
             log_received(argument)
         elif message is Message.COUNTERS:
             self._take_counters(*argument)
+        elif message is Message.METRICS:
+            self._take_metrics(argument)
         else:
             self._on_message(self, message, argument)
 
@@ -330,15 +366,6 @@ async def spawn(command: Sequence[str], **options: Any) -> trio.Process:
     """Start a process in a session of its own, which signals to the node's process group do not reach."""
     options["start_new_session"] = True
     return await trio.lowlevel.open_process(command, **options)
-
-
-def _environment(index: int) -> dict[str, str]:
-    environment = {**os.environ, "RPCNET_WORKER_INDEX": str(index)}
-    environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
-    root = Path(__file__).parents[3]
-    if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
-    return environment
 
 
 def _cause_of_exit(code: int) -> str:

@@ -33,6 +33,7 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, StatusError, Unavailable
 
 from .claims import ClaimHolder
+from .wear import Wear
 from .worker_socket import CallHeader, Message, WorkerSocket, message_of
 
 _REPORT_INTERVAL = 0.25
@@ -122,6 +123,7 @@ class WorkerServer:
         table: the methods that are served.
         config: the node's limits.
         on_message: takes the messages about this process.
+        wear: counts the calls, and watches the memory while there are some.
     """
 
     def __init__(
@@ -131,12 +133,15 @@ class WorkerServer:
         table: HandlerTable,
         config: RpcConfig,
         on_message: Callable[[Message, Any], None],
+        *,
+        wear: Wear,
     ) -> None:
         self._socket = sock
         self._claims = claims
         self._table = table
         self._config = config
         self._on_message = on_message
+        self._wear = wear
         self._queue = CallQueue()
         self._calls: dict[int, IncomingCall] = {}
         self._idle = trio.lowlevel.ParkingLot()
@@ -165,6 +170,7 @@ class WorkerServer:
                 await self._idle.park()
             await trio.sleep(_REPORT_INTERVAL)
             self._send_counters()
+            self._wear.check_memory()
 
     def _send_counters(self) -> None:
         batchers = self._table.batchers
@@ -190,6 +196,7 @@ class WorkerServer:
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
         if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker")
+        self._wear.count_call()
 
     def _take_all(self, frames: list[Frame]) -> None:
         for frame in frames:

@@ -13,6 +13,10 @@ The rules of this file:
   more, and those that wait go to others.
 * A call with a key goes to the first worker in the key's order that is not crowded. It bears with a short stall,
   because what it needs is in that process.
+* After a second it is frozen, and does not count as ready. If no worker is left, the waiting calls go back to their
+  callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
+* A worker that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
+  like one that is worn out. That waits until its predecessor has ended, so that it fails no call either.
 """
 
 from __future__ import annotations
@@ -25,6 +29,8 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from functools import partial
+from random import Random
 from typing import Any
 
 import attrs
@@ -39,8 +45,10 @@ from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
 
 from . import reaper
+from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
 from .counters import Batches, Loaded, total, total_loaded, without_waiting
 from .described import Described, changes
+from .launching import Launcher
 from .logs import log_levels
 from .process import State, WorkerProcess, spawn
 from .worker_socket import Message
@@ -49,6 +57,8 @@ log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
 _LONG_STALL = 1.0
 """Seconds after which calls leave a stalled worker even for one that has a backlog of its own."""
+_GIVE_BACK_AFTER = 2.0
+"""Seconds after which they leave the node; by then, callers have heard that it is not ready."""
 _WARNING_INTERVAL = 60.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
 _STABLE_AFTER = 10.0
@@ -83,9 +93,11 @@ class PoolSupervisor:
         settings: those of the pool.
         name: of the node.
         config: its settings.
+        launcher: says how to start a worker.
         draining: set when the node rejects new calls.
         on_described: called once with the services, before the node starts.
         set_ready: takes whether a service is ready, and its name.
+        is_ready_elsewhere: returns whether another node is ready for a service.
     """
 
     def __init__(
@@ -94,13 +106,16 @@ class PoolSupervisor:
         name: str,
         config: NodeConfig,
         *,
+        launcher: Launcher,
         draining: trio.Event,
         on_described: Callable[[PoolSupervisor, Sequence[Described]], None],
         set_ready: Callable[[bool, str], None],
+        is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
         self.settings, self.config = settings, config
-        self._name, self._draining = name, draining
+        self._name, self._launcher, self._draining = name, launcher, draining
         self._on_described, self._set_ready = on_described, set_ready
+        self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
         self._processes: list[WorkerProcess] = []
         self._services: Sequence[Described] | None = None
@@ -111,6 +126,7 @@ class PoolSupervisor:
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
         self._ended_loaded: Loaded = {}
+        self._ended_metrics: Sequence[Family] = ()
         self._wants_reload = self._is_closing = False
         self._logged_failure = ""
 
@@ -140,6 +156,22 @@ class PoolSupervisor:
         """Return the statistics of loaded values, including those of earlier processes."""
         return total_loaded([process.loaded for process in self._processes], [self._ended_loaded])
 
+    async def fetch_metrics(self) -> None:
+        """Update :meth:`metrics`, as far as the workers answer in time. A checkpoint."""
+        with trio.move_on_after(COLLECT_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for process in self._processes:
+                    if process.ready_since is not None and not process.is_frozen:
+                        nursery.start_soon(process.fetch_metrics)
+
+    def metrics(self) -> list[Part]:
+        """Return the application's metrics in earlier and in current processes."""
+        parts: list[Part] = [(None, self._ended_metrics)]
+        for process in self._processes:
+            labels = {"pool": self.settings.app, "worker": str(process.index)}
+            parts.append((labels if process is self._slots[process.index].current else None, process.metrics))
+        return parts
+
     # --- the life of the pool
 
     @contextlib.asynccontextmanager
@@ -154,7 +186,7 @@ class PoolSupervisor:
         async with _reaper() as reap, trio.open_nursery() as nursery:
             for slot in self._slots:
                 nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker {slot.index}")
-            for task in (self._watch, self._reload_on_request, self._drain_with_node):
+            for task in (self._watch, self._replace_on_request, self._drain_with_node):
                 nursery.start_soon(task)
             try:
                 await self._wait_entered()
@@ -225,7 +257,7 @@ class PoolSupervisor:
         self._changes.unpark_all()
         if self._node is None or self._is_closing:
             return
-        serving = [process for process in self._processes if process.state is State.READY]
+        serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]
         for name, was_ready in self._ready.items():
             is_ready = self._ready[name] = any(name not in process.not_ready for process in serving)
             if is_ready != was_ready:
@@ -269,7 +301,7 @@ class PoolSupervisor:
             slot.previous, slot.current, slot.failed_starts = slot.current, process, 0
             if slot.previous is not None:
                 self._retire(slot.previous)
-        elif not (self._is_closing or (self._node is not None and self._draining.is_set())):  # it would be refused
+        elif not (process.is_superseded or self._is_closing or (self._node is not None and self._draining.is_set())):
             slot.failed_starts += 1
             slot.last_failed = process
             if self._services is not None or not all(each.failed_starts for each in self._slots):
@@ -284,22 +316,27 @@ class PoolSupervisor:
 
     @enable_ki_protection
     async def _run(self, process: WorkerProcess, reap: Callable[[int], None]) -> None:
+        launch = self._launcher.launch(process.index)
+        max_calls = self.settings.max_calls
         settings = {
             "name": self._name,
             "arguments": self.settings._arguments,  # noqa: SLF001 - a pool and its supervisor are one component
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
-            "path": [str(entry) for entry in sys.path],
+            "path": launch.path,
             "log_levels": log_levels(),
             "rpc": attrs.asdict(self.config.rpc),
             "drain_timeout": self.config.drain_timeout,
+            "max_calls": max_calls and max_calls + Random().randint(0, self.settings.max_calls_jitter),
+            "max_memory_bytes": self.settings.max_memory_bytes,
         }
         try:
-            await process.run(settings, reap)
+            await process.run(launch, settings, reap)
         finally:
             self._processes.remove(process)
             self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
+            self._ended_metrics = merged([(None, self._ended_metrics), (None, process.metrics)])
             self._note_change()
         if process.ready_since is not None and not (process.was_told_to_stop and process.has_exited_normally):
             self._logged_failure = ""
@@ -316,6 +353,8 @@ class PoolSupervisor:
             self._check_services(process, argument)
         elif message is Message.HEALTH:
             process.not_ready = frozenset(argument)
+        elif message is Message.WORN_OUT:
+            self._ask_for_successor(process, *argument)
         elif process.state is State.STARTING:
             process.state, process.ready_since = State.READY, trio.current_time()
         self._note_change()
@@ -331,22 +370,42 @@ class PoolSupervisor:
         elif self._node is not None:
             process.tell(Message.NODE_RUNS, self._node)
 
-    # --- reloading
+    # --- replacing
 
     def reload(self) -> None:
         """Replace the workers one by one, in the background."""
         self._wants_reload, self._logged_failure = True, ""
         for process in self._processes:  # a successor has older code, and its start may hang
             if not process.has_entered and self._slots[process.index].is_serving:
+                process.is_superseded = True
                 process.kill("was given up for a newer reload")
         self._changes.unpark_all()
 
+    def _ask_for_successor(self, process: WorkerProcess, reason: str, is_warning: bool) -> None:  # noqa: FBT001
+        if process.state is State.READY and not process.needs_successor:
+            log.log(logging.WARNING if is_warning else logging.INFO, "%s is replaced, because %s", process, reason)
+            process.needs_successor = True
+            self._changes.unpark_all()
+
+    def _slot_to_renew(self) -> _Slot | None:
+        """Return the slot of the oldest worker that needs a successor and can have one."""
+        for process in self._processes:
+            slot = self._slots[process.index]
+            if process.needs_successor and process.state is State.READY and slot.previous not in self._processes:
+                return slot
+        return None
+
     @enable_ki_protection
-    async def _reload_on_request(self) -> None:
+    async def _replace_on_request(self) -> None:
+        """Replace one worker at a time, so that there is memory for its successor."""
         while True:
-            await self._until(lambda: self._wants_reload and self._node is not None)
-            self._wants_reload = False
-            await self._replace_all()
+            await self._until(lambda: self._node is not None and (self._wants_reload or bool(self._slot_to_renew())))
+            if self._wants_reload:
+                self._wants_reload = False
+                await self._replace_all()
+            elif (slot := self._slot_to_renew()) is not None and not await self._replace(slot):
+                with trio.move_on_after(_LONGEST_PAUSE):
+                    await self._until(lambda: self._wants_reload)
 
     async def _replace_all(self) -> None:
         for slot in self._slots:
@@ -360,12 +419,14 @@ class PoolSupervisor:
 
     async def _replace(self, slot: _Slot) -> bool:
         """Start a new process in a slot, and return whether that has worked."""
-        slot.is_stale, begun = True, slot.starts
+        slot.is_stale, begun, old = True, slot.starts, slot.current
         self._changes.unpark_all()
         await self._until(lambda: slot.finished_starts > begun)
-        with trio.move_on_after(0 if slot.failed_starts else self.config.drain_timeout):  # so that its memory is free
+        if slot.current is old:
+            return False
+        with trio.move_on_after(self.config.drain_timeout):  # so that its memory is free
             await self._until(lambda: slot.previous not in self._processes)
-        return not slot.failed_starts
+        return True
 
     # --- calls
 
@@ -437,7 +498,7 @@ class PoolSupervisor:
             await trio.sleep(_CHECK_INTERVAL)
             now = trio.current_time()
             for process in self._processes:
-                if process.calls:
+                if process.calls or process.stalled_since is not None or process.is_frozen:
                     self._check_stall(process, now)
                     self._check_cancelled(process, now)
                 if process.state is State.STOPPING and not process.calls:
@@ -449,17 +510,39 @@ class PoolSupervisor:
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
         process.check_progress(now)
+        seconds = 0.0 if process.stalled_since is None else now - process.stalled_since
+        if process.is_frozen != (seconds >= _LONG_STALL):
+            process.is_frozen, process.has_given_back = not process.is_frozen, False
+            self._note_change()
         if process.stalled_since is None:
             return
-        is_long = now - process.stalled_since >= _LONG_STALL
-        if is_long and now >= process.warned_at + _WARNING_INTERVAL:
+        if process.is_frozen and process.calls and now >= process.warned_at + _WARNING_INTERVAL:
             process.warned_at = now
             log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", process)
-        if not is_long and process.has_keyed_backlog:
+        if not process.is_frozen and process.has_keyed_backlog:
             return
         others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
-        if any(is_long or not other.has_backlog for other in others):
+        if any(process.is_frozen or not other.has_backlog for other in others):
             process.take_back()
+        elif seconds >= _GIVE_BACK_AFTER and not process.has_given_back:
+            self._give_back(process)
+        if process.is_frozen and seconds >= self.settings.kill_after:
+            self._end_frozen(process)
+
+    def _give_back(self, process: WorkerProcess) -> None:
+        if all(map(self._is_ready_elsewhere, process.waiting_calls())):
+            process.has_given_back = True
+            process.take_back(partial(Unavailable, f"{process} is blocked, and no other is ready", never_ran=True))
+
+    def _end_frozen(self, process: WorkerProcess) -> None:
+        reason = f"it has started no call for {self.settings.kill_after:g} s"
+        if not process.has_started_calls:
+            process.take_back()
+        if process.calls:
+            self._ask_for_successor(process, reason, is_warning=True)
+        else:
+            self._retire(process)
+            process.kill(f"was killed, because {reason}")
 
     def _check_cancelled(self, process: WorkerProcess, now: float) -> None:
         overdue = now - self.settings.kill_after
@@ -478,7 +561,8 @@ class PoolSupervisor:
 
 
 def _needs_watching(process: WorkerProcess) -> bool:
-    return bool(process.calls) or process.state is State.STOPPING or process.kill_at < math.inf
+    is_stalled = process.stalled_since is not None or process.is_frozen
+    return bool(process.calls) or is_stalled or process.state is State.STOPPING or process.kill_at < math.inf
 
 
 def _state_of(process: WorkerProcess) -> str:

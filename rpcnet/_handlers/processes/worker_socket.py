@@ -49,13 +49,17 @@ class Message(enum.IntEnum):
     HEALTH = 5
     """To the node: the services that the application has marked as not ready."""
     LOG = 6
-    """To the node: the fields of a log record."""
+    """To the node: a pickled log record."""
     COUNTERS = 7
     """To the node: the waiting calls, the statistics of batches, the calls that own one, and the loaded values."""
     DRAIN = 8
     """To the worker: no further calls follow."""
     STOP = 9
     """To the worker: leave the services and exit."""
+    WORN_OUT = 10
+    """To the node: why the worker process should be replaced, and whether that deserves a warning."""
+    METRICS = 11
+    """To the worker: a request. To the node: the application's metrics, or None; also before it leaves the services."""
 
 
 class CallHeader(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 import trio
@@ -16,6 +16,7 @@ from starlette.types import Receive, Scope, Send
 import rpcnet
 from rpcnet._clients.targets import status_of
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
+from rpcnet._handlers.processes import app_metrics
 from rpcnet._net.http import HttpListener
 from rpcnet.errors import Status
 
@@ -110,7 +111,8 @@ async def serve_metrics(
     """Serve the metrics of a node or a server over HTTP until cancelled: ``await nursery.start(serve_metrics, node)``.
 
     ``start`` returns the URL. Anyone who can reach the address can read the metrics, so the default is loopback. It
-    serves ``/metrics`` and the probes ``/livez`` and ``/readyz``; nothing can be changed.
+    serves ``/metrics`` and the probes ``/livez`` and ``/readyz``; nothing can be changed. The metrics include those
+    that the application has in ``prometheus_client.REGISTRY`` in the node's worker processes.
 
     Args:
         node: a running node or server.
@@ -135,15 +137,18 @@ async def serve_at(
     client: ClientCalls | None = None,
     registry: CollectorRegistry | None = None,
     entered: trio.Event | None = None,
+    has_app: bool = False,
     task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Do the same as :func:`serve_metrics` at an address that is open already.
 
     With ``entered``, the node need not run yet: until that is set, it is live but not ready, and has no metrics.
+    With ``has_app``, the application's metrics in this process are served too.
     """
     registry = CollectorRegistry() if registry is None else registry
     probes = probe_routes(node.health, lambda: entered is None or entered.is_set())
-    app = Starlette(routes=[Route("/metrics", MetricsPage(registry)), *probes])
+    own = app_metrics.AppMetrics() if has_app else None
+    app = Starlette(routes=[Route("/metrics", _GatheredPage(lambda: _gather(registry, node, own))), *probes])
     if entered is None:
         with _exporting(registry, node, client):
             task_status.started(f"{listener.url}metrics")
@@ -155,6 +160,43 @@ async def serve_at(
             await entered.wait()
             with _exporting(registry, node, client):
                 await trio.sleep_forever()
+
+
+async def _gather(
+    registry: CollectorRegistry, node: rpcnet.Node | rpcnet.Server, own: app_metrics.AppMetrics | None
+) -> list[Family]:
+    """Return the metrics of a registry, of the application in this process, and of the worker processes."""
+    of_app = (own and await own.collect()) or []
+    parts = await node._assembly.metrics_of_workers()  # noqa: SLF001 - the extension is part of the package
+    here = list(registry.collect())
+    exported = {family.name for family in here}
+    here += [family for family in of_app if family.name not in exported]
+    in_workers = {family.name for _, families in parts for family in families}
+    shared = [app_metrics.Family.of(family) for family in here if family.name in in_workers]
+    gathered = [family for family in here if family.name not in in_workers]
+    for name, documentation, kind, unit, samples in app_metrics.merged([*parts, ({}, shared)]):
+        gathered.append(Family(name, documentation, kind, unit))
+        for sample, labels, value in samples:
+            gathered[-1].add_sample(sample, dict(labels), value)
+    return gathered
+
+
+class _Gathered(Collector):
+    def __init__(self, families: list[Family]) -> None:
+        self._families = families
+
+    def collect(self) -> list[Family]:
+        return self._families
+
+
+class _GatheredPage:
+    def __init__(self, gather: Callable[[], Awaitable[list[Family]]]) -> None:
+        self._gather = gather
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        registry = CollectorRegistry(auto_describe=True)
+        registry.register(_Gathered(await self._gather()))
+        await make_asgi_app(registry)(scope, receive, send)
 
 
 @contextmanager

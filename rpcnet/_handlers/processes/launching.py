@@ -1,0 +1,88 @@
+"""The command line, the environment and the working directory of worker processes.
+
+The rules of this file:
+
+* A worker process gets the options of the node's interpreter, as with ``multiprocessing``, and also ``-u``.
+* The numerical libraries of all worker processes share the processors, unless the user has chosen a number of threads.
+* If the node was started in a directory that ``PWD`` names through a symbolic link, each worker process starts where
+  the link points at that time, as in gunicorn. It then stays with that release, even for later imports.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from rpcnet._util.processors import usable_processors
+
+_MAIN = "rpcnet._assembly.run_worker"
+_THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
+"""OpenBLAS, MKL, BLIS, numexpr and PyTorch read the first, unless a variable of their own is set."""
+
+
+class Launch(NamedTuple):
+    """How to start one worker process."""
+
+    command: list[str]
+    """Without the descriptors."""
+    environment: dict[str, str]
+    directory: Path | None
+    """None for that of the node."""
+    path: list[str]
+    """Its ``sys.path``."""
+
+
+class Launcher:
+    """Describes the worker processes of one pool.
+
+    Args:
+        app: the name of the application.
+        n_workers: the number of worker processes in all pools of the node.
+    """
+
+    def __init__(self, app: str, n_workers: int) -> None:
+        self._app = app
+        self._threads = max(1, usable_processors() // n_workers)
+        self._link: tuple[Path, Path] | None = None
+        """The working directory through a symbolic link, and where that pointed at first."""
+        with contextlib.suppress(KeyError, OSError):
+            named, real = Path(os.environ["PWD"]), Path.cwd()
+            if named != real and named.is_absolute() and named.samefile(real):
+                self._link = named, real
+
+    def launch(self, index: int) -> Launch:
+        """Return how to start the worker process with a number now."""
+        environment = {**os.environ, "RPCNET_WORKER_INDEX": str(index)}
+        environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
+        if self._threads < (os.cpu_count() or 1) and not any(map(environment.get, _THREAD_VARIABLES)):
+            environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
+        options, root = _interpreter_options(), Path(__file__).parents[3]
+        if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
+            environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
+            options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that
+        directory, path = None, [str(entry) for entry in sys.path]
+        if self._link is not None:
+            directory = Path(os.path.realpath(self._link[0]))
+            path = [_moved(entry, self._link, directory) for entry in path]
+        return Launch([sys.executable, *options, "-P", "-m", _MAIN, self._app], environment, directory, path)
+
+
+def _interpreter_options() -> list[str]:
+    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001
+    for name, value in sys._xoptions.items():  # noqa: SLF001 - documented; the function knows only some of them
+        options += ["-X", name if value is True else f"{name}={value}"]
+    if getattr(sys.__stdout__, "write_through", False):
+        options.append("-u")
+    return [option for option in options if option != "-S"]  # rpcnet needs its dependencies before it gets the path
+
+
+def _moved(entry: str, old_directories: tuple[Path, Path], new: Path) -> str:
+    """Return an entry of ``sys.path`` in the new release, if it belongs to the old one."""
+    for old in old_directories:
+        if Path(entry).is_relative_to(old) and (moved := new / Path(entry).relative_to(old)).exists():
+            return str(moved)
+    return entry

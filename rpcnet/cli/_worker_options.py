@@ -1,0 +1,63 @@
+"""The options of ``rpcnet run`` for worker processes."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated
+
+import typer
+
+_SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,9})?) ?([KMGT])(?:I?B|I)?", re.IGNORECASE)
+
+
+def _read_size(text: str) -> int:
+    """Return the bytes of a size such as ``512M`` or ``1.5GiB``. A bare number could be meant in any unit."""
+    found = _SIZE.fullmatch(text.strip())
+    if found is None:
+        raise typer.BadParameter("write a number with one of the units K, M, G and T, as in 512M or 1.5G")
+    return int(float(found[1]) * (1024 << 10 * "KMGT".index(found[2].upper())))
+
+
+WorkersOption = Annotated[
+    str | None,
+    typer.Option(
+        "--workers",
+        envvar="RPCNET_WORKERS",
+        metavar="N|auto",
+        show_default="none",
+        help="Run the handlers in so many child processes; 'auto' for one per processor.",
+    ),
+]
+KillAfterOption = Annotated[
+    float | None,
+    typer.Option(
+        "--kill-after",
+        envvar="RPCNET_KILL_AFTER",
+        metavar="SECONDS",
+        show_default="30",
+        help="How long a cancelled handler may go on, or a worker may be blocked, before it is replaced.",
+    ),
+]
+MaxCallsOption = Annotated[
+    int | None,
+    typer.Option("--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Replace a worker after so many calls."),
+]
+MaxCallsJitterOption = Annotated[
+    int | None,
+    typer.Option(
+        "--max-calls-jitter",
+        envvar="RPCNET_MAX_CALLS_JITTER",
+        metavar="N",
+        help="Add a random number up to this one to each worker's --max-calls.",
+    ),
+]
+MaxMemoryOption = Annotated[
+    int | None,
+    typer.Option(
+        "--max-memory",
+        envvar="RPCNET_MAX_MEMORY",
+        metavar="SIZE",
+        parser=_read_size,
+        help="Replace a worker whose resident memory is above this size, as in 512M or 1.5G.",
+    ),
+]

@@ -1,0 +1,186 @@
+"""``rpcnet run`` in the places where it is deployed and developed: behind a link, as process 1, in a terminal."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Protocol
+
+import httpx
+import pytest
+import trio
+from _pools import PATIENCE, command, config, connected, needs_workers, sign, until
+
+import rpcnet
+
+pytestmark = [needs_workers, pytest.mark.slow]
+RUN = ("-m", "rpcnet", "run")
+SHOP = """
+import os, pathlib, subprocess
+import prometheus_client
+import rpcnet
+
+calls = prometheus_client.Counter("shop_calls", "Calls.")
+
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    def release(self) -> list[str]:
+        import late
+        calls.inc()
+        return [RELEASE, late.RELEASE, pathlib.Path.cwd().name]
+
+    @rpcnet.rpc
+    def orphan(self) -> int:
+        return subprocess.run("sleep 0.1 & exit 3", shell=True).returncode
+
+    @rpcnet.rpc
+    def debug(self, count: int) -> int:
+        breakpoint()
+        return count
+"""
+
+
+@rpcnet.service
+class Shop(Protocol):
+    @rpcnet.rpc
+    async def release(self) -> list[str]: ...
+
+    @rpcnet.rpc
+    async def orphan(self) -> int: ...
+
+    @rpcnet.rpc
+    async def debug(self, count: int) -> int: ...
+
+
+def write_release(folder, name):
+    (folder / name).mkdir()
+    (folder / name / "shop.py").write_text(f"RELEASE = {name!r}\n{SHOP}", "utf-8")
+    (folder / name / "late.py").write_text(f"RELEASE = {name!r}", "utf-8")
+    return folder / name
+
+
+async def test_a_reload_follows_the_link_to_a_new_release_and_a_breakpoint_says_what_to_do(signs):
+    current = signs / "current"
+    current.symlink_to(write_release(signs, "first"))
+    variables = {"PWD": str(current), "PYTHONBREAKPOINT": ""}
+    async with (
+        command(*RUN, "shop:Shop", "--workers", "1", directory=current, environment=variables) as (node, output),
+        connected(node, output) as connection,
+    ):
+        shop = connection.stub(Shop)
+        (signs / "next").symlink_to(write_release(signs, "second"))
+        (signs / "next").rename(current)
+        assert await shop.release() == ["first"] * 3
+        node.send_signal(signal.SIGHUP)
+        while (release := await shop.release()) == ["first"] * 3:  # noqa: ASYNC110 - another process
+            await trio.sleep(0.05)
+        assert release == ["second"] * 3
+        assert await shop.debug(7) == 7
+        await until(lambda: "is skipped: a worker process has no terminal; run without --workers" in output())
+
+
+@pytest.mark.parametrize("has_workers", [True, False])
+async def test_sighup_during_the_start_waits_until_it_is_known_whether_there_are_workers(signs, has_workers):
+    source = f"""
+import os, signal, rpcnet, _worker_apps
+os.kill(os.getpid(), signal.SIGHUP)
+(_worker_apps.folder() / "survived").touch()
+app = _worker_apps.{"pool" if has_workers else "Work"}
+"""
+    (signs / "early.py").write_text(source, "utf-8")
+    async with command(*RUN, "early:app", directory=signs) as (node, output):
+        await sign("survived")
+        await until(lambda: "ready: " in output() or node.returncode is not None)
+        assert node.returncode == (None if has_workers else -signal.SIGHUP)
+
+
+async def test_the_metrics_of_the_command_include_those_of_the_application(signs):
+    words = (*RUN, "shop:Shop", "--metrics", "127.0.0.1:0")
+    async with command(*words, directory=write_release(signs, "a")) as started, connected(*started) as connection:
+        await connection.stub(Shop).release()
+        async with httpx.AsyncClient(timeout=PATIENCE) as prometheus:
+            url = started[1]().partition("metrics at ")[2].split()[0]
+            while "\nshop_calls_total 1.0\n" not in (page := (await prometheus.get(url)).text):  # noqa: ASYNC110
+                await trio.sleep(0.05)  # a busy machine may exceed the time for collecting
+        assert "\nrpcnet_server_calls_in_flight 0.0\n" in page
+
+
+def children_of(pid):
+    """Return the state of each child of a process, by its id."""
+    found = {}
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            state, parent = path.read_text("utf-8", "replace").rpartition(") ")[2].split()[:2]
+        except (OSError, ValueError):  # it has just ended
+            continue
+        if int(parent) == pid:
+            found[int(path.parent.name)] = state
+    return found
+
+
+async def test_as_process_one_it_reaps_orphans_and_passes_signals_on(signs):
+    unshare = [shutil.which("unshare"), "--pid", "--kill-child"]
+    if unshare[0] is None or (await trio.run_process([*unshare, "true"], check=False, capture_stderr=True)).returncode:
+        pytest.skip("needs the program unshare, and the right to create a PID namespace")
+    async with (
+        command(*RUN, "shop:Shop", directory=write_release(signs, "a"), before=unshare) as (outer, output),
+        connected(outer, output) as connection,
+    ):
+        [first] = children_of(outer.pid)
+        [node] = children_of(first)
+        assert await connection.stub(Shop).orphan() == 3
+        await until(lambda: list(children_of(first)) == [node])
+        os.kill(first, signal.SIGINT)
+        assert await outer.wait() == 130
+        assert "stopped" in output()
+
+
+async def test_a_debugger_can_use_the_terminal_under_reload(signs):
+    import pty  # noqa: PLC0415 - not on Windows
+
+    async def read_until(text):
+        while text not in screen:
+            screen.extend(await terminal.receive_some())
+
+    take_terminal = (
+        "import fcntl, os, sys, termios; fcntl.ioctl(0, termios.TIOCSCTTY); os.execv(sys.argv[1], sys.argv[1:])"
+    )
+    words = [
+        sys.executable,
+        "-c",
+        take_terminal,
+        sys.executable,
+        *RUN,
+        "shop:Shop",
+        "--reload",
+        "--bind",
+        "127.0.0.1:0",
+    ]
+    (ours, theirs), screen = pty.openpty(), bytearray()
+    options = {"stdin": theirs, "stdout": theirs, "stderr": subprocess.STDOUT, "start_new_session": True}
+    variables = {**os.environ, "PYTHONBREAKPOINT": ""}
+    async with trio.lowlevel.FdStream(ours) as terminal:
+        process = await trio.lowlevel.open_process(words, cwd=write_release(signs, "a"), env=variables, **options)
+        try:
+            with trio.fail_after(3 * PATIENCE):
+                await read_until(b"other nodes join")
+                address = screen.decode().partition(" at ")[2].partition(",")[0]
+                async with rpcnet.connect(address, config=config().rpc) as connection, trio.open_nursery() as nursery:
+                    nursery.start_soon(connection.stub(Shop).debug, 7)
+                    await read_until(b"(Pdb)")
+                    await terminal.send_all(b"p count * 111111\n")
+                    await read_until(b"777777")
+                    await terminal.send_all(b"continue\n")
+                await terminal.send_all(b"\x03")
+                await read_until(b"stopped")
+                assert await process.wait() == 130
+        finally:
+            process.kill()
+            os.close(theirs)
+            with trio.CancelScope(shield=True):
+                await process.wait()
