@@ -63,10 +63,10 @@ async def _reach_cluster(relay: Relay, seeds: list[Seed]) -> None:
 
 async def _follow_cluster(relay: Relay, seeds: list[Seed]) -> None:
     assembly = ClientAssembly(name=relay.name, security=relay.security, config=None, retry=None, middleware=())
-    async with assembly.connect_cluster(seeds) as client, trio.open_nursery() as nursery:
+    async with assembly.connect_cluster(seeds) as client, client.events() as events, trio.open_nursery() as nursery:
         while True:
-            async with client.events() as events:
-                relay.members.review(client.registry.nodes(), assembly.ports.endpoint, nursery)
-                await trio.sleep(_MIN_REVIEW_INTERVAL)
-                with trio.move_on_after(_REVIEW_INTERVAL):
-                    await anext(events, None)
+            relay.members.review(client.registry.nodes(), assembly.ports.endpoint, nursery)
+            with trio.move_on_after(_REVIEW_INTERVAL) as pause:
+                async for _ in events:  # one review covers a burst of them
+                    pause.deadline = min(pause.deadline, trio.current_time() + _MIN_REVIEW_INTERVAL)
+                return

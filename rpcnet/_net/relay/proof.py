@@ -66,7 +66,7 @@ class TunnelKeys:
         )
         self._sealed, self._opened = itertools.count(), itertools.count()
 
-    def seal(self, message: bytes | bytearray) -> bytes:
+    def seal(self, message: bytes) -> bytes:
         """Encrypt the next message, which must then be sent."""
         return self._sealing.encrypt(next(self._sealed).to_bytes(12), message, None)
 

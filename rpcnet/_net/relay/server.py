@@ -18,6 +18,7 @@ import math
 import re
 from collections import Counter
 from http import HTTPStatus
+from typing import cast
 
 import attrs
 import trio
@@ -27,9 +28,8 @@ from wsproto.events import AcceptConnection, Request
 from wsproto.utilities import ProtocolError
 
 from rpcnet._net.addresses import Address
-from rpcnet._net.environment import current_environment
-from rpcnet._net.ports import DatagramPort
 from rpcnet._net.security.identity import Security
+from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 from rpcnet.errors import ConfigError
 
 from .frames import (
@@ -186,7 +186,7 @@ class Relay:
         try:
             if self.counters.clients > self.limits.max_clients:
                 raise ConfigError(f"there are {self.limits.max_clients} clients already")  # noqa: TRY301
-            port = await current_environment().bind(self.members.bind)
+            port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
         except ConfigError as error:
             self._note_refusal(host, "full", error)
             tunnel.close(CLOSE_FULL)
@@ -208,7 +208,7 @@ class Relay:
 class _Forwarder:
     """Moves the datagrams of one client between its tunnel and its UDP port."""
 
-    def __init__(self, relay: Relay, tunnel: Tunnel, port: DatagramPort) -> None:
+    def __init__(self, relay: Relay, tunnel: Tunnel, port: UdpPort) -> None:
         self._relay, self._tunnel, self._port = relay, tunnel, port
         self._addresses, self._counters = relay.members.addresses, relay.counters
         self._written_to: dict[Address, bytes] = {}
@@ -262,7 +262,7 @@ class _Forwarder:
                     datagrams.append((data, address))
                     size += len(data)
             if datagrams and self._may_forward("to_members", len(datagrams), size):
-                self._port.send(datagrams)
+                self._port.send_in_runs(datagrams)
             if wanted is not None:
                 self._tunnel.send([encode_frame(MEMBERS, data=b" ".join(self._relay.members.find(wanted)))])
 

@@ -3,8 +3,8 @@
 The rules of this file:
 
 * Sending and receiving frames never waits, as on a UDP socket. What the kernel does not take stays in a short queue.
-* While the queue is full, datagrams are dropped, so that QUIC slows down. Short frames have some more room: they are
-  acknowledgements and small calls.
+* While the queue is full, datagrams are dropped, so that QUIC slows down. It has room for a burst, but very little
+  once it has not been empty for a while, as in CoDel. Short frames, such as acknowledgements, have more room.
 * The kernel keeps little that it has not sent (``TCP_NOTSENT_LOWAT``), because nothing can be dropped from there.
 * What may arrive before the proof is limited.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Iterable
 
@@ -22,9 +23,11 @@ import trio
 from .frames import MAX_DATAGRAM_BYTES, MAX_MESSAGE_BYTES, Frame, MessageCodec, TunnelError, decode_frames
 from .proof import TunnelKeys
 
-_QUEUE_BYTES = 1 << 16
+_QUEUE_BYTES = 1 << 18
+_STANDING_BYTES = 1 << 13
+_STANDING_SECONDS = 0.02
 _SHORT_BYTES = 512
-_NOT_SENT_BYTES = 1 << 15
+_NOT_SENT_BYTES = 1 << 14
 _FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - 2 * MAX_DATAGRAM_BYTES
 """A message of this size gets no further frame."""
 _READ_BYTES = 1 << 16
@@ -53,6 +56,7 @@ class Tunnel:
         self._socket.settimeout(0.0)
         self._codec = MessageCodec(is_client=is_client)
         self._unsent = bytearray()
+        self._empty_at = 0.0
         self._has_unsent = trio.lowlevel.ParkingLot()
         self._after_head = b""
         self._messages: deque[bytes] = deque()
@@ -121,6 +125,8 @@ class Tunnel:
 
     def write(self, data: bytes) -> None:
         """Send bytes, however full the queue is."""
+        if not self._unsent:
+            self._empty_at = time.monotonic()
         self._unsent += data
         self._flush()
         if self._unsent:
@@ -152,17 +158,20 @@ class Tunnel:
 
     def send(self, frames: Iterable[bytes]) -> int:
         """Send encoded frames, and return how many were dropped."""
-        message, dropped = bytearray(), 0
+        is_standing = self._unsent and time.monotonic() > self._empty_at + _STANDING_SECONDS
+        limit = _STANDING_BYTES if is_standing else _QUEUE_BYTES
+        message, size, queued, dropped = [], 0, len(self._unsent), 0
         for frame in frames:
-            if len(self._unsent) >= (_QUEUE_BYTES if len(frame) > _SHORT_BYTES else 2 * _QUEUE_BYTES):
+            if queued + size >= limit and (len(frame) > _SHORT_BYTES or queued + size >= 2 * _QUEUE_BYTES):
                 dropped += 1
                 continue
-            message += frame
-            if len(message) >= _FULL_MESSAGE_BYTES:
-                self.write_message(self.keys.seal(message))
-                message.clear()
+            message.append(frame)
+            size += len(frame)
+            if size >= _FULL_MESSAGE_BYTES:
+                self.write_message(self.keys.seal(b"".join(message)))
+                message, size, queued = [], 0, len(self._unsent)
         if message:
-            self.write_message(self.keys.seal(message))
+            self.write_message(self.keys.seal(b"".join(message)))
         return dropped
 
     async def keep_sending(self) -> None:

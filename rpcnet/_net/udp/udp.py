@@ -57,6 +57,7 @@ from .dns_resolver import DnsResolver
 from .files import read_head, replace_file
 from .local_addresses import LocalAddresses
 from .routes import max_payload_bytes, route_problem, scope_problem
+from .segments import runs_of, send_run
 
 T = TypeVar("T")
 _BUFFER_BYTES = 4 << 20
@@ -198,6 +199,15 @@ class UdpPort:
         self._sent_bytes += size
         self._refused += len(datagrams) - taken
         return taken
+
+    def send_in_runs(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
+        """Send like :meth:`send`, with fewer system calls; only for a port that dials, and for no empty datagram."""
+        for run in runs_of(datagrams):
+            if size := send_run(self._socket, run):
+                self._sent += len(run)
+                self._sent_bytes += size
+            else:
+                self.send(run)
 
     def _send_again(self, sendto: Callable[[bytes, Any], int], data: bytes, address: Address, error: OSError) -> int:
         if self._user is None:

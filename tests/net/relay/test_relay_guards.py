@@ -367,7 +367,15 @@ async def test_a_client_that_does_not_read_loses_datagrams_instead_of_filling_me
         sent = 0
         while not it.relay.counters.dropped["queue"]:
             sent += await it.member.sendto(bytes(8000), it.port)
-        assert sent < 8 << 20
+            assert sent < 16 << 20
+
+
+@pytest.mark.slow
+async def test_an_idle_relay_reviews_its_members_only_now_and_then(monkeypatch):
+    async with node("a") as a, relay_of(a) as (relay, _):
+        times = []
+        monkeypatch.setattr(relay.members, "review", lambda *_: times.append(trio.current_time()))
+        await eventually(lambda: len(times) >= 2 and times[-1] - times[-2] > 0.5)
 
 
 async def test_the_rate_of_a_client_is_limited():

@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import random
 import ssl
+from contextlib import ExitStack, closing
 
 import pytest
 import trio
 from _decoders import mutate
 from _relay_fuzz import RELAY_DECODERS
-from _relayed import SECURITY, Echo, Forwarder, connect_cluster, listening, node, relay_of
+from _relayed import PATIENCE, SECURITY, Echo, Forwarder, connect_cluster, listening, node, relay_of
 from cryptography import x509
 
 import rpcnet
 from _pki import Files, Issued, hash_for, make_key, moment, subject
+from rpcnet._net.addresses import parse_address
 from rpcnet._net.relay import dialling, urls
 from rpcnet._net.relay.dialling import proxy_for
 from rpcnet._net.relay.frames import TunnelError
@@ -168,3 +170,22 @@ def test_mutated_input_raises_only_the_documented_errors(decoder, seed):
                 for _ in range(rng.randrange(1, 4))
             ]
             decoder.survive(mutate(valid, changes))
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_datagrams_that_are_sent_in_runs_arrive_one_by_one(seed):
+    rng, environment = random.Random(seed), dialling.RealEnvironment()
+    with ExitStack() as stack:
+        sender, *receivers = [stack.enter_context(closing(await environment.bind("127.0.0.1:0"))) for _ in range(3)]
+        for _ in range(20):
+            sent = [
+                (rng.randbytes(size), receiver)
+                for receiver, size in [(rng.choice(receivers), rng.choice([1, 700, 1200])) for _ in range(3)]
+                for _ in range(rng.choice([1, 2, 3, 70 if size == 1 else 20]))
+            ][:80]
+            sender.send_in_runs([(data, parse_address(receiver.local_address)) for data, receiver in sent])
+            for data, receiver in sent:
+                with trio.fail_after(PATIENCE):
+                    while (got := receiver.receive()) is None:
+                        await receiver.wait_readable()
+                assert got[0] == data

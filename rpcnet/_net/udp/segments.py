@@ -1,0 +1,38 @@
+"""Send many datagrams with one system call, by segmentation offload (Linux, udp(7))."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+
+from rpcnet._net.addresses import Address, to_socket
+
+_UDP_SEGMENT = 103  # not in the socket module
+_MAX_SEGMENTS, _MAX_BYTES = 64, 65000
+Datagrams = Sequence[tuple[bytes, Address]]
+
+
+def runs_of(datagrams: Datagrams) -> Iterator[Datagrams]:
+    """Split datagrams into runs for one address, in which all but the last have the same size."""
+    start = 0
+    for at in range(1, len(datagrams)):
+        (first, address), count = datagrams[start], at - start
+        fits = len(datagrams[at][0]) <= len(first) == len(datagrams[at - 1][0]) and datagrams[at][1] == address
+        if not fits or count == _MAX_SEGMENTS or (count + 1) * len(first) > _MAX_BYTES:
+            yield datagrams[start:at]
+            start = at
+    yield datagrams[start:]
+
+
+def send_run(sock: socket.socket, run: Datagrams) -> int:
+    """Send a run of datagrams that are not empty, and return their bytes; 0 if they must be sent one by one."""
+    if sys.platform != "linux" or len(run) < 2:
+        return 0
+    first, address = run[0]
+    try:
+        sock.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)  # a kernel before 4.18 would send one long datagram
+        option = (socket.IPPROTO_UDP, _UDP_SEGMENT, len(first).to_bytes(2, sys.byteorder))
+        return sock.sendmsg([data for data, _ in run], [option], 0, to_socket(address))
+    except OSError:
+        return 0
