@@ -21,6 +21,7 @@ from ._core.calls.bodies import decode_metadata
 from ._core.typed_arrays import for_reading
 from ._handlers.capture import Copying, unwrapped
 from ._handlers.handlers import Handler
+from ._handlers.periodic_calls import is_own_call
 from ._net.rpc.codec_threads import decode_in_thread
 from ._net.rpc.server_session import IncomingCall
 from ._util.context import call_maker, current_bridge, served_call
@@ -125,6 +126,11 @@ class ServerCall(Call):
         return Peer(name, member.id, member.tags, address)
 
     @property
+    def is_periodic(self) -> bool:
+        """Whether this is a run of a periodic method. Its peer is then the node itself, and it has no metadata."""
+        return self._handler.definition.schedule is not None
+
+    @property
     def node(self) -> Node:
         """The node that serves the call, for making further calls; the server, if a ``Server`` serves it."""
         return cast("Node", _for_this_task(self._host.server))
@@ -177,6 +183,10 @@ class CallHost:
         claimed = call.session.peer_id
         member = self.find(claimed) if claimed else None
         return member if member is not None and member.is_usable and member.name == call.session.peer_name else None
+
+    def is_periodic(self, call: IncomingCall) -> bool:
+        """Return whether a call of a periodic method comes from the node's own schedule."""
+        return is_own_call(call)
 
 
 def current_call() -> ServerCall:

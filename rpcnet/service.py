@@ -37,6 +37,7 @@ from ._services.definitions import (
 )
 from ._services.direct import direct, is_covered, written
 from ._services.loaded import LOADER
+from ._services.periodic import periodic_methods
 from ._services.plain_lifetime import count_entries
 from ._services.signatures import Mark, both, check_name, check_override, define, is_ours, names_in
 from ._util.checks import check_whole
@@ -241,7 +242,7 @@ def service(
     ``__rpcnet_service__``.
 
     Args:
-        cls: the class, with at least one method marked with :func:`rpc`.
+        cls: the class, with at least one method marked with :func:`rpc` or :func:`rpcnet.periodic`.
         name: the name that nodes advertise; default the name of the class.
         version: the version of the contract, from 1.
         asyncio: whether the service is written for asyncio: its ``async def`` methods, ``__aenter__`` and ``__aexit__``
@@ -274,7 +275,8 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     elif not isinstance(enter, bool):
         raise ConfigError(f"service {cls.__name__}: enter = {enter!r}: must be True or False")
     marked = {name: (_awaited(cls, name, asyncio=mark.asyncio), mark) for name, mark in _marked_methods(cls).items()}
-    if not marked:
+    periodic = periodic_methods(cls, chosen, marked, asyncio=asyncio)
+    if not marked and not periodic:
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
     names = names_in(cls)
     methods = {method: define(cls, chosen, method, *marked[method], names) for method in sorted(marked)}
@@ -289,7 +291,8 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     if asyncio:
         methods = _under_asyncio(methods)
         asyncio_services.add(cls)
-    setattr(cls, _DEFINITION, ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio, enter))
+    declared = ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic)
+    setattr(cls, _DEFINITION, declared)
     return cls
 
 
@@ -378,9 +381,10 @@ def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
         methods[name] = check_override(cls, contract, method, marks) if owners else method
     if definition.asyncio:
         methods = _under_asyncio(methods)
-    if methods == definition.methods:
+    periodic = periodic_methods(cls, definition.name, methods, asyncio=definition.asyncio)
+    if methods == definition.methods and periodic == definition.periodic:
         return definition
-    return attrs.evolve(definition, methods=types.MappingProxyType(methods))
+    return attrs.evolve(definition, methods=types.MappingProxyType(methods), periodic=periodic)
 
 
 def _mark_of(member: object) -> Mark | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Unpack
 
@@ -25,6 +26,7 @@ from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
 from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
+from rpcnet._core.registry.periodic_turns import chosen_node, with_periodic
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
@@ -50,6 +52,8 @@ from rpcnet.client import ClientHost, ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
 from rpcnet.events import NodeInfo, NodeState
+from rpcnet.selectors import Selector
+from rpcnet.service import MethodDefinition
 from rpcnet.statistics import NodeStatistics
 from rpcnet.views import ClusterMembership, NodeRegistry
 
@@ -75,6 +79,8 @@ class NodeAssembly(ServerAssembly):
     _book: SeedBook
     """The configured seeds, and the nodes that this one knew before its restart."""
     _file: SnapshotFile | None = None
+    _joins_until = -math.inf
+    """Until when a node that knows no other one takes that for a join in progress."""
 
     def __init__(
         self,
@@ -157,7 +163,7 @@ class NodeAssembly(ServerAssembly):
             incarnation=0,
             state=NodeState.ALIVE,
             meta_version=1,
-            tags=self.tags,
+            tags=self._with_periodic(self.tags),
             services=self.table.service_names,
             vitals=FIRST_VITALS,
         )
@@ -175,7 +181,7 @@ class NodeAssembly(ServerAssembly):
     def _on_table_complete(self) -> None:
         super()._on_table_complete()
         self._check_metadata(self.name, self.tags)
-        self.local = attrs.evolve(self.local, services=self.table.service_names)
+        self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=self.table.service_names)
 
     def _is_ready_elsewhere(self, service: str) -> bool:
         others = (node for node in self.registry.alive() if node.id != self.local.id)
@@ -218,7 +224,22 @@ class NodeAssembly(ServerAssembly):
         return random_name(environment.hostname(), self.rng)
 
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
-        check_metadata(name, tags, self.table.service_names, self.config.gossip.max_metadata_bytes)
+        check_metadata(name, self._with_periodic(tags), self.table.service_names, self.config.gossip.max_metadata_bytes)
+
+    def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
+        methods = [handler.definition for handler in self.table.periodic.values()]
+        return with_periodic(tags, [each.full_name for each in methods if each.schedule and not each.schedule.on_each])
+
+    def _has_turn(self, method: MethodDefinition) -> bool:
+        if not self._has_started or not self.membership.writable:
+            return False
+        snapshot = self.registry.snapshot()
+        if len(snapshot.nodes) == 1 and trio.current_time() < self._joins_until:  # it is about to meet the others
+            return False
+        if method.schedule is not None and method.schedule.on_each:
+            return True
+        chosen = chosen_node(snapshot.all_workers(method.service_name, Selector()), method.full_name)
+        return chosen is not None and chosen.id == self.local.id
 
     def _hello(self) -> Hello:
         local, said = self.record, self._said
@@ -291,6 +312,8 @@ class NodeAssembly(ServerAssembly):
     async def _start_more(self, nursery: trio.Nursery) -> None:
         """Start the tasks for readiness, seeds and the snapshot file; join in the background if requested."""
         book = self._book
+        if book:
+            self._joins_until = trio.current_time() + self.config.join_timeout
         await nursery.start(self._follow_readiness)
         if self._file is not None:
             writer = SnapshotWriter(bus=self.bus, file=self._file, local=self.local, is_killed=lambda: self.is_killed)
@@ -386,7 +409,7 @@ class NodeAssembly(ServerAssembly):
         except ConfigError as error:
             log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
             tags = self.tags
-        await self.bus.changes.request(UpdateRecord(tags, at=trio.current_time()))
+        await self.bus.changes.request(UpdateRecord(self._with_periodic(tags), at=trio.current_time()))
 
     def statistics(self) -> NodeStatistics:
         """Return a frozen copy of the node's counters."""

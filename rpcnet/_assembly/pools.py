@@ -107,7 +107,7 @@ class ProcessPools:
         number = 0
         for described in services:
             definition, forwarders = definition_from(described), {}
-            for name, method in definition.methods.items():
+            for name, method in {**definition.methods, **definition.periodic}.items():
                 forwarders[name] = Forwarder(supervisor, number, method, self._owner)
                 number += 1
             self._table.add_forwarded(definition, described["hashes"], forwarders)

@@ -24,6 +24,7 @@ from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._net.addresses import check_setting
 from rpcnet._net.endpoint import Endpoint, Role
@@ -44,6 +45,7 @@ from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo
 from rpcnet.processes import ProcessPool
+from rpcnet.service import MethodDefinition
 
 from .common import advertised, checked_config, checked_security, hello_of
 from .lifetime import serving
@@ -317,11 +319,21 @@ class ServerAssembly:
 
     def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
         """Return a factory for each supervised task, by name; the argument says whether it is a restart."""
+        periodic = PeriodicCalls(self.endpoint, self._hello().node_id, self.address, self._has_turn)
         return {
             "RPC server": lambda _: RpcServerTask(
-                bus=self.bus, endpoint=self.endpoint, table=self.table, config=self.config, rng=child(self.rng)
+                bus=self.bus,
+                endpoint=self.endpoint,
+                table=self.table,
+                config=self.config,
+                rng=child(self.rng),
+                periodic=periodic,
             )
         }
+
+    def _has_turn(self, method: MethodDefinition) -> bool:
+        """Return whether a periodic method is to run here now."""
+        return self._has_started
 
     def _exit_timeout(self) -> float:
         whole = 0.0 if self.is_killed else self.config.drain_timeout

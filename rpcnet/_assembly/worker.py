@@ -91,6 +91,9 @@ class _WorkerHost(CallHost):
     def tags_of(self, call: IncomingCall) -> Mapping[str, str]:
         return header_of(call).peer_tags
 
+    def is_periodic(self, call: IncomingCall) -> bool:
+        return True  # the node has checked that
+
 
 class WorkerAssembly:
     """The parts of a worker process.

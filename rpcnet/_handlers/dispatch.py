@@ -101,6 +101,7 @@ class Dispatcher:
         max_woken: int = _MAX_IDLE,
     ) -> None:
         self._nursery, self._waiting, self._threads, self._max_woken = nursery, queue.waiting, table.threads, max_woken
+        self._queue = queue
         self.calls = ActiveCalls(
             nursery,
             pump=pump,
@@ -157,6 +158,11 @@ class Dispatcher:
                 self.lead.reads = self.lead.pump.take_reading()
             else:
                 self.calls.shedder.on_full()
+
+    def start_own(self, call: IncomingCall) -> None:
+        """Start a call that did not come through the port, for which the leader may be waiting, in a new task."""
+        self._queue.accept((call,))
+        self._start_task(self._waiting.pop())
 
     def claim_lead(self) -> bool:
         """Become the leader after being woken, unless another task has, or should after a turn of the scheduler."""

@@ -15,7 +15,7 @@ import trio
 from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
 from rpcnet._core.contracts.contracts import contract_of
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.contracts.values import MethodCodec, compile_service
 from rpcnet._json.bodies import read_head
 from rpcnet._json.styles import Style
 from rpcnet._net.quic.engines import native_codec
@@ -24,6 +24,7 @@ from rpcnet._services.around import Around, around_of
 from rpcnet._services.batched import batching_of
 from rpcnet._services.binding import by_position
 from rpcnet._services.direct import written
+from rpcnet._services.periodic import without_result
 from rpcnet._util.middleware import NEEDS_ASYNCIO, Call, Middleware, check_middleware
 from rpcnet._util.threads import run_in_thread
 from rpcnet.config import RpcConfig
@@ -96,6 +97,8 @@ class HandlerTable:
         """The threads of the plain ``def`` handlers."""
         self.batchers: dict[str, Batcher] = {}
         """The queues of the batched methods, by name."""
+        self.periodic: dict[int, Handler] = {}
+        """The handlers of the periodic methods, by number."""
         self.loaded = LoadedValues(config.queue_timeout)
         """The values of the methods with ``@loaded``."""
         self.asyncio: AsyncioLoop | None = None
@@ -137,6 +140,7 @@ class HandlerTable:
             methods.append(self._entry(method, hashes[name], takes_key=True))
             make = functools.partial(self._forwarding, forwarders[name])
             self._serve(make(codecs[name]), make)
+        self._serve_periodic(definition, lambda codec: self._forwarding(forwarders[codec.definition.name], codec))
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 
@@ -173,11 +177,12 @@ class HandlerTable:
         methods: list[MethodEntry] = []
         contract, around = contract_of(definition), around_of(service, definition)
         codecs = contract.codecs(self._config.max_depth, self._config.max_message_bytes, native_codec())
+        make = functools.partial(self._handler, service, around, self._middleware_of(definition, middleware))
         for name, method in definition.methods.items():
             methods.append(self._entry(method, contract.hashes[name], takes_key=False))
-            make = functools.partial(self._handler, service, around, self._middleware_of(definition, middleware))
             handler, other = make(codecs[name]), codecs[name].without_unset()
             self._serve(handler if other is None else attrs.evolve(handler, without_unset=make(other)), make)
+        self._serve_periodic(definition, make)
         self._definitions.append(definition)
         self._entries.append(ServiceEntry(definition.name, definition.version, tuple(methods)))
 
@@ -186,6 +191,18 @@ class HandlerTable:
         if not handler.is_builtin:
             self._makers[len(self._handlers)] = make
         self._handlers[len(self._handlers)] = handler
+
+    def _serve_periodic(self, definition: ServiceDefinition, make: Callable[[MethodCodec], Handler]) -> None:
+        """Give the next numbers to periodic methods. They have no shortcuts, which are only for calls in the queue."""
+        if definition.periodic:
+            methods, config = attrs.evolve(definition, methods=definition.periodic), self._config
+            for codec in compile_service(
+                methods, max_depth=config.max_depth, max_bytes=config.max_message_bytes
+            ).values():
+                number = len(self._handlers)
+                self._handlers[number] = self.periodic[number] = attrs.evolve(
+                    make(codec), in_asyncio=None, offload=None
+                )
 
     def is_builtin(self, call: IncomingCall) -> bool:
         """Return whether a call is for a service that every node has."""
@@ -210,7 +227,8 @@ class HandlerTable:
         self, service: object, around: Around | None, middleware: Sequence[Middleware[Any]], codec: MethodCodec
     ) -> Handler:
         method = codec.definition
-        function, window = implementation_of(service, method), self._config.stream_window_bytes
+        window = self._config.stream_window_bytes
+        function = implementation_of(service, method) if method.schedule is None else without_result(service, method)
         if (batcher := self._batcher(service, method, around)) is not None:  # its calls wait in Trio
             return self._general(attrs.evolve(method, kind=Kind.ASYNC), codec, batcher.invoking, middleware)
 

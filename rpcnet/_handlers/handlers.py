@@ -26,6 +26,7 @@ from rpcnet._util.middleware import Call, Middleware, chained
 from rpcnet.errors import (
     InvalidArgument,
     PermissionDenied,
+    Unimplemented,
 )
 from rpcnet.events import NodeInfo
 from rpcnet.files import FileBlocks, blocks_of, opened_file
@@ -138,6 +139,9 @@ class Owner(Protocol):
     def member_of(self, call: IncomingCall) -> NodeInfo | None:
         """Return the member that makes a call; None if the caller is not one."""
 
+    def is_periodic(self, call: IncomingCall) -> bool:
+        """Return whether a call of a periodic method comes from the node's own schedule."""
+
 
 def guard_of(definition: MethodDefinition, owner: Owner) -> Guard | None:
     """Return a function that rejects callers that are not allowed; None if all are."""
@@ -156,6 +160,12 @@ def guard_of(definition: MethodDefinition, owner: Owner) -> Guard | None:
                 never_ran=True,
             )
 
+    def check_origin(call: IncomingCall) -> None:
+        if not owner.is_periodic(call):
+            raise Unimplemented(f"no method has the number {call.number}")
+
+    if definition.schedule is not None:
+        return check_origin
     if allow is not None:
         return check_caller
     return None if shape is Shape.UNARY else check_stream

@@ -99,6 +99,16 @@ class Parameter:
 
 
 @attrs.frozen
+class Schedule:
+    """The options of ``@periodic``."""
+
+    every: float
+    """Seconds between the starts of two runs."""
+    on_each: bool
+    """Whether each node with the service runs the method, and not only one."""
+
+
+@attrs.frozen
 class MethodDefinition:
     """One method of a service, as its class declares it."""
 
@@ -134,6 +144,8 @@ class MethodDefinition:
     """The annotations with all their metadata, by the name of the parameter or ``"return"``; of a stream, its item."""
     doc: str = attrs.field(default="", eq=False, repr=False)
     """The docstring."""
+    schedule: Schedule | None = attrs.field(default=None, kw_only=True)
+    """When its node calls it; None unless it is periodic."""
 
     def written(self, name: str) -> Any:
         """Return an entry of :attr:`annotations`; ``Any`` if the method is only known from a description."""
@@ -174,6 +186,8 @@ class ServiceDefinition:
     """Whether its async methods, ``__aenter__`` and ``__aexit__`` run under asyncio."""
     enter: bool | None = None
     """Whether the node enters its objects as context managers; None to guess."""
+    periodic: Mapping[str, MethodDefinition] = attrs.field(factory=dict, hash=False)
+    """The periodic methods by name, sorted. They are not a part of the contract."""
 
     @property
     def is_builtin(self) -> bool:

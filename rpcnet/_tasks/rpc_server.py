@@ -15,6 +15,7 @@ from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
+from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.config import NodeConfig
@@ -37,11 +38,20 @@ class RpcServerTask:
         table: the methods that are served.
         config: limits.
         rng: the node's random generator.
+        periodic: calls the periodic methods.
     """
 
     def __init__(
-        self, *, bus: Bus, endpoint: Endpoint, table: HandlerTable, config: NodeConfig, rng: random.Random
+        self,
+        *,
+        bus: Bus,
+        endpoint: Endpoint,
+        table: HandlerTable,
+        config: NodeConfig,
+        rng: random.Random,
+        periodic: PeriodicCalls | None = None,
     ) -> None:
+        self._periodic = periodic
         self._bus = bus
         self._endpoint = endpoint
         self._table = table
@@ -73,6 +83,8 @@ class RpcServerTask:
             try:
                 nursery.start_soon(self._end_handlers, dispatcher, name="rpcnet end of handlers")
                 nursery.start_soon(self._observe, dispatcher, name="rpcnet peers and load")
+                if self._periodic is not None:
+                    self._periodic.start(nursery, self._table.periodic, dispatcher.start_own)
                 dispatcher.on_calls()
                 task_status.started()
                 while True:

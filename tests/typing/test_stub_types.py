@@ -41,7 +41,7 @@ def mypy(cache: Path, *files: Path) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 def test_decorated_classes_keep_their_static_types(pytestconfig: pytest.Config) -> None:
     assert pytestconfig.cache is not None
-    files = [Path(__file__).with_name(name) for name in ("stub_types.py", "nursery_types.py", "blocking_types.py")]
+    files = sorted(Path(__file__).parent.glob("[!t]*_types.py"))
     done = mypy(pytestconfig.cache.mkdir("mypy"), *files)
     assert (done.returncode, done.stdout) == (0, "")
 

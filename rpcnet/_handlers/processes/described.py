@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
@@ -13,11 +13,13 @@ from rpcnet._core.contracts.schema import describe_service
 from rpcnet._json.describing import describe_json
 from rpcnet._json.styles import Style
 from rpcnet._services.annotations import Forwarded
+from rpcnet._services.definitions import Schedule
+from rpcnet._services.periodic import periodic_definition
 from rpcnet.selectors import Selector
 from rpcnet.service import ServiceDefinition, definition_of
 
 Described = Mapping[str, Any]
-"""The description of a service, that of its JSON, and for each method the hash of its schema and who may call it."""
+"""The description of a service, of its JSON and its periodic methods, and each method's hash and who may call it."""
 
 
 def describe(definition: ServiceDefinition) -> Described:
@@ -29,6 +31,7 @@ def describe(definition: ServiceDefinition) -> Described:
         "hashes": dict(contract_of(definition).hashes),
         "allow": allow,
         "json": json,
+        "periodic": {name: attrs.astuple(each.schedule) for name, each in definition.periodic.items() if each.schedule},
     }
 
 
@@ -42,16 +45,20 @@ def definition_from(described: Described) -> ServiceDefinition:
         methods[name] = attrs.evolve(
             method, parameters=parameters, allow=None if allow is None else Selector.parse(allow)
         )
+    schedules = described.get("periodic", {}).items()
+    periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
     contract = type(described["name"], (), {})
-    definition = ServiceDefinition(described["name"], described["version"], MappingProxyType(methods), contract)
+    definition = ServiceDefinition(
+        described["name"], described["version"], MappingProxyType(methods), contract, periodic=periodic
+    )
     use_description(definition, described["methods"])
     contract_of(definition).json_descriptions.update(described.get("json", {}))
     return definition
 
 
-def changes(served: Iterable[Described], offered: Iterable[Described]) -> list[str]:
+def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[str]:
     """Return the methods in which two workers differ for the node or its callers."""
-    old, new = _methods(served), _methods(offered)
+    old, new = _methods(served) | _periodic(served), _methods(offered) | _periodic(offered)
     return sorted(name for name in old | new if old.get(name) != new.get(name))
 
 
@@ -66,4 +73,12 @@ def _methods(services: Iterable[Described]) -> dict[str, object]:
         )
         for place, service in enumerate(services)
         for name, method in service["methods"].items()
+    }
+
+
+def _periodic(services: Iterable[Described]) -> dict[str, object]:
+    return {
+        f"{service['name']}.{name}": (place, *schedule)
+        for place, service in enumerate(services)
+        for name, schedule in service.get("periodic", {}).items()
     }

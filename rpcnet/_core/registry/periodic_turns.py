@@ -1,0 +1,32 @@
+"""Which node runs a periodic method.
+
+The rules of this file:
+
+* A node lists its periodic methods in a tag, which nodes of all versions relay. So a node whose version or
+  implementation of the service lacks the method is never chosen.
+* The turn belongs to the node that started first, so a newcomer does not take it. Ready nodes come first.
+* A suspected node keeps its turn until it has failed. It may be running the method, and does not suspect itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from rpcnet.events import NodeInfo
+
+from .readiness import ready_first
+
+PERIODIC_TAG = "rpcnet.periodic"
+"""Its value is the full names of methods, with commas between them."""
+
+
+def with_periodic(tags: Mapping[str, str], methods: Collection[str]) -> dict[str, str]:
+    """Return a node's tags with the methods that run on one node only."""
+    own = {name: value for name, value in tags.items() if name != PERIODIC_TAG}
+    return {**own, PERIODIC_TAG: ",".join(sorted(methods))} if methods else own
+
+
+def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:
+    """Return the node that runs a method, given the usable nodes with its service; None if none has the method."""
+    able = tuple([node for node in serving if method in node.tags.get(PERIODIC_TAG, "").split(",")])
+    return min(ready_first(able, method.partition(".")[0]), key=lambda node: (node.boot_id, node.name), default=None)

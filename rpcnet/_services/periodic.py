@@ -1,0 +1,131 @@
+"""``@periodic``: a method that a node calls on itself at intervals. ``_handlers/periodic_calls.py`` makes the calls.
+
+The rules of this file:
+
+* The decorator only marks the method. It is not a part of the contract, and stubs do not have it.
+* An override keeps the schedule of the original, unless it has a decorator of its own.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import types
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal, TypeVar
+
+from rpcnet._util.checks import check_number
+from rpcnet._util.introspection import signature_of
+from rpcnet.errors import ConfigError
+
+from .decorators import awaitable, hidden_functions
+from .definitions import Kind, MethodDefinition, Schedule, Shape
+from .loaded import LOADER
+
+F = TypeVar("F", bound=Callable[[Any], object])
+
+SCHEDULE = "__rpcnet_periodic__"
+_SHORTEST, _LONGEST = 0.01, 366 * 86400
+
+
+def periodic(
+    method: None = None, /, *, every: float | None = None, on: Literal["one", "each"] = "one"
+) -> Callable[[F], F]:
+    """Let the nodes that serve a service call one of its methods at intervals: ``@periodic(every=60)``.
+
+    The method has no parameters, and may be plain or async. It runs like a handler, but only its own node can call it.
+    Runs on one node never overlap. A failed run is logged, and the next one happens. A node only runs it while it is
+    ``writable`` and does not drain, and cancels its run when it loses its turn.
+
+    Args:
+        method: must not be given; the decorator is written with parentheses.
+        every: seconds between the starts of two runs; required. Runs start when the Unix time is a multiple of it.
+        on: whether it runs on one of these nodes, or on each. Around a failure, two nodes or none may take themselves
+            for that one.
+
+    Raises:
+        ConfigError: a setting is invalid, or the method cannot be called in this way; the message names it.
+    """
+    if method is not None:
+        raise ConfigError(f"{getattr(method, '__qualname__', 'periodic')}: write @periodic(every=60), in seconds")
+
+    def decorate(method: F, /) -> F:
+        where = getattr(method, "__qualname__", "periodic")
+        _check(method, where)
+        check_number(f"{where}: every", every, _SHORTEST, _LONGEST)
+        if on not in ("one", "each"):
+            raise ConfigError(f"{where}: on = {on!r}: must be 'one' or 'each'")
+        if hasattr(method, SCHEDULE):
+            raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
+        setattr(method, SCHEDULE, Schedule(float(every or 0), on == "each"))
+        return method
+
+    return decorate
+
+
+def _check(method: object, where: str) -> None:
+    if not isinstance(method, types.FunctionType):
+        raise ConfigError(f"{where}: a periodic method must be written with def, and not be {type(method).__name__}")
+    inner = inspect.unwrap(method)
+    if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+        raise ConfigError(f"{where}: a periodic method cannot be a generator")
+    if any(hasattr(method, mark) for mark in ("__rpcnet_rpc__", "__rpcnet_batched__", LOADER)):
+        raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
+    try:
+        signature_of(method).bind(None)
+    except TypeError:
+        raise ConfigError(f"{where}: a periodic method is called with self alone") from None
+
+
+def periodic_methods(
+    cls: type, service: str, rpcs: Collection[str], *, asyncio: bool
+) -> Mapping[str, MethodDefinition]:
+    """Return the definitions of the periodic methods of a class, sorted by name.
+
+    Args:
+        cls: the class.
+        service: the name of its service.
+        rpcs: the names of the methods in its contract.
+        asyncio: whether its async methods run under asyncio.
+
+    Raises:
+        ConfigError: one of them is also an rpc, or would not run because of a decorator or an override.
+    """
+    schedules: dict[str, Schedule] = {}
+    for base in reversed(cls.__mro__):
+        for name, member in vars(base).items():
+            function = member.__func__ if isinstance(member, (staticmethod, classmethod)) else member
+            if (schedule := inspect.getattr_static(function, SCHEDULE, None)) is not None:
+                schedules[name] = schedule
+            elif any(hasattr(each, SCHEDULE) for each in hidden_functions(member, f"{base.__qualname__}.{name}")):
+                raise ConfigError(f"{base.__name__}.{name}: another decorator hides @periodic; put @periodic on top")
+    found = {}
+    for name, schedule in sorted(schedules.items()):
+        where, member = f"{cls.__name__}.{name}", inspect.getattr_static(cls, name)
+        if name in rpcs:
+            raise ConfigError(f"{where}: a method cannot be both periodic and an rpc; let one call the other")
+        _check(member, where)
+        is_async = inspect.iscoroutinefunction(awaitable(member, asyncio=asyncio))
+        kind = Kind.THREAD if not is_async else Kind.ASYNCIO if asyncio else Kind.ASYNC
+        found[name] = periodic_definition(service, name, schedule, kind)
+    return types.MappingProxyType(found)
+
+
+def periodic_definition(service: str, name: str, schedule: Schedule, kind: Kind = Kind.ASYNC) -> MethodDefinition:
+    """Return the definition of a periodic method: it takes nothing, and returns nothing."""
+    return MethodDefinition(name, service, Shape.UNARY, (), type(None), idempotent=False, kind=kind, schedule=schedule)
+
+
+def without_result(service: object, method: MethodDefinition) -> Callable[[], Any]:
+    """Return a function that calls a periodic method of an object, and drops its result."""
+    bound = getattr(service, method.name)
+
+    def call() -> None:
+        bound()
+
+    async def call_async(start: Callable[[], Any]) -> None:
+        await start()
+
+    if method.kind is Kind.THREAD:
+        return call
+    return functools.partial(call_async, awaitable(bound, asyncio=method.kind is Kind.ASYNCIO))

@@ -1,0 +1,37 @@
+"""Which node runs a periodic method."""
+
+from __future__ import annotations
+
+from rpcnet._core.registry.periodic_turns import PERIODIC_TAG, chosen_node, with_periodic
+from rpcnet._core.registry.readiness import with_readiness
+from rpcnet.events import NodeInfo, NodeState
+
+
+def node(name, boot_id, methods=("Chat.tidy",), not_ready=(), state=NodeState.ALIVE):
+    return NodeInfo(name, name, "", boot_id, 0, state, with_periodic(with_readiness({}, not_ready), methods))
+
+
+def chosen(*nodes):
+    found = chosen_node(nodes, "Chat.tidy")
+    assert found is chosen_node(reversed(nodes), "Chat.tidy")
+    return found and found.name
+
+
+def test_the_tag_lists_the_methods_whatever_the_application_has_set():
+    assert with_periodic({"a": "b", PERIODIC_TAG: "x"}, ["B.b", "A.a"]) == {"a": "b", PERIODIC_TAG: "A.a,B.b"}
+    assert with_periodic({"a": "b", PERIODIC_TAG: "x"}, []) == {"a": "b"}
+
+
+def test_the_node_that_started_first_is_chosen_even_if_it_is_suspected():
+    assert chosen(node("a", 2), node("c", 1), node("b", 1, state=NodeState.SUSPECT)) == "b"
+
+
+def test_a_node_without_the_method_is_never_chosen():
+    others = node("a", 1, methods=()), node("b", 1, methods=["Chat.tidy_up"])
+    assert chosen(*others) is None
+    assert chosen(*others, node("c", 2, methods=["Chat.back_up", "Chat.tidy"])) == "c"
+
+
+def test_a_node_that_is_not_ready_is_the_last_resort():
+    assert chosen(node("a", 1, not_ready=["Chat"]), node("b", 2, not_ready=["Other"])) == "b"
+    assert chosen(node("a", 1, not_ready=["Chat"]), node("b", 2, not_ready=["*"])) == "a"

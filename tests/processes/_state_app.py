@@ -1,0 +1,42 @@
+"""An application with loaded values and periodic methods, which leaves signs in the folder of the test."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+
+import trio
+from _worker_apps import folder
+
+import rpcnet
+
+
+def note(text: str) -> None:
+    with (folder() / "notes").open("a") as notes:
+        notes.write(f"{text} {os.getpid()}\n")
+
+
+@rpcnet.service
+class Stateful:
+    @rpcnet.loaded(max_items=1)
+    def model(self, name: str) -> Iterator[str]:
+        note(f"open {name}")
+        yield name
+        note(f"close {name}")
+
+    @rpcnet.rpc
+    def ask(self, name: str) -> int:
+        with self.model(name):
+            return os.getpid()
+
+    @rpcnet.periodic(every=0.5 if "WORKER_TEST_FOLDER" in os.environ and (folder() / "slower").exists() else 0.05)
+    def tidy(self) -> None:
+        """Run until the test lets it end, or until cancelled."""
+        note(f"begin {rpcnet.current_call().node.name}")
+        try:
+            while not (folder() / f"end {os.getpid()}").exists():
+                trio.from_thread.check_cancelled()
+                time.sleep(0.01)
+        finally:
+            note(f"end {rpcnet.current_call().node.name}")
