@@ -21,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
@@ -71,6 +72,10 @@ _UNARY, _CALL, _CALL_WITH_KEY = (
     FrameKind.CALL,
     FrameKind.CALL_WITH_KEY,
 )  # looking up the member of an enum is slow
+_INHERITED = (
+    "the deadline is that of the call whose handler made this call or started its task; "
+    "start work that outlives its call inside `with rpcnet.detached():`"
+)
 
 
 class Caller(ABC, Generic[P]):
@@ -213,8 +218,11 @@ class Caller(ABC, Generic[P]):
                 return await complete(attempt, peer)
             except StatusError as error:
                 return await self._retry_after(error, self._request(attempt), peer, complete)
-        except RpcNetError:
+        except RpcNetError as error:
             self._failures += 1
+            served = served_call.get()
+            if isinstance(error, DeadlineExceeded) and served is not None and served.deadline <= attempt.deadline < inf:
+                error.add_note(_INHERITED)
             raise
 
     async def _restart(self, attempt: Attempt[P]) -> tuple[Attempt[P], P]:

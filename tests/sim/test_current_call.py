@@ -97,8 +97,8 @@ class Looking:
             await trio.sleep(1)
             try:
                 self.later.append((await stub.look()).left)
-            except rpcnet.DeadlineExceeded:
-                self.later.append(-1)
+            except rpcnet.DeadlineExceeded as error:
+                self.later.append(-1 if "rpcnet.detached()" in error.__notes__[0] else 0)
 
         assert self.background is not None
         if detached:
