@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from ._util.blocks import AsyncOnly
+from ._util.checks import checked, flattened
 from ._util.late_imports import import_late, late_types
 from ._util.middleware import Middleware
 from .config import NodeConfig
@@ -339,9 +340,17 @@ class Node(AsyncOnly):
         """
         await self._assembly.set_tags({**self._assembly.tags, **tags})
 
-    async def remove_tags(self, *names: str) -> None:
-        """Remove tags and notify the cluster; unknown names are ignored. A checkpoint; cancelling does not undo it."""
-        await self._assembly.set_tags({key: value for key, value in self._assembly.tags.items() if key not in names})
+    async def remove_tags(self, *names: str | Iterable[str]) -> None:
+        """Remove tags and notify the cluster; unknown names are ignored. A checkpoint; cancelling does not undo it.
+
+        Args:
+            *names: names of tags, or collections of them.
+
+        Raises:
+            ConfigError: a name is not a string; nothing changed.
+        """
+        removed = {checked("remove_tags: name", name, str) for name in flattened(names)}
+        await self._assembly.set_tags({key: value for key, value in self._assembly.tags.items() if key not in removed})
 
     async def join(self, seeds: Sequence[str | SeedSource]) -> None:
         """Join the cluster of other nodes now. A checkpoint; cancelling stops the attempt.

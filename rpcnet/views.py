@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
+from typing import get_args
 
 import attrs
 import trio
@@ -19,7 +20,8 @@ from ._tasks.bus import Bus
 from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 from ._tasks.channels.subscriptions import EventStream, SubscriptionHub
 from ._util.blocks import Block
-from .errors import NoWorkers
+from ._util.checks import flattened
+from .errors import ConfigError, NoWorkers
 from .events import ClusterEvent, NodeInfo, NodeState, PartitionStatus
 from .selectors import Selector
 
@@ -236,8 +238,17 @@ class NodeRegistry:
         return found
 
     def subscribe(self, *kinds: type[ClusterEvent]) -> AbstractAsyncContextManager[EventStream]:
-        """Subscribe to events of these kinds, or of all kinds if none is given; see ``Node.events``."""
-        return Block(self._subscribe(kinds or (ClusterEvent,)), "async with node.events() as events:", self._hub.thread)
+        """Subscribe to events of these kinds, or of all kinds if none is given; see ``Node.events``.
+
+        Raises:
+            ConfigError: a kind is not a class of events.
+        """
+        wanted = tuple(member for kind in flattened(kinds) for member in get_args(kind) or [kind])  # as for isinstance
+        for kind in wanted:
+            if not isinstance(kind, type) or not (issubclass(kind, ClusterEvent) or kind is object):
+                raise ConfigError(f"events: {kind!r} is not a class of events, such as rpcnet.NodeFailed")
+        usage = "async with node.events() as events:"
+        return Block(self._subscribe(wanted if kinds else (ClusterEvent,)), usage, self._hub.thread)
 
     @asynccontextmanager
     async def _subscribe(self, kinds: tuple[type[ClusterEvent], ...]) -> AsyncGenerator[EventStream, None]:

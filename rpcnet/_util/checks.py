@@ -74,6 +74,13 @@ def checked(name: str, value: T, kind: type) -> T:
     return value
 
 
+def flattened(arguments: Iterable[Any]) -> list[Any]:
+    """Return the arguments of a function with ``*names``, with each collection among them replaced by its items."""
+    are_single = (str, bytes, type)
+    groups = [each if isinstance(each, Iterable) and not isinstance(each, are_single) else [each] for each in arguments]
+    return [item for group in groups for item in group]
+
+
 def policy_or_none(name: str, value: T | None, kind: type[T]) -> T | None:
     """Return an optional argument, after checking its type.
 

@@ -164,3 +164,22 @@ def test_a_strategy_can_use_round_trip_times_without_a_ping() -> None:
         assert client.workers.select_worker().name == "n0"
 
     run(scenario)
+
+
+def test_names_of_tags_and_kinds_of_events_may_come_in_collections() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        [handle] = await cluster.start(tags=lambda _: dict.fromkeys(["a", "b", "ab", "cd", "ef", "kept"], ""))
+        node = handle.node
+        await node.remove_tags(["ab"], "cd", {"ef": ""})
+        with pytest.raises(rpcnet.ConfigError, match="remove_tags: name = b'b': must be a str"):
+            await node.remove_tags("a", b"b")
+        assert set(node.tags) == {"a", "b", "kept"}
+        both = (rpcnet.NodeFailed, rpcnet.NodeJoined)
+        for kinds in (list(both), both, rpcnet.NodeFailed | rpcnet.NodeJoined):
+            async with node.events(kinds) as events:
+                assert isinstance(await anext(events), rpcnet.NodeJoined)
+        for wrong in ("NodeFailed", rpcnet.NodeState, [None]):
+            with pytest.raises(rpcnet.ConfigError, match="is not a class of events"):
+                node.events(wrong)
+
+    run(scenario)
