@@ -93,7 +93,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from ._util.context import detached as detached
     from ._util.logs import LogFields as LogFields
     from ._util.middleware import Call as Call, Middleware as Middleware, Proceed as Proceed
-    from .call import Peer as Peer, ServerCall as ServerCall, current_call as current_call
+    from .call import Peer as Peer, ServerCall as ServerCall, current_call as current_call, current_node as current_node
     from .client import ClusterClient as ClusterClient
     from .cluster_connection import connect_cluster as connect_cluster
     from .config import (
@@ -227,7 +227,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_util.middleware": ("Call", "Middleware", "Proceed"),
     "_net.security.identity": ("Security",),
     "_net.seeds.seed_sources": ("SeedSource",),
-    "call": ("Peer", "ServerCall", "current_call"),
+    "call": ("Peer", "ServerCall", "current_call", "current_node"),
     "client": ("ClusterClient",),
     "cluster_connection": ("connect_cluster",),
     "config": ("DetectorConfig", "GossipConfig", "NodeConfig", "PartitionConfig", "RpcConfig", "SupervisionConfig"),

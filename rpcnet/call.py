@@ -24,7 +24,7 @@ from ._handlers.handlers import Handler
 from ._handlers.periodic_calls import is_own_call
 from ._net.rpc.codec_threads import decode_in_thread
 from ._net.rpc.server_session import IncomingCall
-from ._util.context import call_maker, current_bridge, served_call
+from ._util.context import call_maker, current_bridge, own_node, served_call
 from ._util.middleware import Call, Step
 from ._util.threads import in_asyncio_task
 from .config import RpcConfig
@@ -33,7 +33,7 @@ from .events import NodeInfo
 if TYPE_CHECKING:
     from .node import Node
 
-__all__ = ["CallHost", "Peer", "ServerCall", "current_call"]
+__all__ = ["CallHost", "Peer", "ServerCall", "current_call", "current_node"]
 
 _NOTHING: Mapping[str, str] = MappingProxyType({})
 
@@ -201,3 +201,19 @@ def current_call() -> ServerCall:
     if call is None or make is None:
         raise RuntimeError("no call is being served here: current_call() is for handlers, and not inside detached()")
     return cast("ServerCall", make(call))
+
+
+def current_node() -> Node:
+    """Return the node that serves the current service; the server, if a ``Server`` does.
+
+    Works wherever :func:`current_call` does, and also in ``__enter__`` and ``__aenter__``, in the tasks that they
+    start, and in methods with ``@loaded``. While services are entered, they can create stubs and clients, but the node
+    knows no workers yet.
+
+    Raises:
+        RuntimeError: this code does not belong to a service that is being served, as in ``__init__``.
+    """
+    node = own_node.get()
+    if node is None:
+        raise RuntimeError("no node serves this code: current_node() is for handlers, __enter__ and __aenter__")
+    return cast("Node", _for_this_task(node))

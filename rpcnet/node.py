@@ -185,7 +185,7 @@ class Node(AsyncOnly):
     @property
     def tags(self) -> Mapping[str, str]:
         """The node's current tags."""
-        return self._assembly.membership.local.tags
+        return self._running.record.info().tags
 
     @property
     def config(self) -> NodeConfig:

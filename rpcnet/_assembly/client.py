@@ -8,6 +8,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 import attrs
+import trio
 
 from rpcnet._builtin.cluster_follower import ClusterFollower
 from rpcnet._clients.middleware import ClientCall
@@ -63,6 +64,8 @@ class ClientAssembly:
     # These exist once the ports are open.
     name: str
     ports: ClientPorts
+    wait_following: Callable[[], Awaitable[None]]
+    """Waits until the client follows its cluster; see ``ClusterFollower.enter``."""
     _rng: Random
     _registry: NodeRegistry
     _hub: SubscriptionHub
@@ -116,9 +119,18 @@ class ClientAssembly:
 
     @asynccontextmanager
     async def connect_cluster(
-        self, seeds: Sequence[Seed], relays: Sequence[RelayUrl] = (), *, is_required: bool = True, **policies: Any
+        self,
+        seeds: Sequence[Seed],
+        relays: Sequence[RelayUrl] = (),
+        *,
+        is_required: bool = True,
+        begins_after: trio.Event | None = None,
+        **policies: Any,
     ) -> AsyncGenerator[ClusterClient, None]:
-        """Follow a cluster through one of its nodes, found by seeds or by relays, and yield a client."""
+        """Follow a cluster through one of its nodes, found by seeds or by relays, and yield a client.
+
+        With ``begins_after``, the client is yielded at once, and only connects after that event.
+        """
         environment = current_environment()
         self._rng = environment.rng()
         if relays:
@@ -143,6 +155,7 @@ class ClientAssembly:
             endpoints=endpoints,
             keeps_trying=None if is_required else addresses,
             keep_tunnel=self._keep_tunnel,
+            begins_after=begins_after,
             book=book,
             seeds=routes,
             answers=answers,
@@ -152,7 +165,8 @@ class ClientAssembly:
             hub=self._hub,
         )
         self._hub.thread = follower.endpoint.pump.thread
-        async with serving(follower, follower.enter):
+        self.wait_following = follower.enter
+        async with serving(follower, follower.enter if begins_after is None else trio.lowlevel.checkpoint):
             yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
 
     def _client_host(self) -> ClientHost:

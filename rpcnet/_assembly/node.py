@@ -79,6 +79,7 @@ class NodeAssembly(ServerAssembly):
     _book: SeedBook
     """The configured seeds, and the nodes that this one knew before its restart."""
     _file: SnapshotFile | None = None
+    _has_tasks = False
     _joins_until = -math.inf
     """Until when a node that knows no other one takes that for a join in progress."""
 
@@ -200,6 +201,7 @@ class NodeAssembly(ServerAssembly):
         }
 
     def _before_start(self) -> None:
+        self.bus.post(RegistrySnapshot())  # so that the calls of a service that is starting can wait for workers
         self._client = ClusterClient(self._node, middleware=self._client_middleware)
 
     @property
@@ -250,8 +252,7 @@ class NodeAssembly(ServerAssembly):
 
     def _find_node(self, name: str) -> NodeInfo | None:
         """Return a known node; None while this node starts, when others may already be connected to it."""
-        snapshot = self.bus.latest(RegistrySnapshot)
-        return None if snapshot is None else snapshot.get(name)
+        return self.registry.get(name)
 
     def _reported_loads(self) -> ReportedLoads:
         return self.bus.latest(ReportedLoads) or NO_REPORTS
@@ -289,6 +290,7 @@ class NodeAssembly(ServerAssembly):
     def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
         """Return factories for the four tasks."""
         config, bus, rng = self.config, self.bus, self.rng
+        self._has_tasks = True
         return {
             "membership": lambda _: MembershipTask(
                 bus=bus,
@@ -399,7 +401,11 @@ class NodeAssembly(ServerAssembly):
         """
         self._check_metadata(self.here.name, tags)
         self.tags = tags
-        await self._publish_tags()
+        if self._has_tasks:
+            await self._publish_tags()
+        else:  # a service is being entered, and the first record is not published yet
+            self.local = attrs.evolve(self.local, tags=self._with_periodic(tags))
+            await trio.lowlevel.checkpoint()
 
     async def _publish_tags(self) -> None:
         """Publish the application's tags and, if there is room for it, the one that says what is not ready."""

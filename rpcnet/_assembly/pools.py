@@ -78,7 +78,9 @@ class ProcessPools:
         return loaded
 
     @asynccontextmanager
-    async def running(self, name: str, config: NodeConfig, draining: trio.Event) -> AsyncGenerator[None, None]:
+    async def running(
+        self, name: str, config: NodeConfig, draining: trio.Event, about_node: Mapping[str, object]
+    ) -> AsyncGenerator[None, None]:
         """Run the worker processes for the duration of a block, which begins when each pool has one."""
         if sys.platform == "win32":
             raise ConfigError("worker processes need Linux or macOS; on Windows, start one node per processor instead")
@@ -90,6 +92,7 @@ class ProcessPools:
                     name,
                     config,
                     launcher=Launcher(pool.app, self.n_workers),
+                    about_node=about_node,
                     draining=draining,
                     on_described=self._serve,
                     set_ready=self._health.set_ready,

@@ -291,7 +291,7 @@ class ServerAssembly:
             loaded = await self._workers.load_here()
             return ServiceLifetimes([*loaded, *self._services], self.table)
         self.endpoint.reserve_connections(_CONNECTIONS_PER_WORKER * self._workers.n_workers)
-        workers = self._workers.running(self.name, self.config, self.endpoint.draining)
+        workers = self._workers.running(self.name, self.config, self.endpoint.draining, self._for_workers())
         return ServiceLifetimes(self._services, self.table, [workers])
 
     def _on_table_complete(self) -> None:

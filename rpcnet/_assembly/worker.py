@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from types import MappingProxyType
 from typing import Any
 
@@ -46,7 +47,7 @@ async def services_of_pool(app: str, found: object, arguments: bytes) -> list[ob
 
 
 class WorkerNode:
-    """What ``current_call().node`` is in a worker process: the parts of a node that a handler can use from there."""
+    """What ``current_node()`` is in a worker process: the parts of a node that a handler can use from there."""
 
     name: str
     address: str
@@ -116,7 +117,8 @@ class WorkerAssembly:
         self._draining, self._node_runs = trio.Event(), trio.Event()
         self._health = HealthState(lambda: self._draining)
         self._node = WorkerNode(self._health)
-        self._about_node: Mapping[str, Any] = {}
+        self._about_node: Mapping[str, Any] = settings["node"]
+        self._services_of_node: list[str] = []
         host = _WorkerHost(self._node, lambda _: None, lambda: self._draining, config)
         self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
         self._health.know(self._table.service_names)
@@ -134,10 +136,11 @@ class WorkerAssembly:
         of_app.note()
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
-        async with lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever):
+        entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
+        async with self._open_client() as client, entered:
             self._socket.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._join_node)
+                nursery.start_soon(self._join_node, client)
                 nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
                     await self._server.run()
@@ -152,7 +155,7 @@ class WorkerAssembly:
 
     def _take(self, message: Message, argument: Any) -> None:
         if message is Message.NODE_RUNS:
-            self._about_node = argument
+            self._services_of_node += argument.get("services", ())
             self._node_runs.set()
         elif message is Message.DRAIN:
             self._draining.set()
@@ -170,12 +173,14 @@ class WorkerAssembly:
         collected = await self._metrics.collect()
         self._socket.tell(Message.METRICS, collected and [Family.of(metric) for metric in collected])
 
-    async def _join_node(self) -> None:
-        await self._node_runs.wait()
+    @asynccontextmanager
+    async def _open_client(self) -> AsyncGenerator[ClientAssembly | None, None]:
+        """Give the node its client, so that services can make stubs while they start. It connects later."""
         about, node = self._about_node, self._node
         node.name, node.address = self._name, about["address"]
         if about.get("security") is None:  # a server, which makes no calls
-            await self._report_readiness()
+            yield None
+            return
         node.id = about["id"]
         assembly = ClientAssembly(
             name=self._name,
@@ -184,10 +189,15 @@ class WorkerAssembly:
             retry=None,
             middleware=self._client_middleware,
             node=(about["id"], about["boot_id"]),
-            services=about["services"],
+            services=self._services_of_node,
         )
-        async with assembly.connect_cluster(check_seeds([about["local_address"]])) as node.client:
-            await self._report_readiness()
+        seeds = check_seeds([about["local_address"]])
+        async with assembly.connect_cluster(seeds, begins_after=self._node_runs) as node.client:
+            yield assembly
+
+    async def _join_node(self, client: ClientAssembly | None) -> None:
+        await (self._node_runs.wait() if client is None else client.wait_following())
+        await self._report_readiness()
 
     async def _report_readiness(self) -> None:
         """Tell the node that this worker process is ready, and then which services are not, until cancelled."""

@@ -65,6 +65,8 @@ class ClusterFollower(ClientPorts):
     """The answer of each seed that could not be followed."""
     keeps_trying: Sequence[str] | None = None
     """The addresses to try again if no seed can be followed at first; None to give up."""
+    begins_after: trio.Event | None = None
+    """No seed is tried before this is set."""
     config: RpcConfig
     rng: Random
     bus: Bus
@@ -130,6 +132,8 @@ class ClusterFollower(ClientPorts):
 
     @enable_ki_protection
     async def _keep_following(self) -> None:
+        if self.begins_after is not None:
+            await self.begins_after.wait()
         new: list[Route] = []
         while True:
             seeds = {seed.address for seed in self.seeds}

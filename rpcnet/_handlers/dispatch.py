@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextvars
 import math
-import os
 import random
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -33,8 +32,8 @@ from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.app_context import copier_of
-from rpcnet._util.context import ServingRun, call_maker, serving_run
-from rpcnet._util.threads import has_real_threads
+from rpcnet._util.context import call_maker, serving_run
+from rpcnet._util.threads import current_serving_run
 from rpcnet.config import RpcConfig
 
 from .abandoning import end_tasks
@@ -125,8 +124,7 @@ class Dispatcher:
         self._slice_ends = math.inf
         self.base: contextvars.Context = clean_context()
         """The context that each handler gets a copy of."""
-        token = trio.lowlevel.current_trio_token()
-        self.base.run(serving_run.set, ServingRun(token, self.calls.now, pump.thread, os.getpid(), has_real_threads()))
+        self.base.run(serving_run.set, current_serving_run())
         self.base.run(call_maker.set, table.call_of)
         self.new_context = copier_of(self.base)
         self.asyncio: AsyncioDispatcher | None = None

@@ -22,7 +22,9 @@ from trio.lowlevel import current_task, enable_ki_protection
 
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet._util.app_context import note_app_context
+from rpcnet._util.context import serving_run
 from rpcnet._util.middleware import sole_error
+from rpcnet._util.threads import current_serving_run
 from rpcnet.service import definition_of
 
 from .abandoning import end_tasks
@@ -107,6 +109,7 @@ class ServiceLifetimes:
     ) -> None:
         self._task = current_task()
         note_app_context()
+        serving_run.set(current_serving_run())  # for the blocking client of the node
         failure: Exception | None = None
         are_entered = False
         scope = trio.CancelScope()

@@ -21,6 +21,7 @@ from rpcnet.events import (
     LocalDegraded,
     NameConflictDetected,
     NodeEvent,
+    NodeJoined,
     PartitionDetected,
     PartitionHealed,
     PartitionSuspected,
@@ -66,6 +67,9 @@ class RegistryTask:
         self._adopt()
         if self._is_restart:
             self._hub.publish(EventsDropped(at=trio.current_time(), count=1))
+        else:  # services may have subscribed while they were entered
+            for node in nodes_of(self._bus):
+                self._hub.publish(NodeJoined(node, at=trio.current_time()))
         task_status.started()
         while True:
             events = [await self._mailbox.get()]

@@ -12,6 +12,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -20,6 +21,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
+from .context import ServingRun
 from .trio_internals import is_worker_thread, runs_inline
 
 T = TypeVar("T")
@@ -93,6 +95,12 @@ async def run_with_portal(function: Callable[[Portal], T], *, limiter: trio.Capa
 def has_real_threads() -> bool:
     """Return whether threads run beside the event loop, unlike in a simulation."""
     return _portal_runner.get() is _run_with_trio_portal
+
+
+def current_serving_run() -> ServingRun:
+    """Return the current run of Trio, as the threads of a service need it."""
+    token, now = trio.lowlevel.current_trio_token(), trio.lowlevel.current_clock().current_time
+    return ServingRun(token, now, get_ident(), os.getpid(), has_real_threads())
 
 
 async def run_abandonable(function: Callable[[Portal], T]) -> T:

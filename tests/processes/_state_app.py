@@ -10,6 +10,7 @@ import trio
 from _worker_apps import folder
 
 import rpcnet
+import rpcnet.ext.sync
 
 
 def note(text: str) -> None:
@@ -19,6 +20,16 @@ def note(text: str) -> None:
 
 @rpcnet.service
 class Stateful:
+    def __enter__(self) -> None:
+        self.name, self.others = rpcnet.current_node().name, rpcnet.ext.sync.current_node().stub(Stateful)
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+    @rpcnet.rpc
+    def ask_through_node(self, name: str) -> tuple[str, int]:
+        return self.name, self.others.ask(name)
+
     @rpcnet.loaded(max_items=1)
     def model(self, name: str) -> Iterator[str]:
         note(f"open {name}")

@@ -29,7 +29,8 @@ async def test_values_and_runs_go_on_after_a_kill_and_a_reload(signs, caplog):
     pool = rpcnet.ProcessPool("_state_app:Stateful", workers=1)
     async with serving(pool) as (node, _):
         stub = node.stub(Stateful)
-        [first] = {await stub.ask(name) for name in "aab"}
+        [first] = {await stub.ask(name) for name in "aa"}
+        assert await stub.ask_through_node("b") == ("front", first)
         await until(lambda: counts() == (2, 1, 1, 1) and notes(signs, "begin"))
         samples = {sample.name: sample for family in Exporter(node).collect() for sample in family.samples}
         assert samples["rpcnet_loaded_loads_total"][1:3] == ({"service": "Stateful", "method": "model"}, 2)

@@ -94,6 +94,7 @@ class PoolSupervisor:
         name: of the node.
         config: its settings.
         launcher: says how to start a worker.
+        about_node: what a worker needs to know before it enters its services.
         draining: set when the node rejects new calls.
         on_described: called once with the services, before the node starts.
         set_ready: takes whether a service is ready, and its name.
@@ -107,13 +108,14 @@ class PoolSupervisor:
         config: NodeConfig,
         *,
         launcher: Launcher,
+        about_node: Mapping[str, object],
         draining: trio.Event,
         on_described: Callable[[PoolSupervisor, Sequence[Described]], None],
         set_ready: Callable[[bool, str], None],
         is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
         self.settings, self.config = settings, config
-        self._name, self._launcher, self._draining = name, launcher, draining
+        self._name, self._launcher, self._about_node, self._draining = name, launcher, about_node, draining
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
@@ -320,6 +322,7 @@ class PoolSupervisor:
         max_calls = self.settings.max_calls
         settings = {
             "name": self._name,
+            "node": self._about_node,
             "arguments": self.settings._arguments,  # noqa: SLF001 - a pool and its supervisor are one component
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,

@@ -38,6 +38,7 @@ __all__ = [
     "connect",
     "connect_cluster",
     "current_call",
+    "current_node",
     "middleware",
     "save_file",
     "scatter",
@@ -82,6 +83,8 @@ ClusterClient: Final = _function(rpcnet.ClusterClient)
 """A client with policies of its own, based on a node that was opened here: :class:`rpcnet.ClusterClient`."""
 current_call: Final = rpcnet.current_call
 """The call that is being served, in an asyncio handler: :func:`rpcnet.current_call`."""
+current_node: Final = rpcnet.current_node
+"""The node that serves the current service: :func:`rpcnet.current_node`."""
 save_file: Final = _function(rpcnet.save_file)
 """Save a stream of bytes as a file: :func:`rpcnet.save_file`."""
 scatter: Final = _function(rpcnet.scatter)

@@ -127,7 +127,7 @@ def connect_cluster(
 
 
 def current_node() -> ClusterClient:
-    """Return a blocking client that calls through the node of the current plain ``def`` handler.
+    """Return a blocking client that calls through the node of the current plain handler or ``__enter__``.
 
     ``rpcnet.ext.sync.current_node().stub(Prices).of(item)``. It needs no seeds, and the other nodes see this node as
     the caller. Closing it has no effect.
@@ -135,7 +135,7 @@ def current_node() -> ClusterClient:
     Raises:
         RuntimeError: this is not a handler of a node, or the node is simulated.
     """
-    node = rpcnet.current_call().node
+    node = rpcnet.current_node()
     if not hasattr(node, "client"):
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
     return ClusterClient(ServingNode(node.client), None, None)
