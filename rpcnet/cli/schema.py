@@ -12,6 +12,7 @@ import rpcnet
 from rpcnet._core.contracts.cddl import to_cddl
 from rpcnet._core.contracts.fitting import changes
 from rpcnet._json.descriptions import Unreadable, read_service, service_text
+from rpcnet._net.addresses import is_relay
 
 from ._asking import Question, asking
 from ._lines import print_json, print_text
@@ -49,7 +50,7 @@ def schema(
             raise rpcnet.ConfigError("--cddl, --json: name one of the two")
         versions = await members.versions(name)
         for number, version in enumerate(versions):
-            nodes = version.nodes if question.node is None else []
+            nodes = version.nodes if question.node is None or is_relay(question.node) else []
             if question.as_json:
                 await print_json({**version.description, "nodes": nodes} if nodes else version.description)
             else:

@@ -94,9 +94,12 @@ class MessageCodec:
         self._begun = bytearray()
         self.pong = b""
         """The answer to the latest ping, for the owner to send and clear."""
+        self.end: TunnelError | None = None
+        """Why there will be no more messages. Those before it count: they have the goodbye of a client."""
 
     def encode(self, message: bytes) -> bytes:
-        return self._websocket.send(BytesMessage(message))
+        """Return the bytes of a message; nothing if the other side has closed the WebSocket."""
+        return self._websocket.send(BytesMessage(message)) if self.end is None else b""
 
     def encode_close(self, code: int) -> bytes:
         """Return a Close frame; nothing if the other side has sent one."""
@@ -106,8 +109,10 @@ class MessageCodec:
         """Return the messages that some more bytes complete.
 
         Raises:
-            TunnelError: the bytes are invalid, or close the WebSocket.
+            TunnelError: the bytes are invalid, or the WebSocket was closed before them.
         """
+        if self.end is not None:
+            raise self.end
         messages = []
         self._websocket.receive_data(data)
         for event in self._websocket.events():
@@ -122,7 +127,8 @@ class MessageCodec:
                 self.pong = self._websocket.send(event.response())
             elif isinstance(event, CloseConnection):  # wsproto also reports invalid frames in this way
                 code = int(event.code)
-                raise TunnelError(_CLOSE_TEXTS.get(code, f"the WebSocket has ended with code {code}"), code)
+                self.end = TunnelError(_CLOSE_TEXTS.get(code, f"the WebSocket has ended with code {code}"), code)
+                break
             elif not isinstance(event, Pong):
                 raise TunnelError("it has sent text")
         return messages

@@ -165,6 +165,8 @@ class RelayPort:
                 nursery.start_soon(attempt, url, is_over := trio.Event())
                 with trio.move_on_after(_HEAD_START):
                     await is_over.wait()
+        if self._tunnel is not None:
+            self.failures.clear()
         return self._tunnel is not None
 
     async def _open(self, url: RelayUrl) -> None:
@@ -179,7 +181,6 @@ class RelayPort:
                 self._tunnel, self._tunnel_scope = tunnel, trio.CancelScope()
                 self._urls.sort(key=lambda other: other != url)
                 self._take(frames)
-                self.failures.clear()
                 self._has_changed.set()
         finally:
             if self._tunnel is not tunnel:

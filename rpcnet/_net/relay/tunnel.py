@@ -139,7 +139,7 @@ class Tunnel:
 
     async def wait_readable(self) -> None:
         """Wait until :meth:`receive` may return something. A checkpoint."""
-        if self._messages:
+        if self._messages or self._codec.end is not None:
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.wait_readable(self._socket)
@@ -151,7 +151,7 @@ class Tunnel:
         while self._messages:
             frames += decode_frames(self.keys.open(self._messages.popleft()))
             self.silent_checks = 0
-        if self._codec.pong and not self._unsent:
+        if self._codec.pong and not self._unsent and self._codec.end is None:
             pong, self._codec.pong = self._codec.pong, b""
             self.write(pong)
         return frames
@@ -185,6 +185,8 @@ class Tunnel:
                     await self._has_unsent.park()
 
     def _read(self) -> bytes:
+        if self._codec.end is not None:
+            raise self._codec.end
         try:
             data = self._socket.recv(_READ_BYTES)
         except _WOULD_BLOCK:

@@ -42,8 +42,10 @@ def check_relay(setting: str, text: str) -> RelayUrl:
         raise ConfigError(f"{setting} = {text!r}: write 'ws://host:port' or 'wss://host:port', and a path if needed")
     address = url["host"] + (url["port"] or (":443" if url["tls"] else ":80"))
     check_setting(f"{setting} = {text!r}", address, is_dialled=True)
-    require_wsproto()
     authority = url["host"] + (url["port"] or "")
+    if not all(0 < len(label) < 64 for label in authority.removesuffix(".").split(".")):
+        raise ConfigError(f"{setting} = {text!r}: each part of a host name must have 1 to 63 characters")
+    require_wsproto()
     return RelayUrl(text, parse_address(address), bool(url["tls"]), authority, url["target"] or "/")
 
 

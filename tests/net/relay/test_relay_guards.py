@@ -33,7 +33,7 @@ from rpcnet._assembly.relay import open_relay
 from rpcnet._net.environment import current_environment
 from rpcnet._net.relay import members, server
 from rpcnet._net.relay.dialling import open_tunnel, upgrade
-from rpcnet._net.relay.frames import DATAGRAM, FIND, MEMBERS, REFUSED, TunnelError, encode_frame
+from rpcnet._net.relay.frames import CLOSE_NORMAL, DATAGRAM, FIND, MEMBERS, REFUSED, TunnelError, encode_frame
 from rpcnet._net.relay.proof import TunnelKeys, challenge_of
 from rpcnet._net.relay.server import RelayLimits, accept_upgrade
 from rpcnet._net.relay.tunnel import Tunnel
@@ -352,6 +352,13 @@ async def test_only_datagrams_of_members_come_back():
         del it.relay.members.addresses[it.text]
         await it.member.sendto(b"from a former member", it.port)
         await eventually(lambda: it.relay.counters.dropped == {"stranger": 2})
+
+
+async def test_the_last_datagram_of_a_client_that_leaves_is_forwarded():
+    async with lent() as it:
+        it.tunnel.send([encode_frame(DATAGRAM, it.text, QUIC + b" and says goodbye"), encode_frame(FIND)])
+        it.tunnel.close(CLOSE_NORMAL)
+        assert await it.member.recv(100) == QUIC + b" and says goodbye"
 
 
 @pytest.mark.skipif(not hasattr(socket, "MSG_ERRQUEUE") or not hasattr(socket, "AF_NETLINK"), reason="needs Linux")

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import ssl
 from contextlib import ExitStack, closing
+from pathlib import Path
 
+import attrs
 import pytest
 import trio
 from _decoders import mutate
@@ -20,7 +23,10 @@ from rpcnet._net.addresses import parse_address
 from rpcnet._net.relay import dialling, urls
 from rpcnet._net.relay.dialling import proxy_for
 from rpcnet._net.relay.frames import TunnelError
+from rpcnet._net.relay.server import RelayLimits
 from rpcnet._net.relay.urls import check_relay
+from rpcnet.cli.relay import _Options
+from rpcnet.ext.prometheus._relay import RELAY
 
 
 @pytest.fixture(autouse=True)
@@ -44,13 +50,29 @@ def test_the_parts_of_an_address(text, parts):
 
 
 @pytest.mark.parametrize(
-    "text", ["ws://", "ws://a:0", "ws://a:99999", "ws://0.0.0.0:1", "ws://a/b c", "ws://a/\r\nX: y", "ws://u:hidden@a"]
+    "text",
+    [
+        "ws://",
+        "ws://a..b",
+        "ws://a:0",
+        "ws://a:99999",
+        "ws://0.0.0.0:1",
+        "ws://a/b c",
+        "ws://a/\r\nX: y",
+        "ws://u:hidden@a",
+    ],
 )
 def test_an_invalid_address_is_rejected(text):
     for opened in (lambda: rpcnet.connect(text)), (lambda: rpcnet.connect_cluster([text])):
         with pytest.raises(rpcnet.ConfigError) as caught:
             opened()
         assert "hidden" not in str(caught.value)
+
+
+def test_the_manual_has_every_metric_and_the_command_has_the_default_limits():
+    manual = (Path(__file__).parents[3] / "docs" / "relay.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\| `(rpcnet_\w+)`", manual, re.MULTILINE) == [metric.name for metric in RELAY]
+    assert attrs.asdict(RelayLimits()).items() <= attrs.asdict(_Options()).items()
 
 
 def test_a_missing_library_is_named(monkeypatch):
