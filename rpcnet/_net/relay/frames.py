@@ -117,12 +117,13 @@ class MessageCodec:
         self._websocket.receive_data(data)
         for event in self._websocket.events():
             if isinstance(event, BytesMessage):
-                self._begun += event.data
-                if len(self._begun) > MAX_MESSAGE_BYTES:
+                if len(self._begun) + len(event.data) > MAX_MESSAGE_BYTES:
                     raise TunnelError(f"it has sent a message of more than {MAX_MESSAGE_BYTES} bytes")
                 if event.message_finished:
-                    messages.append(bytes(self._begun))
+                    messages.append(b"".join((self._begun, event.data)))
                     self._begun.clear()
+                else:
+                    self._begun += event.data
             elif isinstance(event, Ping):
                 self.pong = self._websocket.send(event.response())
             elif isinstance(event, CloseConnection):  # wsproto also reports invalid frames in this way

@@ -28,9 +28,9 @@ _STANDING_BYTES = 1 << 13
 _STANDING_SECONDS = 0.02
 _SHORT_BYTES = 512
 _NOT_SENT_BYTES = 1 << 14
-_FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - 2 * MAX_DATAGRAM_BYTES
+_FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - MAX_DATAGRAM_BYTES - 1024  # for the last frame's head, and the tag
 """A message of this size gets no further frame."""
-_READ_BYTES = 1 << 16
+_READ_BYTES = 1 << 17
 _MAX_OPENING_BYTES = 1 << 15
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 

@@ -202,7 +202,7 @@ class UdpPort:
 
     def send_in_runs(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
         """Send like :meth:`send`, with fewer system calls; only for a port that dials, and for no empty datagram."""
-        for run in runs_of(datagrams):
+        for run in runs_of(datagrams) if len(datagrams) > 1 else (datagrams,):
             if size := send_run(self._socket, run):
                 self._sent += len(run)
                 self._sent_bytes += size
