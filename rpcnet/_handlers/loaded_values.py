@@ -19,7 +19,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
 from contextlib import asynccontextmanager, contextmanager, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,7 @@ import attrs
 import trio
 
 from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
+from rpcnet._util.app_context import app_context
 from rpcnet._util.context import inherited_deadline, own_node
 from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import (
@@ -175,7 +176,7 @@ class ValueCache:
                 elif len(self._placed) < self._loader.max_items and key not in self._placed:
                     self._placed[key] = self._waiting.pop(key)
                     entry.placed.set()
-                    self._owner.start_task(self._keep, entry, name=self.name)
+                    self._owner.start_task(partial(self._keep, entry), self.name)
             lacking = len(self._waiting) - self._n_ending
             for entry in list(self._placed.values()) if lacking > 0 or self._is_stopping else ():
                 if (lacking > 0 or self._is_stopping) and self._evict(entry):
@@ -314,7 +315,8 @@ class LoadedValues:
     # These exist while it runs.
     token: trio.lowlevel.TrioToken
     thread: int
-    start_task: Callable[..., None]
+    _nursery: trio.Nursery
+    _context: Context
 
     def __init__(self, queue_timeout: float | None) -> None:
         self.queue_timeout = queue_timeout
@@ -343,6 +345,13 @@ class LoadedValues:
         """Return the counters by method."""
         return {cache.name: cache.statistics() for cache in self._caches}
 
+    def start_task(self, function: Callable[[], Awaitable[None]], name: str) -> None:
+        """Start the task of a value. It sees the variables that the application has set, and none of any call."""
+        context = self._context.copy()
+        if (of_app := context.get(app_context)) is not None:
+            context.run(of_app.apply)
+        context.run(lambda: self._nursery.start_soon(function, name=name))
+
     def note_change(self) -> None:
         """Take note that a value was opened or closed."""
         self._changes.unpark_all()
@@ -357,8 +366,7 @@ class LoadedValues:
         node, failure = own_node.get(), None
         try:
             async with trio.open_nursery() as nursery:
-                run: Callable[..., None] = copy_context().run  # not the context of any call
-                self.start_task = partial(run, nursery.start_soon)
+                self._nursery, self._context = nursery, copy_context()
                 for identity, caches in self._by_object.items():
                     served_caches.setdefault(identity, {})[node] = caches
                 try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import decimal
 import functools
 import gc
 import weakref
@@ -311,6 +312,25 @@ async def test_values_can_be_used_from_the_start_of_a_service_to_its_end():
         with trio.move_on_after(1), pytest.raises(rpcnet.DeadlineExceeded):
             await stub.hold("cancelled by the end")
     assert service.log == ["open pinned", "open base", "close adapter", "close base", "exit", "close pinned"]
+
+
+@simulated
+async def test_a_load_has_the_context_of_the_start_and_not_that_of_its_caller():
+    class Precise(models()):
+        def __enter__(self):
+            decimal.setcontext(decimal.Context(prec=50))
+
+        def __exit__(self, *error):
+            pass
+
+        @rpcnet.loaded()
+        def model(self, name):
+            with pytest.raises(RuntimeError, match="no call is being served"):
+                rpcnet.current_call()
+            return Model(f"{decimal.getcontext().prec} digits")
+
+    async with serving(Precise()) as (stub, _):
+        assert await stub.hold("a") == "50 digits"
 
 
 @simulated
