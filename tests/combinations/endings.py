@@ -176,6 +176,16 @@ def drain(scene):
     scene.wait_for("the drain ends", lambda: scene.ledger.find("drained"))
 
 
+def periodic_run(scene):
+    """Beside other calls, a failed run is followed by the next one, which lasts until the node drains."""
+    find = scene.ledger.find
+    scene.finish(scene.hold())
+    scene.stage.drain()
+    scene.wait_for("the drain ends", lambda: find("drained"))
+    assert [(run.peer, run.tags["role"], run.is_periodic) for run in find("run")] == [("server", "server", True)] * 2
+    assert [ended.at < find("drained")[0].at for ended in find("run_ended")] == [True, True]
+
+
 def killed_worker(scene):
     plans = [scene.hold(stops_at=scene.middle), scene.hold_bystanders()]
     killed = scene.stage.kill_worker()
@@ -230,6 +240,7 @@ ENDINGS = {
         Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
+        Ending(periodic_run, {"is_periodic": True}),
         Ending(stopped_node, {"drain_timeout": 0}),
         Ending(failed_service, {"drain_timeout": 0, "is_fragile": True}),
         Ending(killed_worker),
@@ -239,6 +250,8 @@ ENDINGS = {
 
 def play(scene):
     """Play a case: the timeouts of its middleware, its ending, and calls that show that the node is as before."""
+    if scene.stage.setup.is_periodic:  # so that the number of active calls is steady
+        scene.wait_for("the second run has begun", lambda: len(scene.ledger.find("run")) == 2)
     scene.begin()
     for side in scene.case.sides_that_time_out:
         if scene.case.ending == "denied":

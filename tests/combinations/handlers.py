@@ -16,6 +16,7 @@ import rpcnet
 from .ledger import shared
 from .plans import ITEMS
 from .runtimes import RUNTIMES, Thread, Trio
+from .state import holding, loader
 from .values import VALUES, Trap
 from .work import SECRET, Work
 
@@ -189,7 +190,7 @@ def plain_methods(runtime, kind, declared):
     return [probe, unary, download, upload, chat]
 
 
-def batched_method(runtime, kind, declared):
+def batched_method(runtime, kind, declared, wrap):
     """Return a method that answers each call of its batch with a result or an error of its own."""
     values, results = list[kind.annotation], list[kind.annotation | Exception]
 
@@ -215,7 +216,7 @@ def batched_method(runtime, kind, declared):
 
     method = in_thread if runtime is Thread else in_task
     method.__name__ = "unary"
-    return rpcnet.batched(max_size=BATCH_SIZE)(method)
+    return rpcnet.batched(max_size=BATCH_SIZE)(wrap(method))
 
 
 @contextlib.contextmanager
@@ -250,17 +251,19 @@ def service_name(handler_name, value_name):
 
 
 @functools.cache
-def service_class(name, allow=None, key=None):
-    """Return a service. `allow` and `key` apply to all methods but the probe."""
+def service_class(name, allow=None, key=None, *, holds_values=False):
+    """Return a service. The options apply to all methods but the probe."""
     handler_name, value_name = name.split("_with_")
     handler, kind = HANDLERS[handler_name], VALUES[value_name]
     runtime = RUNTIMES[handler.runtime]
     declared = type("Refused", (rpcnet.ApplicationError,), {"__annotations__": {"value": kind.annotation}})
     probe, *methods = (plain_methods if runtime is Thread else async_methods)(runtime, kind, declared)
-    if handler.is_batched:
-        methods = [batched_method(runtime, kind, declared)]
+    wrap = holding if holds_values else lambda method: method
+    methods = [batched_method(runtime, kind, declared, wrap)] if handler.is_batched else map(wrap, methods)
     members = {method.__name__: rpcnet.rpc(raises=[declared], allow=allow, key=key)(method) for method in methods}
     members["probe"] = rpcnet.rpc(idempotent=True)(probe)
+    if holds_values:
+        members["held"] = loader(runtime)
     if handler.has_around:
         members["around"] = rpcnet.around_calls(_around)
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio")(type(name, (), members))

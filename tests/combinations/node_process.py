@@ -15,6 +15,7 @@ import rpcnet.ext.asyncio
 from .handlers import HANDLERS, Fragile, Inner, service_class, service_name
 from .ledger import shared
 from .middleware import IN_SERVER
+from .state import ticker
 from .values import VALUES
 
 LIMIT = 4
@@ -37,6 +38,8 @@ class Setup:
     has_short_queues: bool = False
     allow: str = ""
     key: str = ""
+    holds_values: bool = False
+    is_periodic: bool = False
     drain_timeout: float = 300
     is_fragile: bool = False
     workers: int = 1
@@ -59,9 +62,10 @@ def application():
     """Return the service objects, in the node or in a worker process."""
     setup = Setup(**json.loads(os.environ[_VARIABLE]))
     shared().note("loaded")
-    options = {name: value for name in ("allow", "key") if (value := getattr(setup, name))}
+    options = {name: value for name in ("allow", "key", "holds_values") if (value := getattr(setup, name))}
     classes = [service_class(name, **options) for name in setup.services()]
-    return [each() for each in classes] + ([Fragile()] if setup.is_fragile else [])
+    classes += [Fragile] * setup.is_fragile
+    return [each() for each in classes] + ([ticker(setup.runtime)] if setup.is_periodic else [])
 
 
 def _in_worker(setup):
@@ -118,6 +122,8 @@ def _report(statistics):
         "waiting": sum(statistics.waiting_calls.values()),
         "forwarded": sum(worker.calls for worker in statistics.processes),
         "workers": [worker.pid for worker in statistics.processes if worker.state == "ready"],
+        "held": sum(each.items + each.waiting for each in statistics.loaded.values()),
+        "loads": sum(each.loads for each in statistics.loaded.values()),
         "restarts": sum(statistics.restarts.values()) + sum(worker.restarts for worker in statistics.processes),
         "served": {
             method: {status.name: count for status, count in calls.statuses.items()}

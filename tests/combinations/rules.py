@@ -119,6 +119,16 @@ def nothing_else_has_restarted(scene, report):
     assert report.restarts - scene.before.restarts == (scene.case.ending == "killed_worker")
 
 
+def every_use_of_a_loaded_value_has_ended(scene, calls):
+    started = any(call.starts and call.plan.method != "probe" for call in calls)
+
+    def is_closed():
+        report = scene.stage.report()
+        return not report.held and (report.loads > scene.before.loads or not started or scene.stage.killed)
+
+    scene.wait_for("the loaded values are counted and closed", is_closed)
+
+
 def metrics_count_each_call(scene, report, calls):
     """Compare the counters with the answers."""
     for method in {plan.full_name for plan in scene.plans}:
@@ -144,3 +154,5 @@ def check(scene):
         report = scene.stage.report()
         nothing_else_has_restarted(scene, report)
         metrics_count_each_call(scene, report, calls)
+        if scene.stage.setup.holds_values:
+            every_use_of_a_loaded_value_has_ended(scene, calls)

@@ -125,7 +125,8 @@ class Scene(contextlib.ExitStack):
 
         def is_idle():
             running, report = self.running(), self.stage.report()
-            if report.active > self.watchers or report.waiting or report.forwarded:
+            periodic_runs = self.stage.setup.is_periodic and self.stage.state == "serving"
+            if report.active > self.watchers or report.waiting or report.forwarded > periodic_runs:
                 return False
             assert not running & self.running(), "a handler still runs, but is not counted"
             return True

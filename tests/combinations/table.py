@@ -12,7 +12,13 @@ from .values import VALUES
 
 SETTINGS = {
     "default": {},
-    "custom": {"has_method_limits": True, "has_tracebacks": True, "allow": "!banned", "key": "room"},
+    "custom": {
+        "has_method_limits": True,
+        "has_tracebacks": True,
+        "allow": "!banned",
+        "key": "room",
+        "holds_values": True,
+    },
 }
 SETTINGS["relay"] = SETTINGS["custom"]  # the same node, which the callers reach through a relay
 
@@ -45,6 +51,10 @@ MEANINGLESS = {
     "there is no stream": {"ending": ["cancelled_in_stream"], "shape": ["unary"]},
     "there are no requests": {"ending": ["broken_requests"], "shape": ["unary", "download"]},
     "there is no limit": {"ending": ["over_limit"], "settings": ["default"]},
+    **{
+        f"a periodic run has no {name}": {"ending": ["periodic_run"], name: DIMENSIONS[name][1:]}
+        for name in ("caller", "client_middleware", "shape", "value")
+    },
 }
 """What cannot happen."""
 

@@ -1,0 +1,95 @@
+"""Services with state: handlers that hold a loaded value, and a periodic method."""
+
+import contextlib
+import functools
+import inspect
+import itertools
+from types import SimpleNamespace
+
+import rpcnet
+
+from .ledger import shared
+from .runtimes import RUNTIMES, Thread
+from .work import SECRET
+
+_keys = itertools.count()
+
+
+def loader(runtime):
+    """Return a method whose values are closed as soon as they are unused, so that each call loads one."""
+
+    def in_thread(self, key):
+        yield (value := SimpleNamespace(is_open=True))
+        value.is_open = False
+
+    async def in_task(self, key):
+        yield (value := SimpleNamespace(is_open=True))
+        value.is_open = False
+
+    return rpcnet.loaded(max_items=100, idle_timeout=0)(in_thread if runtime is Thread else in_task)
+
+
+@contextlib.contextmanager
+def _checked(value):
+    try:
+        yield
+    finally:
+        if not value.is_open and not shared().find("order", verb="stop") + shared().find("order", to="fragile"):
+            shared().note("violation", text="a value was closed while a handler used it")
+
+
+def holding(method):
+    """Return a handler of any kind and shape that holds a loaded value while it runs."""
+
+    def plain(self, *args):
+        with self.held(next(_keys)) as value, _checked(value):
+            return method(self, *args)
+
+    def generator(self, *args):
+        with self.held(next(_keys)) as value, _checked(value):
+            yield from method(self, *args)
+
+    async def coroutine(self, *args):
+        async with self.held(next(_keys)) as value:
+            with _checked(value):
+                return await method(self, *args)
+
+    async def async_generator(self, *args):
+        async with self.held(next(_keys)) as value, contextlib.aclosing(method(self, *args)) as results:
+            with _checked(value):
+                async for result in results:
+                    yield result
+
+    kinds = {
+        inspect.isgeneratorfunction: generator,
+        inspect.iscoroutinefunction: coroutine,
+        inspect.isasyncgenfunction: async_generator,
+    }
+    return functools.wraps(method)(next((like for is_kind, like in kinds.items() if is_kind(method)), plain))
+
+
+def ticker(runtime_name):
+    """Return a service whose first run fails, and whose second one goes on until it is cancelled."""
+    runtime = RUNTIMES[runtime_name]
+
+    @contextlib.contextmanager
+    def running():
+        call = rpcnet.current_call()
+        shared().note("run", peer=call.peer.name, tags=dict(call.peer.tags), is_periodic=call.is_periodic)
+        try:
+            if len(shared().find("run")) == 1:
+                raise KeyError(SECRET)
+            yield
+        finally:
+            shared().note("run_ended")
+
+    def in_thread(self):
+        with running():
+            runtime.until(bool)
+
+    async def in_task(self):
+        with running():
+            await runtime.until(bool)
+
+    tick = rpcnet.periodic(every=0.05)(in_thread if runtime is Thread else in_task)
+    return rpcnet.service(asyncio=runtime_name == "asyncio")(type("Ticker", (), {"tick": tick}))()
