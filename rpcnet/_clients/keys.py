@@ -9,7 +9,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
 from rpcnet._core.contracts.values import MethodCodec
@@ -58,8 +58,7 @@ class Keys:
         """Follow a rule from now on, unless there is one already."""
         if rule is not None and self.rule is None:
             self.rule, self.spill_over, self.are_used = rule, rule.spill_over, True
-            if self.fixed is None:
-                self.encode_arguments = self._encode_with_key
+            self.encode_arguments = self._encode_with_key
 
     def _encode_with_key(
         self,
@@ -67,22 +66,25 @@ class Keys:
         kwargs: Mapping[str, object],
         may_block: bool = True,  # noqa: FBT001, FBT002 - as in the codec
     ) -> bytes:
-        codec = self._codec
-        body = codec.encode_arguments(args, kwargs, may_block)
-        return _with_key(body, codec.key_in(cast(KeyRule, self.rule), args, kwargs))
+        return _with_key(self._codec.encode_arguments(args, kwargs, may_block), self._key_in(args, kwargs))
+
+    def _key_in(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        return self._codec.key_in(cast(KeyRule, self.rule), args, kwargs) if self.fixed is None else self.fixed
 
     def of(self, body: bytes) -> str | None:
         """Return the key of a call, if it has one."""
         return getattr(body, "key", self.fixed)
 
     def is_missing_from(self, body: bytes) -> bool:
-        """Return whether arguments were encoded without a look for their key."""
-        return self.fixed is None and not hasattr(body, "key")
+        """Return whether arguments were encoded before the rule, with its threshold, was known."""
+        return not hasattr(body, "key")
 
     async def added_to(self, body: bytes) -> bytes:
         """Return arguments that were encoded before the rule was known, with their key. A checkpoint if bulky."""
+        if self.fixed is not None:
+            return _with_key(body, self.fixed)
         try:
             args = await decoded(self._codec.decode_arguments, bytes(body))
         except StatusError:  # the server decides whether they are valid
             return _with_key(body, None)
-        return _with_key(body, self._codec.key_in(cast(KeyRule, self.rule), args, {}))
+        return _with_key(body, self._key_in(args, {}))

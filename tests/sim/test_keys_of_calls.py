@@ -67,6 +67,9 @@ class EarlierDesk:
     @rpcnet.rpc
     async def stay(self, user: str) -> AsyncIterator[str]: ...
 
+    @rpcnet.rpc
+    async def insist(self, user: str) -> AsyncIterator[str]: ...
+
 
 async def started(cluster, count=3):
     nodes = await cluster.start(count, services=lambda name: [Desk(name)], tags=lambda name: {"zone": name})
@@ -140,6 +143,15 @@ def test_a_client_without_the_declaration_learns_it_before_its_first_call_runs()
         async with rpcnet.scatter(earlier.who, KEYS, concurrency=6) as results:
             assert [result async for result in results] == owners(node)
         assert await earlier.place(Order(KEYS[0], [[1]] * 20_000)) == owners(node)[0]
+
+    run(scenario)
+
+
+def test_the_key_of_a_stub_has_the_threshold_that_nodes_announce():
+    async def scenario(cluster):
+        node, *_ = await started(cluster)
+        earlier = rpcnet.ClusterClient(node).stub(EarlierDesk, key="hot")
+        assert await occupied(earlier.insist, 20, "another") == [order_of(node, "hot")[0]] * 20
 
     run(scenario)
 
