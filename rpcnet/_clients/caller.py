@@ -492,12 +492,12 @@ class Caller(ABC, Generic[P]):
         """Retry after a failed attempt, as far as the policy allows, or raise its error."""
         target, failed = request.target, None
         while True:
-            if not isinstance(error, KeyAnnounced):
-                request.state.avoid(peer.id)
+            request.state.avoid(peer.id)
             if target.contract is None and isinstance(error, InvalidArgument) and error.never_ran:
                 error = await self._explain_refusal(request, peer, error)
             chosen: P | None
             if isinstance(error, KeyAnnounced):
+                request.state.forget(peer.id)  # it may be the owner
                 request, chosen = await self._choose_with_key(request, error.rule)
             elif isinstance(error, Incompatible):
                 chosen = await self._replace_incompatible(request, peer, error, failed)

@@ -156,6 +156,16 @@ def test_the_key_of_a_stub_has_the_threshold_that_nodes_announce():
     run(scenario)
 
 
+def test_a_hedged_call_that_learns_of_its_key_from_the_owner_stays_there():
+    async def scenario(cluster):
+        node, *_ = await started(cluster)
+        client = rpcnet.ClusterClient(node, hedge=rpcnet.HedgePolicy(delay=5))
+        stubs = [client.stub(EarlierDesk) for _ in KEYS]
+        assert [await stub.who(key) for stub, key in zip(stubs, KEYS, strict=True)] == owners(node)
+
+    run(scenario)
+
+
 def test_calls_go_to_the_next_owner_while_the_first_is_crowded_not_ready_or_gone():
     async def scenario(cluster):
         nodes = {node.name: node for node in await started(cluster, 4)}

@@ -166,6 +166,10 @@ class RetryState:
         """Record an attempt on this node, which failed or is slow."""
         self._avoided.append(node_id)
 
+    def forget(self, node_id: str) -> None:
+        """Stop avoiding a node, because its attempt was not sent."""
+        self._avoided = [avoided for avoided in self._avoided if avoided != node_id]
+
     def avoids(self, node_id: str) -> bool:
         """Return whether an attempt was made on this node."""
         return node_id in self._avoided

@@ -180,6 +180,8 @@ def test_failed_nodes_are_avoided_while_there_are_others() -> None:
     assert one.candidates((a,)) == (a,)
     one.avoid("b")
     assert one.candidates((a, b)) == (a, b)
+    one.forget("a")
+    assert one.candidates((a, b)) == (a,)
 
 
 @pytest.mark.parametrize(
