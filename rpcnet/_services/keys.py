@@ -9,6 +9,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import math
@@ -87,7 +88,8 @@ def key_text(value: object) -> str | None:
         case str():
             return str.__str__(value)
         case int():
-            return str(int(value))
+            with contextlib.suppress(ValueError):  # too many digits for Python, and for a node
+                return str(int(value))
         case uuid.UUID():
             return key_text(value.bytes)
         case bytes() | bytearray() | memoryview():

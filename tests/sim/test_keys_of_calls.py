@@ -166,6 +166,17 @@ def test_a_hedged_call_that_learns_of_its_key_from_the_owner_stays_there():
     run(scenario)
 
 
+def test_an_integer_that_is_too_long_is_an_invalid_argument_as_a_key_too():
+    async def scenario(cluster):
+        node, *_ = await started(cluster)
+        client = rpcnet.ClusterClient(node)
+        for _ in range(2):  # before and after it knows of the key
+            with pytest.raises(rpcnet.InvalidArgument, match="integer"):
+                await client.call_worker("Desk.who", 10**5000)
+
+    run(scenario)
+
+
 def test_calls_go_to_the_next_owner_while_the_first_is_crowded_not_ready_or_gone():
     async def scenario(cluster):
         nodes = {node.name: node for node in await started(cluster, 4)}
