@@ -31,10 +31,15 @@ async def _perform(runtime, method, call):
         call.end_results()
 
 
+def _timeouts(plan):
+    """Return the timeout of the stub and that of the caller's block. Every third group leaves it to the stub."""
+    return (None, plan.timeout) if plan.group % 3 else (plan.timeout, None)
+
+
 def _in_trio(client, start_calls):
     async def carry_out(cluster, plan):
         async with trio.open_nursery() as nursery:
-            start_calls(nursery, client.method(cluster, plan), plan)
+            start_calls(nursery, client.method(cluster, plan, timeout=_timeouts(plan)[0]), plan)
             if plan.interrupted_by == "caller":
                 await trio.lowlevel.checkpoint()
                 await Trio.until(plan.is_interrupted)
@@ -51,7 +56,7 @@ def _in_trio(client, start_calls):
 
 def from_trio(client):
     async def make(method, call):
-        with call.recorded(), trio.fail_after(call.plan.timeout or math.inf):
+        with call.recorded(), trio.fail_after(_timeouts(call.plan)[1] or math.inf):
             await _perform(Trio, method, call)
 
     def start_calls(nursery, method, plan):
@@ -68,7 +73,7 @@ def from_scatter(client):
 
     async def scatter(method, plan):
         method = functools.partial(method, **keywords_of(plan)) if plan.has_trap else method
-        with scattered(plan) as (calls, take), trio.fail_after(plan.timeout or math.inf):
+        with scattered(plan) as (calls, take), trio.fail_after(_timeouts(plan)[1] or math.inf):
             async with rpcnet.scatter(method, items(calls), return_errors=True) as results:
                 async for result in results:
                     take(result)
@@ -79,11 +84,11 @@ def from_scatter(client):
 def from_asyncio(client):
     async def make(method, call):
         with call.recorded():
-            async with rpcnet.ext.asyncio.timeout(call.plan.timeout):
+            async with rpcnet.ext.asyncio.timeout(_timeouts(call.plan)[1]):
                 await _perform(Asyncio, method, call)
 
     async def carry_out(cluster, plan):
-        method = client.method(cluster, plan)
+        method = client.method(cluster, plan, timeout=_timeouts(plan)[0])
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(make(method, call)) for call in calls_of(plan)]
             if plan.interrupted_by == "caller":

@@ -70,6 +70,7 @@ from rpcnet._core.membership.messages import (
 )
 from rpcnet._core.membership.metadata import digest_of
 from rpcnet._core.membership.swim import Emit, SendDatagram, SwimMachine
+from rpcnet._services.keys import KeyRule
 from rpcnet.config import GossipConfig
 from rpcnet.errors import Hop, Internal, InvalidArgument, ProtocolError, ResourceExhausted
 from rpcnet.events import NodeJoined
@@ -181,6 +182,7 @@ _STRINGS = (
     encode_reply_ack(ReplyAck(_IDENTITY, "cd" * 16, for_answer=True)),
     encode_missing(Missing(_IDENTITY, "cd" * 16, 3)),
 )
+_KEYED = MethodEntry("k", 1, idempotent=False, key=KeyRule(0, ("a", "b"), (None, "c"), 8), takes_key=True)
 _HELLO = Hello(
     protocol_min=1,
     protocol_max=1,
@@ -189,7 +191,7 @@ _HELLO = Hello(
     boot_id=7,
     max_calls=5,
     max_message_bytes=1 << 20,
-    services=(ServiceEntry("s", 1, (MethodEntry("m", 0, idempotent=True, schema="abc"),)),),
+    services=(ServiceEntry("s", 1, (MethodEntry("m", 0, idempotent=True, schema="abc"), _KEYED)),),
 )
 _ERROR = rpcnet.NotFound("gone", call_id="1", hops=(Hop("n", "s.m", "2"), Hop("m", "s.k")), remote_traceback="tb")
 _ERROR.wire_fields = ("Lost", b"\xa0")

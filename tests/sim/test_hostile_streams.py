@@ -40,7 +40,7 @@ from _hostile_streams import CALL, CONTROL, LANE, NUMBERS, STATE, Scene, call, c
 from _raw_peer import Connection, hello
 
 import rpcnet
-from rpcnet._core.calls.bodies import encode_metadata, join_metadata
+from rpcnet._core.calls.bodies import encode_metadata, join_key, join_metadata
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import FrameKind, encode_frame
 from rpcnet._net.quic.endpoint import CloseKind
@@ -112,6 +112,10 @@ UNACCEPTED: dict[str, tuple[bytes, str]] = {
     "metadata that is longer than its frame": (
         LANE + encode_frame(FrameKind.CALL_WITH_METADATA, 1, 0, 0, b"\xff\xff\xff\xff"),
         "CALL_WITH_METADATA frame: the metadata is longer than the frame",
+    ),
+    "a key that is cut short": (
+        LANE + encode_frame(FrameKind.CALL_WITH_KEY, 1, 0, 0, join_metadata(b"abc", b"\x80")),
+        "CALL_WITH_KEY frame: it has no key",
     ),
     "metadata in a frame too short for its length": (
         LANE + encode_frame(FrameKind.CALL_WITH_METADATA, 1, 0, 0, b"\0"),
@@ -403,6 +407,29 @@ def test_ten_thousand_consecutive_streams_leave_nothing_behind() -> None:
 
 
 # --- metadata
+
+
+def test_calls_with_keys_are_answered_among_others_wherever_their_bytes_are_cut():
+    metadata = encode_metadata({"k": "v"}, 100)
+    bodies = [
+        (FrameKind.CALL_WITH_KEY, join_key(0xFFFF, 0xFFFF, b"", b"\x80")),
+        (FrameKind.CALL, b"\x80"),
+        (FrameKind.CALL_WITH_KEY, join_key(0, 0, metadata, b"\x80")),
+        (FrameKind.CALL_WITH_KEY, join_key(7, 8, b"", b"\x80")),
+    ]
+    data = b"".join(encode_frame(kind, n, NUMBERS["who"], 0, body) for n, (kind, body) in enumerate(bodies, 1))
+
+    async def scenario(scene: Scene) -> None:
+        connection = await scene.connect()
+        lane = connection.open(LANE)
+        for cut in range(1, len(data)):
+            for piece in (data[:cut], data[cut:]):
+                connection.send(lane, piece)
+                await trio.sleep(0.05)
+        answers = sorted((frame.call_id, frame.kind) for frame in connection.frames(lane))
+        assert answers == sorted([(n, FrameKind.RESULT) for n in range(1, 5)] * (len(data) - 1))
+
+    play(scenario)
 
 
 def test_invalid_metadata_is_rejected_for_each_call() -> None:
