@@ -116,6 +116,14 @@ def simulated_engine(request: pytest.FixtureRequest) -> Generator[None]:
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Escape surrogates in what a test has printed or logged: pytest-xdist cannot send them, and would end the run."""
+    report = yield
+    report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     measured = Coverage.current()
     if measured is None or item.get_closest_marker("untraced") is None:
