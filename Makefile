@@ -62,7 +62,7 @@ test-torch: prepare ## Test tensors and the chat example, with the CPU build of 
 	@command -v micromamba >/dev/null || { echo "skipped: micromamba is not installed"; exit 0; }; set -e; \
 	version=$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_python_version())'); \
 	[ -d $(VENV)/torch ] || micromamba create -q -y -p $(CURDIR)/$(VENV)/torch -c conda-forge python=$$version pytorch-cpu pip; \
-	$(VENV)/torch/bin/python -m pip --disable-pip-version-check install --quiet 'transformers>=5' openai; \
+	$(VENV)/torch/bin/python -m pip --disable-pip-version-check install --quiet 'transformers>=5.27' openai; \
 	$(VENV)/torch/bin/python -c 'import torch'; \
 	packages=lib/python$$version/site-packages; \
 	PYTHONPATH=$(CURDIR):$(CURDIR)/$(VENV)/torch/$$packages:$(CURDIR)/$(VENV)/$$packages $(VENV)/torch/bin/python -m pytest \

@@ -45,8 +45,8 @@ class Model:
         read, said = cached, ""
         try:
             for left in reversed(range(max_tokens)):
-                step = self._model(torch.tensor([tokens[read:]]), past_key_values=cache, logits_to_keep=1)
-                read, cache = len(tokens), step.past_key_values
+                step = self._model(torch.tensor([tokens[read:]]), cache=cache, logits_to_keep=1)
+                read, cache = len(tokens), step.cache
                 tokens.append(int(step.logits[0, -1].argmax()))
                 is_last = tokens[-1] == self._tokenizer.eos_token_id
                 text = self._tokenizer.decode(tokens[prompt:], skip_special_tokens=True)
