@@ -18,6 +18,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cache
@@ -49,7 +50,7 @@ _MIN_BURST, _MAX_BURST = 4, 64
 _MAX_DROPPED = 512
 _MAX_BEFORE_START = _MAX_STARTING = 1024
 _STARTING = b"\x1e"
-"""The answer of a starting server to the first packet of a connection. Anyone can forge it, so it only words errors."""
+"""The answer of a starting server to the first packet of a connection. Anyone can forge it; see docs/protocol.md."""
 _FIRST_PACKET_BYTES = 1200  # RFC 9000, 14.1
 
 
@@ -116,7 +117,7 @@ class PortPump:
         self._quic_dirty = False
         self._before_start: deque[tuple[bytes, Address]] = deque(maxlen=_MAX_BEFORE_START)
         self.starting_at: BoundedDict[Address, float] = BoundedDict(_MAX_STARTING)
-        """When an address last said that its server is starting."""
+        """When a dialled address last said that its server is starting."""
         self._unknown_sources = UnknownSourceLimiter(connected, quic.awaits)
         self._burst = _MIN_BURST
         self._is_crowded = False
@@ -202,6 +203,10 @@ class PortPump:
                 else:
                     self._receive_other(*got)
 
+    def note_dial(self, address: Address) -> None:
+        """Listen for an address to say that it is starting; others cannot push it out of ``starting_at``."""
+        self.starting_at.renew(address, self.starting_at.get(address, -math.inf))
+
     def _deliver_kept(self) -> None:
         self.now = now = self.clock.current_time()
         while self._before_start:
@@ -274,7 +279,7 @@ class PortPump:
 
     def _receive_other(self, data: bytes, source: Address) -> None:
         """Answer a health check, note a starting server, and drop any other datagram."""
-        if data == _STARTING:
+        if data == _STARTING and source in self.starting_at:
             self.starting_at[source] = self.now
             return
         answer = self.answer_health(data) if data and data[0] == QUESTION_TYPE else None

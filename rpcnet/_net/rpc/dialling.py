@@ -442,6 +442,7 @@ class Dialler:
             dialled.attach(self._quic.dial(resolved, dialled, expected_name=expected, now=now, early=early))
         finally:
             self._pump.busy = was_busy
+        self._pump.note_dial(dialled.link.address)
         if not was_busy:
             if dialled.is_early:
                 self._pump.finish()  # the first call goes out with the first packet

@@ -446,6 +446,21 @@ def test_the_handshake_budget_refills_to_at_most_one_second() -> None:
     assert [admitted(now) for now in (0.0, 0.1, 0.5, 100.0, 99.0)] == [2, 0, 1, 2, 0]
 
 
+def test_a_reserve_is_only_for_its_name_is_limited_and_is_returned() -> None:
+    strict = admission(max_connections=1)
+    strict.reserved["node"] = 2
+    slots = [strict.begin(GOOD, 0.0, is_proved=True) for _ in range(7)]
+    names = ["node", "client", "client", "node", "node"]
+    assert list(map(strict.verify, slots, names)) == [True, True, False, True, False]
+    strict.end(slots.pop(4))  # a refused one returns nothing
+    assert strict.reserved == {"node": 0}
+    strict.end(slots.pop(0))
+    assert list(map(strict.verify, slots[-2:], ["client", "node"])) == [False, True]
+    for slot in slots:
+        strict.end(slot)
+    assert (strict.reserved, strict._verified, strict.accepted) == ({"node": 2}, 0, 0)
+
+
 def test_the_counters_are_consistent_and_the_limits_hold_for_any_sequence() -> None:
     for seed in range(30):
         rng = Random(seed)
