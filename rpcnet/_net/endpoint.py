@@ -398,8 +398,9 @@ class Endpoint:
             if session.peer_name == name and (hello is None or (hello.node_id and hello.boot_id <= boot_id)):
                 session.close(CLOSE_PEER_FAILED, message)
 
-    def on_new_path(self) -> None:
-        """Show all peers the port's new address, and forget the dials that failed on the old path."""
+    def on_new_path(self, lost_at: float) -> None:
+        """Show all peers the port's new address, and forget the dials on the old path, which ended at ``lost_at``."""
+        self._dialler.abandon_dials(lost_at)
         for key in list(self.redialling.unreachable):
             self.redialling.succeeded(key)
         for session in self._dialler.sessions():

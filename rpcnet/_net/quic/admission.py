@@ -130,7 +130,7 @@ class Admission:
         config = self._config
         if self.handshaking >= config.max_unauthenticated:
             return self._refuse(f"RpcConfig.max_unauthenticated = {config.max_unauthenticated} is reached")
-        origin = self._origins.get(_block(source[0]))
+        origin = self._origins.get(block_of(source[0]))
         if is_proved:
             if origin is None:
                 return Verdict.ADMIT
@@ -165,7 +165,7 @@ class Admission:
 
     def begin(self, source: Address, now: float, *, is_proved: bool) -> Slot:
         """Count a connection that was admitted."""
-        origin = self._origin(_block(source[0]), now)
+        origin = self._origin(block_of(source[0]), now)
         origin.slots += 1
         if is_proved:
             origin.proved.left -= 1.0
@@ -253,7 +253,8 @@ class Admission:
                 del self._origins[block]
 
 
-def _block(host: str) -> str:
+def block_of(host: str) -> str:
+    """Return the address under which the limits count an IP address."""
     if ":" not in host:
         return host
     return str(ipaddress.ip_address(int(ipaddress.IPv6Address(host.partition("%")[0])) >> 64 << 64))

@@ -14,7 +14,7 @@ import contextlib
 import ipaddress
 import re
 import ssl
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]
 
 import trio
@@ -74,9 +74,12 @@ def proxy_for(relay: Address) -> tuple[Address | None, str]:
     text = proxies["https"].strip()
     with contextlib.suppress(ValueError):
         url = urlsplit(text if "://" in text else f"http://{text}")
+        if "@" in url.path + url.query + url.fragment:  # so a part of the password would be taken for the host
+            raise TunnelError("HTTPS_PROXY must be like http://user:password@host:port, with /?# as %2F%3F%23")
         if url.scheme == "http" and url.hostname:
-            user = base64.b64encode(f"{unquote(url.username or '')}:{unquote(url.password or '')}".encode()).decode()
-            return (url.hostname, url.port or 80), f"Proxy-Authorization: Basic {user}\r\n" if url.username else ""
+            user = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}")).decode()
+            header = "" if url.username is None else f"Proxy-Authorization: Basic {user}\r\n"
+            return (url.hostname, url.port or 80), header
     raise TunnelError("HTTPS_PROXY must be like http://host:port; change it, or list the relay in NO_PROXY")
 
 

@@ -5,6 +5,8 @@ The rules of this file:
 * A message holds whole frames. A frame is a kind, a member's address as text, and data.
 * The receiver skips frames of unknown kinds, so later versions can add some.
 * A message above the limit ends the tunnel as soon as that many bytes have arrived.
+* WebSocket frames cost time even if they are empty, and anyone on the path can write them. So their number is limited
+  for each message, pings included, and for the whole handshake.
 * Anyone on the path can write a Close frame. So only its code is used, and only to explain the end.
 """
 
@@ -23,6 +25,7 @@ MAX_MESSAGE_BYTES = 1 << 16
 MAX_DATAGRAM_BYTES = 1 << 14
 MAX_LISTED = 8
 """The addresses in a frame of the kind ``MEMBERS``."""
+_MAX_WEBSOCKET_FRAMES = 256
 
 DATAGRAM, REFUSED, FIND, MEMBERS = range(4)
 Frame = tuple[int, bytes, bytes]
@@ -92,6 +95,7 @@ class MessageCodec:
     def __init__(self, *, is_client: bool) -> None:
         self._websocket = Connection(ConnectionType.CLIENT if is_client else ConnectionType.SERVER)
         self._begun = bytearray()
+        self._frames = 0
         self.pong = b""
         """The answer to the latest ping, for the owner to send and clear."""
         self.end: TunnelError | None = None
@@ -105,8 +109,8 @@ class MessageCodec:
         """Return a Close frame; nothing if the other side has sent one."""
         return self._websocket.send(CloseConnection(code)) if self._websocket.state is ConnectionState.OPEN else b""
 
-    def decode(self, data: bytes) -> list[bytes]:
-        """Return the messages that some more bytes complete.
+    def decode(self, data: bytes, *, is_opening: bool = False) -> list[bytes]:
+        """Return the messages that some more bytes complete; ``is_opening`` is for those of the handshake.
 
         Raises:
             TunnelError: the bytes are invalid, or the WebSocket was closed before them.
@@ -116,12 +120,17 @@ class MessageCodec:
         messages = []
         self._websocket.receive_data(data)
         for event in self._websocket.events():
+            self._frames += not isinstance(event, BytesMessage) or event.frame_finished
+            if self._frames > _MAX_WEBSOCKET_FRAMES:
+                raise TunnelError(f"it has sent more than {_MAX_WEBSOCKET_FRAMES} WebSocket frames for one message")
             if isinstance(event, BytesMessage):
                 if len(self._begun) + len(event.data) > MAX_MESSAGE_BYTES:
                     raise TunnelError(f"it has sent a message of more than {MAX_MESSAGE_BYTES} bytes")
                 if event.message_finished:
                     messages.append(b"".join((self._begun, event.data)))
                     self._begun.clear()
+                    if not is_opening:
+                        self._frames = 0
                 else:
                     self._begun += event.data
             elif isinstance(event, Ping):

@@ -16,6 +16,7 @@ from __future__ import annotations
 import ipaddress
 import itertools
 import logging
+import math
 import re
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -110,6 +111,7 @@ class RelayPort:
         self._tunnel_scope = trio.CancelScope()
         self._has_changed = trio.Event()
         self._is_closed = self._may_read = False
+        self._lost_at = -math.inf
         self._arrived: deque[tuple[bytes, Address]] = deque()
         self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)
         self._refused: dict[Address, None] = {}
@@ -122,7 +124,8 @@ class RelayPort:
         """The addresses in the relay's latest answer."""
         self.failures: dict[str, TunnelError] = {}
         """Why there is no tunnel, by the address of the relay."""
-        self.on_reconnect: Callable[[], None] = lambda: None
+        self.on_reconnect: Callable[[float], None] = lambda _: None
+        """Called with the time at which the previous tunnel was lost."""
 
     def __repr__(self) -> str:
         return self._urls[0].text
@@ -178,9 +181,9 @@ class RelayPort:
                 await tunnel.wait_readable()
                 frames = tunnel.receive()
             if self._tunnel is None and not self._is_closed:
+                self._take(frames)  # first, because it may raise
                 self._tunnel, self._tunnel_scope = tunnel, trio.CancelScope()
                 self._urls.sort(key=lambda other: other != url)
-                self._take(frames)
                 self._has_changed.set()
         finally:
             if self._tunnel is not tunnel:
@@ -202,7 +205,7 @@ class RelayPort:
                 log.info("the tunnel to the relay %r is open again", self)
                 self._tunnel.send(self._kept)
                 self._kept.clear()
-                self.on_reconnect()
+                self.on_reconnect(self._lost_at)
 
     async def _serve(self, tunnel: Tunnel) -> None:
         with self._tunnel_scope:
@@ -216,7 +219,7 @@ class RelayPort:
 
     def _lose(self, error: TunnelError) -> None:
         log.warning("the tunnel to the relay %r has ended: %s", self, error)
-        self.failures[self._urls[0].text] = error
+        self.failures[self._urls[0].text], self._lost_at = error, trio.current_time()
         self._urls.append(self._urls.pop(0))
         self._end_tunnel()
 

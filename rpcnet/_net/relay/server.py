@@ -3,10 +3,12 @@
 The rules of this file:
 
 * Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many, the oldest
-  one from the address with the most is closed, so idle connections cannot lock clients out.
+  one from the address with the most is closed, so idle connections cannot lock clients out. IPv6 addresses count
+  by their first 64 bits.
 * A request with an ``Origin`` comes from a web page, and is refused: the relay has no pages.
 * Only QUIC goes out, and only to verified members. Only datagrams of the members that a client has written to go back.
-* A tunnel ends when its client is silent, or its certificate is no longer valid.
+* A tunnel ends when its client is silent, or its certificate is no longer valid. It also ends when the relay reaches
+  no member, so that the client tries its other relays.
 * Whatever happens on a connection ends only that connection.
 """
 
@@ -18,7 +20,7 @@ import math
 import re
 from collections import Counter
 from http import HTTPStatus
-from typing import cast
+from typing import TypeVar, cast
 
 import attrs
 import trio
@@ -28,6 +30,7 @@ from wsproto.events import AcceptConnection, Request
 from wsproto.utilities import ProtocolError
 
 from rpcnet._net.addresses import Address
+from rpcnet._net.quic.admission import block_of
 from rpcnet._net.security.identity import Security
 from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 from rpcnet.errors import ConfigError
@@ -48,8 +51,12 @@ from .members import VerifiedMembers
 from .proof import CHALLENGE_BYTES, TunnelKeys, challenge_of, name_in
 from .tunnel import Tunnel
 
+T = TypeVar("T")
 log = logging.getLogger("rpcnet.relay")
 _PROBE = re.compile(rb"(GET|HEAD) \S*/(livez|readyz)[ ?]")
+_PUNYCODE = re.compile(rb"xn--", re.IGNORECASE)
+"""The relay ignores ``Host``, but wsproto would decode such a label, which takes quadratic time."""
+_MAX_HEAD_LINES = 128
 _CHECK_INTERVAL = 5.0
 _MAX_SILENT_CHECKS = 12
 _LOG_INTERVAL = 10.0
@@ -101,9 +108,11 @@ def accept_upgrade(head: bytes, *, is_ready: bool) -> bytes:
     if probe := _PROBE.match(head):
         status, text = (200, "live") if probe[2] == b"livez" else (200, "ready") if is_ready else (503, "not ready")
         raise Refusal(status, text)
+    if head.count(b"\n") > _MAX_HEAD_LINES:
+        raise Refusal(431, f"the request has more than {_MAX_HEAD_LINES} lines", "invalid")
     handshake, request = WSConnection(ConnectionType.SERVER), None
     with contextlib.suppress(ProtocolError, ValueError):
-        handshake.receive_data(head)
+        handshake.receive_data(_PUNYCODE.sub(b"xn__", head))
         request = next(handshake.events(), None)
     if isinstance(request, Request) and any(name == b"origin" for name, _ in request.extra_headers):
         raise Refusal(403, "web pages cannot use a relay", "origin")
@@ -128,7 +137,7 @@ class Relay:
         self.members = VerifiedMembers()
         self.counters = RelayCounters()
         self.unauthenticated: dict[trio.CancelScope, str] = {}
-        """The IP addresses of the connections before their proof, the oldest first."""
+        """The address blocks of the connections before their proof, the oldest first."""
         self._log_at = -math.inf
 
     async def serve(self, stream: trio.SocketStream) -> None:
@@ -154,7 +163,7 @@ class Relay:
             del self.unauthenticated[oldest]
             oldest.cancel()
         with trio.move_on_after(self.limits.handshake_timeout) as scope:
-            self.unauthenticated[scope] = host
+            self.unauthenticated[scope] = block_of(host)
             try:
                 return await self._challenge(tunnel)
             except Refusal as refusal:
@@ -231,23 +240,30 @@ class _Forwarder:
             self._tunnel.silent_checks += 1
             await trio.sleep(_CHECK_INTERVAL)
             name_in(self._relay.security, chain)
+            if not self._addresses:
+                raise TunnelError("the relay reaches no member")
             self._written_to = {at: text for at, text in self._written_to.items() if self._addresses.get(text) == at}
         raise TunnelError(f"it was silent for {_MAX_SILENT_CHECKS * _CHECK_INTERVAL:g} s")
 
-    def _may_forward(self, direction: str, datagrams: int, size: int) -> bool:
-        """Count some datagrams, and return whether they are within the client's rate."""
-        now = trio.current_time()
-        if self._paid_until > now + _BURST_SECONDS:
-            self._counters.dropped["rate"] += datagrams
-            return False
-        self._paid_until = max(now, self._paid_until) + size / self._relay.limits.max_bytes_per_second
+    def _within_rate(self, direction: str, datagrams: list[tuple[bytes, T]]) -> list[tuple[bytes, T]]:
+        """Count some datagrams, and return the first ones, as far as the client's rate allows."""
+        now, rate = trio.current_time(), self._relay.limits.max_bytes_per_second
+        paid_until = max(now, self._paid_until)
+        room, size = (now + _BURST_SECONDS - paid_until) * rate, 0
+        for count, (data, _) in enumerate(datagrams):
+            if size > room:
+                self._counters.dropped["rate"] += len(datagrams) - count
+                datagrams = datagrams[:count]
+                break
+            size += len(data)
+        self._paid_until = paid_until + size / rate
         self._counters.forwarded_bytes[direction] += size
-        return True
+        return datagrams
 
     async def _to_members(self) -> None:
         while True:
             await self._tunnel.wait_readable()
-            datagrams, size, wanted = [], 0, None
+            datagrams, wanted = [], None
             for kind, text, data in self._tunnel.receive():
                 if kind == FIND:
                     wanted = data
@@ -260,16 +276,15 @@ class _Forwarder:
                 else:
                     self._written_to[address] = text
                     datagrams.append((data, address))
-                    size += len(data)
-            if datagrams and self._may_forward("to_members", len(datagrams), size):
-                self._port.send_in_runs(datagrams)
+            if datagrams:
+                self._port.send_in_runs(self._within_rate("to_members", datagrams))
             if wanted is not None:
                 self._tunnel.send([encode_frame(MEMBERS, data=b" ".join(self._relay.members.find(wanted)))])
 
     async def _to_client(self) -> None:
         while True:
             await self._port.wait_readable()
-            frames, size = [], 0
+            datagrams = []
             for _ in range(_BURST):
                 if (got := self._port.receive()) is None:
                     break
@@ -278,10 +293,11 @@ class _Forwarder:
                 if text is None or text not in self._addresses or len(data) > MAX_DATAGRAM_BYTES:
                     self._counters.dropped["stranger"] += 1
                 else:
-                    frames.append(encode_frame(DATAGRAM, text, data))
-                    size += len(data)
-            if frames and self._may_forward("to_clients", len(frames), size) and (dropped := self._tunnel.send(frames)):
-                self._counters.dropped["queue"] += dropped
+                    datagrams.append((data, text))
+            if datagrams:
+                admitted = self._within_rate("to_clients", datagrams)
+                if dropped := self._tunnel.send([encode_frame(DATAGRAM, text, data) for data, text in admitted]):
+                    self._counters.dropped["queue"] += dropped
             if refused := self._port.refused():
                 self._tunnel.send(
                     encode_frame(REFUSED, self._written_to[at]) for at in refused if at in self._written_to

@@ -109,7 +109,7 @@ class Tunnel:
         """Return the next message of the handshake."""
         while not self._messages:
             data, self._after_head = self._after_head or await self._read_opening(), b""
-            self._messages.extend(self._codec.decode(data))
+            self._messages.extend(self._codec.decode(data, is_opening=True))
         return self._messages.popleft()
 
     async def _read_opening(self) -> bytes:

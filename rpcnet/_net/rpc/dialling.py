@@ -106,6 +106,8 @@ class DialledSession(EarlyClientSession):
         self.has_failed = False
         """Whether the dial has already been reported as failed."""
         self._has_expired = False
+        self.is_abandoned = False
+        """Whether the dial was given up because the port's address has changed."""
         self.is_to_member = False
         """Whether the address and the name come from membership."""
 
@@ -397,6 +399,8 @@ class Dialler:
         try:
             await session.wait_open()
         except RpcNetError:
+            if isinstance(session, DialledSession) and session.is_abandoned:
+                return await self._try(key, pause, even_draining=even_draining, is_early=is_early)
             other = self._find(key, even_draining=even_draining)
             if other is None:
                 raise
@@ -511,6 +515,14 @@ class Dialler:
                 session.has_failed = True
                 self._supersede(session.key, session)
                 session.close(CLOSE_PEER_FAILED, message)
+
+    def abandon_dials(self, until: float) -> None:
+        """Make the dials up to a time begin again; a handshake cannot change its address (RFC 9000, section 9)."""
+        for session in self.sessions():
+            if isinstance(session, DialledSession) and not session.was_open and session.dialled_at <= until:
+                session.has_failed = session.is_abandoned = True
+                self._supersede(session.key, session)
+                session.close(CLOSE_PEER_FAILED, "the tunnel has changed during the handshake")
 
     # --- for callers with a choice
 

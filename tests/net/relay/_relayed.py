@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import socket
 from collections.abc import AsyncIterator
+from importlib.util import find_spec
 
 import attrs
 import trio
@@ -14,6 +16,7 @@ from rpcnet._assembly.relay import open_relay
 from rpcnet._net.relay.server import RelayLimits
 from rpcnet._net.relay.urls import check_relay
 
+ENGINES = ["aioquic", *["native"] * bool(find_spec("rpcnet._net.quic._native"))]
 PATIENCE = 60
 SECURITY = rpcnet.Security.shared_secret("the secret of the relayed cluster 0123456789")
 STRANGER = rpcnet.Security.shared_secret("the secret of another cluster 9876543210")
@@ -55,6 +58,15 @@ async def relay_of(*nodes, security=SECURITY, **limits):
         yield relay, url
 
 
+def udp_socket():
+    return trio.socket.socket(type=socket.SOCK_DGRAM)
+
+
+async def bound(port):
+    await port.bind(("127.0.0.1", 0))
+    return f"127.0.0.1:{port.getsockname()[1]}".encode()
+
+
 async def dial(url):
     return await trio.open_tcp_stream(*check_relay("url", url).address)
 
@@ -76,10 +88,13 @@ class Forwarder:
     url: str = ""
     sent: list[bytes] = attrs.field(factory=list)
     """What clients have sent."""
+    is_deaf: bool = False
+    """Whether what the relay sends is lost, until the next cut."""
     _scopes: list[trio.CancelScope] = attrs.field(factory=list)
     _frozen: list[trio.CancelScope] = attrs.field(factory=list)
 
     def cut(self):
+        self.is_deaf = False
         for scope in self._scopes:
             scope.cancel()
 
@@ -93,7 +108,7 @@ class Forwarder:
                 async for data in source:
                     if source is near:
                         self.sent.append(data)
-                    if nursery.cancel_scope not in self._frozen:
+                    if nursery.cancel_scope not in self._frozen and (source is near or not self.is_deaf):
                         await sink.send_all(data)
             nursery.cancel_scope.cancel()
 

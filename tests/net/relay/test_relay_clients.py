@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import random
 import socket
-from importlib.util import find_spec
 
 import pytest
 import trio
-from _relayed import PATIENCE, PATIENT, SECURITY, Echo, connect_cluster, eventually, forwarding, node, relay_of
+from _relay_fuzz import REQUEST
+from _relayed import (
+    ENGINES,
+    PATIENCE,
+    PATIENT,
+    SECURITY,
+    STRANGER,
+    Echo,
+    connect_cluster,
+    dial,
+    eventually,
+    forwarding,
+    listening,
+    node,
+    read_to_end,
+    relay_of,
+    udp_socket,
+)
 
 import rpcnet
 import rpcnet.testing
 from _machine import needs_ipv6
+from rpcnet._net.addresses import parse_address
+from rpcnet._net.relay import members, server
 from rpcnet._net.relay import port as port_module
 
-ENGINES = ["aioquic", *["native"] * bool(find_spec("rpcnet._net.quic._native"))]
 QUICK = rpcnet.RpcConfig(connect_timeout=0.3, silence_timeout=0.3)
 
 
@@ -88,6 +107,145 @@ async def test_a_tunnel_that_has_gone_silent_is_replaced(monkeypatch):
         path.freeze()
         with trio.fail_after(PATIENCE):
             assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+async def test_a_dial_begins_again_if_its_tunnel_ends_during_the_handshake(engine, monkeypatch):
+    """QUIC allows no change of address during a handshake."""
+    monkeypatch.setenv("RPCNET_ENGINE", engine)
+    async with (
+        node("a") as a,
+        relay_of(a) as (relay, url),
+        forwarding(url) as path,
+        connect_cluster(path.url) as client,
+        trio.open_nursery() as nursery,
+    ):
+
+        async def cut_after_the_first_packet():
+            await eventually(lambda: a._assembly.endpoint._quic.statistics().handshaking)
+            path.cut()
+
+        path.is_deaf = True
+        nursery.start_soon(cut_after_the_first_packet)
+        with trio.fail_after(PATIENCE / 2):
+            assert (await client._host.endpoint.connect(a.address, "a")).is_open
+        assert relay.counters.connections["accepted"] >= 2
+
+
+async def test_a_client_outlives_an_invalid_first_answer_of_a_relay(monkeypatch):
+    async with (
+        node("a") as a,
+        relay_of(a) as (relay, url),
+        forwarding(url) as path,
+        connect_cluster(path.url) as client,
+    ):
+        find, spoiled = relay.members.find, []
+
+        def find_wrongly_once(name):
+            if relay.counters.connections["accepted"] < 2 or spoiled:
+                return find(name)
+            spoiled.append(name)
+            return [b"no address"]
+
+        monkeypatch.setattr(relay.members, "find", find_wrongly_once)
+        path.cut()
+        await eventually(lambda: spoiled)
+        with trio.fail_after(PATIENCE):
+            assert await client.stub(Echo).echo(b"x") == ("a", b"x")
+
+
+@pytest.mark.slow
+async def test_a_client_leaves_a_relay_that_has_lost_its_cluster(monkeypatch):
+    monkeypatch.setattr(server, "_CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(server, "_MAX_SILENT_CHECKS", 1 << 30)
+    monkeypatch.setattr(members, "_GONE_SECONDS", 0)
+    monkeypatch.setattr(members, "_UNVERIFIED_SECONDS", 0)
+    config = rpcnet.RpcConfig(connect_timeout=PATIENCE, reconnect_max=0.2)
+
+    async def serve(task_status):
+        async with node("a") as a:
+            task_status.started(a)
+            await is_over.wait()
+
+    is_over = trio.Event()
+    async with (
+        trio.open_nursery() as nursery,
+        relay_of(await nursery.start(serve)) as (_, lost),
+        node("b") as b,
+        relay_of(b) as (second, url),
+        forwarding(None) as other,
+        connect_cluster(lost, other.url, config=config),
+    ):
+        other.target = url
+        is_over.set()
+        await eventually(lambda: second.counters.connections["accepted"])
+
+
+async def strangers(url, rng):
+    for junk in b"", b"\x16\x03", REQUEST[:50], REQUEST, REQUEST + rng.randbytes(99):
+        async with await dial(url) as stream:
+            await stream.send_all(junk)
+    async with await dial(url) as stream:
+        await stream.send_all(b"GET /readyz HTTP/1.0\r\n\r\n")
+        assert (await read_to_end(stream)).startswith(b"HTTP/1.1 200")
+    with pytest.raises(rpcnet.JoinError, match="does not accept these credentials"):
+        async with connect_cluster(url, security=STRANGER):
+            pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ENGINES)
+async def test_calls_stay_right_beside_strangers_on_a_path_that_splits_and_cuts_anywhere(engine, monkeypatch, caplog):
+    monkeypatch.setenv("RPCNET_ENGINE", engine)
+    monkeypatch.setattr(port_module, "_MAX_PAUSE", 0.05)
+    monkeypatch.setattr(port_module, "_MAX_SILENT_CHECKS", 1 << 30)
+    caplog.set_level("INFO", "rpcnet.relay")
+    rng, cuts = random.Random(0), []
+
+    async def awkward(near):
+        left = cuts.pop() if cuts else float("inf")
+
+        async def copy(source, sink):
+            nonlocal left
+            with contextlib.suppress(trio.BrokenResourceError):
+                while left and (data := await source.receive_some(min(left, rng.choice([1, 2, 7, 100, 3000])))):
+                    left = max(0, left - len(data))
+                    await sink.send_all(data)
+            both.cancel_scope.cancel()
+
+        async with await dial(url) as far, trio.open_nursery() as both:
+            paths.append(both.cancel_scope)
+            both.start_soon(copy, near, far)
+            both.start_soon(copy, far, near)
+
+    async def call(size):
+        data = rng.randbytes(size)
+        assert await client.stub(Echo).echo(data) == ("a", data)
+
+    paths = []
+    async with (
+        node("a") as a,
+        relay_of(a) as (relay, url),
+        await dial(url),
+        listening(awkward) as path,
+        connect_cluster(path) as client,
+    ):
+        cuts += [20_000, 3000, 1300, 700, 370, 250, 20]  # from the end: the request, the proofs, and then calls
+        last = len(paths) + len(cuts) + 1  # which is not cut
+        paths[-1].cancel()
+        with trio.fail_after(PATIENCE):
+            while len(paths) < last:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(strangers, url, rng)
+                    for size in 0, 100, 30_000:
+                        nursery.start_soon(call, size)
+            await call(100)
+            *_, opened = (each for each in caplog.messages if each.startswith("opened a tunnel"))
+            with udp_socket() as stranger:
+                await stranger.sendto(b"@ from a stranger", ("127.0.0.1", parse_address(opened.split()[-1])[1]))
+            await call(100)
+            await eventually(lambda: relay.counters.dropped["stranger"])
+        assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
 @pytest.mark.slow

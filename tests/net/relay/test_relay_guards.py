@@ -16,6 +16,7 @@ from _relayed import (
     SECURITY,
     STRANGER,
     Echo,
+    bound,
     connect_cluster,
     dial,
     eventually,
@@ -24,6 +25,7 @@ from _relayed import (
     node,
     read_to_end,
     relay_of,
+    udp_socket,
 )
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -69,17 +71,6 @@ async def exchange(tunnel, *frames):
     while not any(kind == MEMBERS for kind, _, _ in seen):
         seen += await next_frames(tunnel)
     return [frame for frame in seen if frame[0] != MEMBERS]
-
-
-@contextlib.contextmanager
-def udp_socket():
-    with trio.socket.socket(type=socket.SOCK_DGRAM) as port:
-        yield port
-
-
-async def bound(port):
-    await port.bind(("127.0.0.1", 0))
-    return f"127.0.0.1:{port.getsockname()[1]}".encode()
 
 
 # --- the proof
@@ -205,9 +196,11 @@ async def test_the_secret_of_a_user_stays_on_this_machine():
         (b"GET /" + b"a" * 40_000, b"", "invalid"),
         (REQUEST + b"\x81\x81\0\0\0\0a", b"101", "invalid"),
         (REQUEST + b"\x82\xa0\0\0\0\0" + bytes(32), b"101", "invalid"),
-        (REQUEST + b"\x89\x80\0\0\0\0" * 6000, None, "invalid"),
+        (REQUEST + b"\x89\x80\0\0\0\0" * 300, None, "invalid"),
+        (REQUEST + b"\x02\x80\0\0\0\0" + b"\0\x80\0\0\0\0" * 300, None, "invalid"),
+        (REQUEST.replace(b"Host", b"a:b\r\n" * 200 + b"Host") + b"\x81\x81\0\0\0\0a", b"431", "invalid"),
     ],
-    ids=["live", "ready", "page", "null", "version", "plain", "tls", "long", "text", "zero-key", "pings"],
+    ids=["live", "ready", "page", "null", "version", "plain", "tls", "long", "text", "key", "pings", "parts", "lines"],
 )
 async def test_other_requests_end_at_once(request_, status, outcome):
     async with node("a") as a, relay_of(a, handshake_timeout=10 * PATIENCE) as (relay, url), await dial(url) as stream:
@@ -215,6 +208,13 @@ async def test_other_requests_end_at_once(request_, status, outcome):
         answer = await read_to_end(stream)
         assert status in (None, answer[9:12])
         assert relay.counters.connections == ({outcome: 1} if outcome else {})
+
+
+@pytest.mark.parametrize("host", ["stra\xdfe", "".join(map(chr, range(0x4E00, 0x4E00 + 100)))], ids=["valid", "long"])
+def test_the_host_of_a_request_is_not_decoded(host):
+    """Python's codec rejects both, and the second one takes quadratic time."""
+    request = REQUEST.replace(b"relay.test", b"xn--" + host.encode("punycode"))
+    assert accept_upgrade(request, is_ready=True).startswith(b"HTTP/1.1 101")
 
 
 async def test_a_relay_without_its_cluster_is_live_but_not_ready():
@@ -244,6 +244,23 @@ async def test_idle_connections_do_not_lock_a_client_out():
             async with tunnel_to(url):
                 assert await read_to_end(oldest) == b""
                 assert len(relay.unauthenticated) == 1
+
+
+async def test_the_addresses_of_one_ipv6_network_do_not_push_a_client_out():
+    relay = server.Relay(SECURITY, "relay", RelayLimits(max_unauthenticated=3, handshake_timeout=PATIENCE))
+    hosts, closed = ["2001:db8:1::1", "2001:db8:2::1", "2001:db8:2::2", "2001:db8:2::3"], []
+
+    async def serve(stream):
+        host = hosts.pop(0)  # only a label; the connection is on loopback
+        with contextlib.closing(Tunnel(stream, is_client=False)) as tunnel:
+            await relay._admit(tunnel, host)
+        closed.append(host)
+
+    async with listening(serve) as url, contextlib.AsyncExitStack() as stack:
+        for _ in range(4):
+            await stack.enter_async_context(await dial(url))
+        await eventually(lambda: closed)
+        assert closed == ["2001:db8:2::1"]
 
 
 # --- after the proof
@@ -390,6 +407,24 @@ async def test_the_rate_of_a_client_is_limited():
         await exchange(it.tunnel, encode_frame(DATAGRAM, it.text, QUIC * 500))
         await exchange(it.tunnel, encode_frame(DATAGRAM, it.text, QUIC))
         assert it.relay.counters.dropped["rate"] >= 1
+
+
+async def test_a_burst_is_cut_at_the_limit_so_that_no_long_silence_follows():
+    async with lent(max_bytes_per_second=1 << 16) as it:
+        await exchange(it.tunnel, *[encode_frame(DATAGRAM, it.text, QUIC.ljust(1000))] * 40)
+        assert it.relay.counters.forwarded_bytes["to_members"] == len(QUIC) + 17_000
+        assert it.relay.counters.dropped == {"rate": 23}
+
+
+async def test_empty_frames_that_someone_on_the_path_adds_end_the_tunnel():
+    async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:
+        pongs = b"\x8a\x80\0\0\0\0" * 200
+        for _ in range(2):
+            tunnel.write(pongs)
+            await exchange(tunnel)
+        tunnel.write(pongs * 2)
+        with pytest.raises(TunnelError):
+            await exchange(tunnel)
 
 
 async def test_an_oversized_message_ends_the_tunnel_before_it_is_complete():

@@ -100,12 +100,27 @@ def test_when_the_proxy_is_used(host, no_proxy, is_used, monkeypatch):
     assert proxy_for((host, 443)) == (("proxy.test", 3128) if is_used else None, "")
 
 
-@pytest.mark.parametrize("proxy", ["socks5://me:hidden@proxy.test", "http://me:hidden@proxy.test:port"])
+@pytest.mark.parametrize(
+    "proxy",
+    [
+        "socks5://me:hidden@proxy.test",
+        "http://me:hidden@proxy.test:port",
+        "http://me:p@hidden/word@proxy.test",
+        "http://hidden:123#4@proxy.test",
+        "hidden:?@proxy.test",
+    ],
+)
 def test_an_unusable_proxy_is_reported_without_its_password(proxy, monkeypatch):
     monkeypatch.setenv("https_proxy", proxy)
     with pytest.raises(TunnelError, match="HTTPS_PROXY must be like") as caught:
         proxy_for(("relay.test", 443))
     assert "hidden" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("user", "encoded"), [("me:%ff", "bWU6/w=="), (":token", "OnRva2Vu"), ("me", "bWU6")])
+def test_the_credentials_for_a_proxy_are_sent_byte_for_byte(user, encoded, monkeypatch):
+    monkeypatch.setenv("HTTPS_PROXY", f"http://{user}@proxy.test")
+    assert proxy_for(("relay.test", 443)) == (("proxy.test", 80), f"Proxy-Authorization: Basic {encoded}\r\n")
 
 
 async def test_a_proxy_gets_the_name_of_the_relay_and_the_password(monkeypatch):
