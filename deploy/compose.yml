@@ -1,10 +1,28 @@
 # A cluster on one host: RPCNET_SECRET=... docker compose -f deploy/compose.yml up --scale node=3
+# For the HTTP gateway, name your services after --expose, set RPCNET_GATEWAY_TOKEN, and pass --profile gateway.
 services:
   node:
-    build: {context: .., dockerfile: deploy/Dockerfile}
+    build: &build {context: .., dockerfile: deploy/Dockerfile}
     command: [agent, --drain-timeout, "30"]
-    environment:
+    environment: &cluster
       RPCNET_SECRET: ${RPCNET_SECRET:?create one, see docs/security.md}
       RPCNET_SEEDS: dns://node:7946 # the addresses of all containers of this service
+    stop_grace_period: 60s # a stop can take 20 s longer than --drain-timeout
+    restart: unless-stopped
+
+  gateway:
+    profiles: [gateway]
+    build: *build
+    command: [gateway, --expose, Shop, --bind, "0.0.0.0:8080", --drain-timeout, "30"]
+    environment:
+      <<: *cluster
+      RPCNET_GATEWAY_TOKEN: # from your environment; the gateway does not start without it
+    ports: ["127.0.0.1:8080:8080"] # plain HTTP, so only for this host
+    depends_on: [node] # so it stops first, and its running requests still have their nodes
+    healthcheck: # the image's own check asks a node
+      test: [CMD, python, -c, "import urllib.request as web; web.urlopen('http://127.0.0.1:8080/readyz')"]
+      interval: 30s
+      timeout: 10s
+      start_period: 30s
     stop_grace_period: 40s # longer than --drain-timeout
     restart: unless-stopped

@@ -13,8 +13,11 @@ spec:
     metadata:
       labels: {app: rpcnet}
     spec:
-      terminationGracePeriodSeconds: 40 # longer than --drain-timeout
-      securityContext: {runAsNonRoot: true, runAsUser: 10001}
+      terminationGracePeriodSeconds: 60 # a stop can take 20 s longer than --drain-timeout
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: rpcnet
           image: rpcnet:latest
@@ -51,3 +54,9 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: cache, mountPath: /app/.cache} # for downloaded models; it hides those that the image has there
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: cache, emptyDir: {}}

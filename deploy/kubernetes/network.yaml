@@ -1,4 +1,7 @@
 # The DNS name by which members find each other, and the pods that may connect to them.
+#
+# THE NETWORKPOLICY LETS MEMBERS REACH ONLY EACH OTHER AND DNS. Connections to a database, a model hub or any other
+# address time out until you add a rule under `egress`.
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,6 +45,9 @@ spec:
     - ports: # DNS
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    # - ports: # HTTPS and PostgreSQL, at any address
+    #     - {port: 443, protocol: TCP}
+    #     - {port: 5432, protocol: TCP}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

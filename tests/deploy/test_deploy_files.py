@@ -29,8 +29,11 @@ MANIFESTS = {
     for file in sorted((DEPLOY / "kubernetes").glob("*.yaml"))
     for found in yaml.safe_load_all(file.read_text(encoding="utf-8"))
 }
-WORKLOADS = [found for found in MANIFESTS.values() if found["kind"] in ("StatefulSet", "Deployment")]
-COMPOSED = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))["services"]["node"]
+WORKLOADS = [MANIFESTS["statefulset StatefulSet"], MANIFESTS["deployment Deployment"]]
+"""Those of the members."""
+PODS = {name: found["spec"]["template"] for name, found in MANIFESTS.items() if "template" in found.get("spec", {})}
+COMPOSED = yaml.safe_load((DEPLOY / "compose.yml").read_text(encoding="utf-8"))["services"]
+UNIT = dict(re.findall(r"^(\w+)=(.*)", (DEPLOY / "systemd" / "rpcnet.service").read_text("utf-8"), re.MULTILINE))
 
 
 @pytest.mark.parametrize("name", [name for name in MANIFESTS if name != "autoscaling ScaledObject"])  # KEDA's own
@@ -52,27 +55,72 @@ def test_the_autoscaler_names_the_deployment_and_metrics_that_exist(tmp_path: Pa
         subprocess.run(["promtool", "check", "rules", tmp_path / "rules.yml"], check=True)
 
 
-def drain_timeout(arguments: list[str]) -> float:
-    return float(arguments[arguments.index("--drain-timeout") + 1])
+def longest_stop(arguments: list[str]) -> float:
+    """Return the seconds from SIGTERM to the end of a command; docs/operations.md explains those of a node."""
+    if "--drain-timeout" not in arguments:
+        return 0
+    return float(arguments[arguments.index("--drain-timeout") + 1]) + (20 if "agent" in arguments else 0)
 
 
-def test_every_stop_timeout_is_longer_than_the_drain_timeout() -> None:
-    for workload in WORKLOADS:
-        pod = workload["spec"]["template"]["spec"]
-        assert pod["terminationGracePeriodSeconds"] > drain_timeout(pod["containers"][0]["args"])
-    assert float(COMPOSED["stop_grace_period"].removesuffix("s")) > drain_timeout(COMPOSED["command"])
-    unit = (DEPLOY / "systemd" / "rpcnet.service").read_text(encoding="utf-8")
-    stop, drain = re.search(r"TimeoutStopSec=(\d+)", unit), re.search(r"--drain-timeout (\d+)", unit)
-    assert stop is not None
-    assert drain is not None
-    assert int(stop[1]) > int(drain[1])
+def test_every_stop_timeout_is_longer_than_the_longest_stop() -> None:
+    for pod in PODS.values():
+        [container] = pod["spec"]["containers"]
+        delay = container["lifecycle"]["preStop"]["sleep"]["seconds"] if "lifecycle" in container else 0
+        assert pod["spec"].get("terminationGracePeriodSeconds", 30) > delay + longest_stop(container["args"])
+    for service in COMPOSED.values():
+        assert float(service["stop_grace_period"].removesuffix("s")) > longest_stop(service["command"])
+    assert int(UNIT["TimeoutStopSec"]) > longest_stop(UNIT["ExecStart"].split())
 
 
 def test_systemd_waits_as_long_for_a_start_as_kubernetes() -> None:
-    unit = (DEPLOY / "systemd" / "rpcnet.service").read_text(encoding="utf-8")
     for workload in WORKLOADS:
         probe = workload["spec"]["template"]["spec"]["containers"][0]["startupProbe"]
-        assert f"\nTimeoutStartSec={probe['periodSeconds'] * probe['failureThreshold']}\n" in unit
+        assert int(UNIT["TimeoutStartSec"]) == probe["periodSeconds"] * probe["failureThreshold"]
+
+
+def test_systemd_leaves_the_workers_to_the_node_and_never_gives_up() -> None:
+    assert (UNIT["KillMode"], UNIT["OOMPolicy"], UNIT["StartLimitIntervalSec"]) == ("mixed", "continue", "0")
+
+
+def test_members_have_folders_for_models_and_temporary_files() -> None:
+    assert f"HOME=%C/{UNIT['CacheDirectory']}" in UNIT["Environment"].split()
+    for workload in WORKLOADS:
+        pod = workload["spec"]["template"]["spec"]
+        empty = {volume["name"] for volume in pod["volumes"] if "emptyDir" in volume}
+        mounts = pod["containers"][0]["volumeMounts"]
+        assert {mount["mountPath"] for mount in mounts if mount["name"] in empty} == {"/tmp", "/app/.cache"}
+
+
+def test_the_gateway_has_a_folder_for_temporary_files() -> None:
+    pod = PODS["gateway Deployment"]["spec"]
+    assert pod["containers"][0]["volumeMounts"] == [{"name": "tmp", "mountPath": "/tmp"}]
+    assert pod["volumes"] == [{"name": "tmp", "emptyDir": {}}]
+
+
+@pytest.mark.parametrize("name", PODS)
+def test_a_pod_has_what_the_restricted_standard_demands(name: str) -> None:
+    pod = PODS[name]["spec"]
+    assert pod["securityContext"]["runAsNonRoot"] is True
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    for container in pod["containers"]:
+        assert container["securityContext"]["allowPrivilegeEscalation"] is False
+        assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+
+
+@pytest.mark.parametrize("name", ["gateway", "relay"])
+def test_a_client_passes_the_network_policy_and_its_service_finds_it(name: str) -> None:
+    pod, service = PODS[f"{name} Deployment"], MANIFESTS[f"{name} Service"]["spec"]
+    labels, [container] = pod["metadata"]["labels"].items(), pod["spec"]["containers"]
+    members, clients = MANIFESTS["network NetworkPolicy"]["spec"]["ingress"][0]["from"]
+    assert clients["podSelector"]["matchLabels"].items() <= labels
+    assert not members["podSelector"]["matchLabels"].items() <= labels  # or DNS would name it as a seed
+    assert service["selector"].items() <= labels
+    assert container["args"][container["args"].index("--bind") + 1] == f"0.0.0.0:{service['ports'][0]['port']}"
+
+
+def test_the_image_has_the_extras_that_the_files_need() -> None:
+    [extras] = re.findall(r"'\.\[(.*)\]'", (DEPLOY / "Dockerfile").read_text(encoding="utf-8"))
+    assert set(extras.split(",")) >= {"cli", "dns", "gateway", "prometheus"}
 
 
 def test_all_manifests_mean_the_same_pods_and_port() -> None:
@@ -92,8 +140,8 @@ def test_all_manifests_mean_the_same_pods_and_port() -> None:
 
 
 def test_the_options_of_the_commands_exist() -> None:
-    containers = [each["spec"]["template"]["spec"]["containers"][0] for each in WORKLOADS]
-    commands = [COMPOSED["command"], *(each["args"] for each in containers)]
+    commands = [pod["spec"]["containers"][0]["args"] for pod in PODS.values()]
+    commands += [*(service["command"] for service in COMPOSED.values()), UNIT["ExecStart"].split()[1:]]
     for name, *arguments in commands:
         command = typer.main.get_command(app).commands[name]  # type: ignore[attr-defined]
         known = {option for parameter in command.params for option in parameter.opts}
