@@ -1,0 +1,4 @@
+FROM rpcnet
+COPY jobs.py .
+ARG VERSION
+ENV VERSION=$VERSION
