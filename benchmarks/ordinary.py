@@ -16,7 +16,7 @@ import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,17 @@ import attrs
 from certificates import make_certificates
 from measure import Moment, machine, versions
 from ordinary_calls import HOST
-from ordinary_report import CANDIDATES, CELLS, SHARED_CANDIDATES, SHARED_CELLS, Turn, markdown, picture, rates
+from ordinary_report import (
+    CANDIDATES,
+    CELLS,
+    SHARED_CANDIDATES,
+    SHARED_CELLS,
+    Candidate,
+    Turn,
+    markdown,
+    picture,
+    rates,
+)
 from publish import MOST_OTHERS, PAGE
 from report import write_results
 from session import PeerFailed
@@ -69,10 +79,12 @@ class Bench:
     """Where the certificates are."""
     seconds: float
     secret: str = attrs.field(factory=secrets.token_urlsafe)
+    candidates: Mapping[str, Candidate] = CANDIDATES
 
     @contextlib.contextmanager
-    def _running(self, name: str, role: str, *address: str) -> Iterator[Process]:
-        candidate, pipe = CANDIDATES[name], subprocess.PIPE
+    def running(self, name: str, role: str, *address: str) -> Iterator[Process]:
+        """Run the program of a candidate in a role until the block ends."""
+        candidate, pipe = self.candidates[name], subprocess.PIPE
         command = [sys.executable, HERE / candidate.program, role, candidate.variant, self.directory, *address]
         environment = {**os.environ, "RPCNET_SECRET": self.secret, "no_grpc_proxy": HOST}
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment) as process:
@@ -88,9 +100,9 @@ class Bench:
             PeerFailed: a process has ended, for example because of a wrong answer.
         """
         with contextlib.ExitStack() as stack:
-            server = stack.enter_context(self._running(name, "serve"))
+            server = stack.enter_context(self.running(name, "serve"))
             address = server.answer()["address"]
-            clients = [stack.enter_context(self._running(name, "call", address)) for _ in range(count)]
+            clients = [stack.enter_context(self.running(name, "call", address)) for _ in range(count)]
             for client in clients:
                 client.answer()
             for workload, in_flight in cells:

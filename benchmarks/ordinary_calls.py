@@ -17,7 +17,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, get_type_hints
@@ -186,10 +186,10 @@ def _say(**values: object) -> None:
 class _Turn:
     """Counts the calls that one line of input asks for."""
 
-    def __init__(self, line: str) -> None:
+    def __init__(self, line: str, workloads: Mapping[str, Workload]) -> None:
         asked = json.loads(line)
         self.method: str = asked["workload"]
-        self.workload = WORKLOADS[self.method]
+        self.workload = workloads[self.method]
         self.in_flight: int = asked["in_flight"]
         self._counts: list[int] = []
         self._began, self._cpu_seconds = time.perf_counter(), time.process_time()
@@ -216,7 +216,9 @@ Call = Callable[[str, Sequence[Any]], Any]
 """Calls the method with a name, with a deadline."""
 
 
-async def call_in_tasks(loop: Loop, classes: Classes, call: Callable[[str, Sequence[Any]], Awaitable[Any]]) -> None:
+async def call_in_tasks(
+    loop: Loop, classes: Classes, call: Call, workloads: Mapping[str, Workload] = WORKLOADS
+) -> None:
     """Make the calls that each line of input asks for, with a task for each call in flight."""
 
     async def caller() -> None:
@@ -225,12 +227,12 @@ async def call_in_tasks(loop: Loop, classes: Classes, call: Callable[[str, Seque
 
     _say()
     while line := await loop.in_thread(sys.stdin.readline):
-        turn = _Turn(line)
+        turn = _Turn(line, workloads)
         await loop.together([caller] * turn.in_flight)
         turn.report()
 
 
-def call_in_threads(classes: Classes, call: Call) -> None:
+def call_in_threads(classes: Classes, call: Call, workloads: Mapping[str, Workload] = WORKLOADS) -> None:
     """Do the same with threads."""
 
     def caller(_: int) -> None:
@@ -240,6 +242,6 @@ def call_in_threads(classes: Classes, call: Call) -> None:
     _say()
     with ThreadPoolExecutor(64) as threads:
         for line in sys.stdin:
-            turn = _Turn(line)
+            turn = _Turn(line, workloads)
             list(threads.map(caller, range(turn.in_flight)))
             turn.report()

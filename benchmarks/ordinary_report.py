@@ -115,14 +115,19 @@ def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
         clients = max(turn.clients for turn in turns)
         title = f"One server with {clients} client processes, in calls per second of the server's processor time:"
         parts += [title, table(shared, SHARED_CELLS)]
+    return "\n\n".join([*parts, conditions(session)])
+
+
+def conditions(session: dict[str, Any]) -> str:
+    """Return a paragraph that says how and where a session was measured."""
     machine, versions = session["machine"], session["versions"]
     libraries = ", ".join(f"{name} {versions[name]}" for name in ("grpcio", "protobuf", "pydantic") if name in versions)
-    conditions = (
+    paragraph = (
         f"Medians of {session['rounds']} alternating rounds of {session['seconds']:g} s on loopback, with the engine "
         f"`{session['engine']}`. {machine['processor']}, {machine['usable_cores']} cores, Python {versions['python']}, "
         f"{libraries}, {machine['date'][:10]}. Other programs used {session['others_share']:.1%} of the processors."
     )
-    return "\n\n".join([*parts, textwrap.fill(conditions, 120)])
+    return textwrap.fill(paragraph, 120)
 
 
 _COLOURS = {_RPCNET: "#2a7f45", "ordinary_grpc.py": "#b5532a"}
