@@ -16,39 +16,42 @@ nav:
       - concepts.md
       - comparison.md
       - Examples: source/examples/README.md
-  - Services and calls:
+  - Write services:
       - services.md
-      - calls.md
       - values.md
       - errors.md
-      - streaming.md
-      - batching.md
       - workers.md
+      - batching.md
+      - streaming.md
       - state.md
-      - nursery.md
-      - balancing.md
-      - resilience.md
-      - without-a-cluster.md
+      - testing.md
+  - Call services:
+      - calls.md
       - asyncio.md
       - blocking.md
       - gateway.md
       - gateway-json.md
       - relay.md
-      - testing.md
-  - Clusters:
+      - balancing.md
+      - resilience.md
+      - nursery.md
+      - without-a-cluster.md
+  - Run a cluster:
+      - production.md
+      - security.md
       - membership.md
       - failures.md
-      - security.md
-      - production.md
       - operations.md
       - observability.md
-      - performance.md
-  - Look up:
-      - limits.md
+  - Reference:
       - command-line.md
-      - protocol.md
-      - architecture.md
-      - Changes: source/CHANGELOG.md
+      - limits.md
+      - performance.md
+      - Services and calls:
+          - protocol.md
+      - Project:
+          - architecture.md
+          - Changes: source/CHANGELOG.md
   - API: []
 
 theme:

@@ -6,7 +6,7 @@ The rules of this file:
   comes from, or on the first page.
 * A document or a file outside of docs/ that a page links to becomes a page itself, below ``source/``. So the same link
   works where the repository is read and on the site.
-* A page that ``mkdocs.yml`` does not list stands at the end of "Clusters".
+* A page that ``mkdocs.yml`` does not list stands at the end of "Reference".
 * A picture of docs/pictures/ is put into the page itself, so that it has the colours of the page, light or dark.
 * Nothing is asked of other hosts when a page is read. Whatever would do so is a warning, and so the build fails.
 """
@@ -150,7 +150,7 @@ def _navigation(nav: list[Any], files: Files) -> list[Any]:
         if f"'{file.src_uri}'" not in text and not file.src_uri.startswith(("api/", "source/"))
     ]
     reference = sorted((file.src_uri for file in files if file.src_uri.startswith("api/")), key=_in_order)
-    added = {"Clusters": unlisted, "API": reference}
+    added = {"Reference": unlisted, "API": reference}
     return [{title: [*pages, *added.get(title, ())] for title, pages in section.items()} for section in nav]
 
 
