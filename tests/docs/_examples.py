@@ -3,17 +3,22 @@
 A page under docs/ needs no registration: `test_docs_examples.py` finds all of them, and makes a test of each section.
 The rules of this file, which authors of documents have to know:
 
-* A section is the text below a ``##`` heading; the text above the first one is a section, too.
-* The ``python`` blocks of a section are one program, in the order of the page. It runs inside Trio, on the
-  simulated network and in virtual time, so a block may ``await`` at top level. Its page then links to the
-  instructions in ``index.md``. A block knows no names that a reader would lack.
-* A ``python`` block that ends with ``run(scenario)`` is a whole program with a simulation of its own, for examples that
-  have to break something. It is the only block of its section.
-* A ``python`` block that calls ``trio.run`` or ``asyncio.run`` is a whole program. It runs as a process of its own, on
-  loopback.
-* A ``python`` block that begins with ``# name.py`` is a file of that name.
-* A ``sh`` block runs in a shell. One that begins with ``rpcnet run``, ``agent`` or ``dashboard`` keeps running until
-  the end of the section, unless the page kills it; it prints its first line before the next block runs.
+* A section is the text below a ``##`` heading; the text above the first one is a section, too. A page with
+  the line ``<!-- one session -->`` is a single section, so its files and nodes last until its end.
+* A ``python`` block is a complete program, which a reader runs with ``python example.py``. How it runs here depends
+  on its text:
+
+  * If it calls ``asyncio.run``, or uses the blocking client, a ``local_cluster``, a ``ProcessPool``, a dashboard or
+    httpx, it is a process on loopback.
+  * If it ends with ``run(scenario)``, it has a simulation of its own. It is the only block of its section.
+  * Otherwise it runs in this process, on the simulated network and in virtual time, which costs far less. That
+    includes a last line ``trio.run(main)``. Such a block sees the names of the earlier ones of its section.
+    If it may ``await`` at top level, its page links to the instructions in ``index.md``.
+
+* A ``python`` block that begins with ``# name.py`` is a file of that name. ``python name.py`` in a shell runs it as a
+  process, so use that for a Trio program that needs real sockets, threads or time.
+* A ``sh`` block runs in a shell. If it begins with ``rpcnet run``, ``agent`` or ``dashboard``, each of its commands
+  keeps running until the end of the section, unless the page kills it, and prints its first line before the next runs.
 * A ``text`` block directly after one of these is what it prints, all of it; ``...`` stands for anything within a line,
   and on a line of its own for any lines. Without such a block it prints nothing.
 * Processes and shells run in a directory that the section has for itself, with a secret in ``RPCNET_SECRET``. The port
@@ -50,7 +55,8 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 _FENCE = re.compile(r"^```(\w*)$")
 _CELL_END = re.compile(r"(?<!\\)\|")
 _FILE = re.compile(r"# (\w+\.py)$")
-_PROGRAM = re.compile(r"\b(trio|asyncio)\.run\(")
+_PROCESS = re.compile(r"\b(asyncio\.run\(|rpcnet\.ext\.sync\b|local_cluster\(|ProcessPool\(|dashboard=|httpx\b)")
+_TRIO_RUN = re.compile(r"^trio\.run\((\w+)\)\n\Z", re.MULTILINE)
 _SERVING = ("rpcnet run", "rpcnet agent", "rpcnet dashboard", "rpcnet gateway")
 _OF_CLUSTERS = {"call", "schema"}
 """Commands that ask any node of a cluster."""
@@ -70,6 +76,11 @@ class Example:
     line: int
     """The line of the document on which it begins."""
     output: str
+
+    @property
+    def is_process(self) -> bool:
+        """Whether it is a program that needs a process of its own."""
+        return self.language == "python" and _PROCESS.search(self.text) is not None
 
 
 @attrs.frozen
@@ -97,12 +108,14 @@ def read_sections(document: Path) -> list[Section]:
     block: list[str] = []
     last: int | None = None
     """The line behind the latest example, as long as its output may follow."""
-    for number, line in enumerate(document.read_text(encoding="utf-8").splitlines(), 1):
+    lines = document.read_text(encoding="utf-8").splitlines()
+    headings = ("# ",) if "<!-- one session -->" in lines else ("# ", "## ")
+    for number, line in enumerate(lines, 1):
         fence = _FENCE.match(line)
         if language is None and fence:
             language, start, block = fence[1], number + 1, []
         elif language is None:
-            if line.startswith(("# ", "## ")):
+            if line.startswith(headings):
                 title = line.lstrip("# ")
             if line:
                 last = None
@@ -190,14 +203,15 @@ class Player:
             return ""
         if example.language == "sh":
             return self._shell(example.text)
-        if _PROGRAM.search(example.text):
+        if example.is_process:
             program = self._directory / f"line_{example.line}.py"
             program.write_text(example.text.replace(self._shown, self._port), encoding="utf-8")
-            return self._finish(self._start(sys.executable, program.name))
+            return self._finish(self._fork(["python", program.name]))
         return await self._inside(example)
 
     async def _inside(self, example: Example) -> str:
-        source = "\n" * (example.line - 1) + example.text  # so that tracebacks name the line of the document
+        text = _TRIO_RUN.sub(r"await \1()\n", example.text)
+        source = "\n" * (example.line - 1) + text  # so that tracebacks name the line of the document
         flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
         code = compile(source, str(self._section.document), "exec", flags=flags, dont_inherit=True)
         with contextlib.redirect_stdout(io.StringIO()) as printed:
@@ -210,13 +224,16 @@ class Player:
         text = text.replace(self._shown, self._port).replace(_HTTP, self._http)
         words = {line.split()[1] for line in text.splitlines() if line.startswith("rpcnet ")}
         self._whom = "RPCNET_SEEDS" if words and words <= _OF_CLUSTERS else "RPCNET_NODE"
-        commands = plain_commands(text)
-        if not text.startswith(_SERVING):
-            if commands:
-                return "".join(self._finish(self._fork(words)) for words in commands)
-            return self._finish(self._start("bash", "-e", "-o", "pipefail", "-c", text))
-        may_fork = commands and not text.startswith("rpcnet gateway")  # it needs asyncio without trio-asyncio
-        process = self._fork(commands[0]) if may_fork else self._start("bash", "-c", f"exec {text}")
+        if text.startswith(_SERVING):
+            return "".join(map(self._serve, text.replace("\\\n", "").splitlines()))
+        if commands := plain_commands(text):
+            return "".join(self._finish(self._fork(words)) for words in commands)
+        return self._finish(self._start("bash", "-e", "-o", "pipefail", "-c", text))
+
+    def _serve(self, command: str) -> str:
+        """Start a command that keeps running, and return its first line."""
+        plain = plain_commands(command)
+        process = self._fork(plain[0]) if plain else self._start("bash", "-c", f"exec {command}")
         self._serving.append(process)
         assert process.stdout is not None
         while (line := process.stdout.readline()).startswith("starting:"):  # only on a slow machine

@@ -1,4 +1,4 @@
-"""Runs ``rpcnet`` commands in forks of a process that has already imported everything.
+"""Runs ``rpcnet`` commands and Python programs in forks of a process that has already imported everything.
 
 A fork starts in a tenth of the time of a new process, and the commands behave the same.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import re
+import runpy
 import shlex
 import signal
 import sys
@@ -21,16 +22,18 @@ import rpcnet.cli
 
 __all__ = ["Forked", "plain_commands"]
 
-_PLAIN = re.compile(r"rpcnet [^|&;<>$`\\]+")
+_PLAIN = re.compile(r"(rpcnet|python \w+\.py)( [^|&;<>$`\\]+)?")
 _context = multiprocessing.get_context("forkserver")
 _COMMANDS = Path(rpcnet.cli.__file__).parent.glob("[a-z]*.py")
-_context.set_forkserver_preload(["rpcnet._assembly.node", *(f"rpcnet.cli.{path.stem}" for path in _COMMANDS)])
+_LIBRARIES = ("rpcnet._assembly.node", "rpcnet.ext.asyncio", "rpcnet.ext.sync")
+_context.set_forkserver_preload([*_LIBRARIES, *(f"rpcnet.cli.{path.stem}" for path in _COMMANDS)])
 
 
 def plain_commands(text: str) -> list[list[str]]:
     """Return the words of each line, if all lines are commands that need no shell; else nothing."""
     lines = text.splitlines()
-    return [shlex.split(line)[1:] for line in lines] if all(_PLAIN.fullmatch(line) for line in lines) else []
+    are_plain = all(_PLAIN.fullmatch(line) for line in lines)
+    return [shlex.split(line, comments=True) for line in lines] if are_plain else []
 
 
 def _run(
@@ -45,14 +48,19 @@ def _run(
     os.dup2(os.open(complaint, os.O_WRONLY), 2)
     said.close()
     sys.path.insert(0, directory)
-    app(list(words), prog_name="rpcnet")
+    program, *arguments = words
+    if program == "python":
+        sys.argv = arguments
+        runpy.run_path(arguments[0], run_name="__main__")
+    else:
+        app(arguments, prog_name=program)
 
 
 class Forked:
     """One command that runs; as much of ``subprocess.Popen`` as is needed here.
 
     Args:
-        words: the arguments of ``rpcnet``.
+        words: ``rpcnet`` or ``python``, and its arguments.
         directory: where it runs.
         environment: its variables.
     """

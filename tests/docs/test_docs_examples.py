@@ -29,7 +29,7 @@ ALONE = ROOT / "examples" / "without_a_cluster.py"
 AN_HOUR = 3600.0
 """How much later a run is whose certificates are made while it runs: its clock stands still meanwhile."""
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-SLOW = re.compile(r"\b(trio|asyncio)\.run\(|\bpytest\b|rpcnet (run|sim)\b")
+SLOW = re.compile(r"^python |\bpytest\b|rpcnet (run|sim)\b", re.MULTILINE)
 """In a block that starts processes, which takes seconds."""
 
 
@@ -37,7 +37,8 @@ def sections() -> Iterator[object]:
     """Yield the sections of all pages; the short run plays those that need no process, and the README."""
     for page in PAGES:
         for section in read_sections(page):
-            is_slow = page.name != "README.md" and any(SLOW.search(example.text) for example in section.examples)
+            has_processes = any(example.is_process or SLOW.search(example.text) for example in section.examples)
+            is_slow = has_processes and page.name != "README.md"
             yield pytest.param(section, marks=[pytest.mark.slow] if is_slow else [], id=str(section))
 
 
@@ -46,7 +47,7 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
     is_of_now = any("openssl" in example.text for example in section.examples)
     if is_of_now and shutil.which("openssl") is None:
         pytest.skip("openssl is not installed")
-    if any(example.text.startswith("curl ") for example in section.examples) and not has_curl():
+    if any(re.search(r"(?m)^curl ", example.text) for example in section.examples) and not has_curl():
         pytest.skip("curl 7.82 or newer is not installed")
     in_shell = any(example.language == "sh" and not plain_commands(example.text) for example in section.examples)
     if in_shell and shutil.which("bash") is None:
