@@ -14,35 +14,46 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-SUMMARIES = {
-    "agent": "Run a member of a cluster that serves nothing itself.",
-    "run": "Serve an application on a member of a cluster.",
-    "members": "List the members of the cluster.",
-    "info": "Show how a node is configured and what it has counted.",
-    "top": "Watch members, load and events on one screen.",
-    "monitor": "Print the events of the cluster as they happen.",
-    "dashboard": "Show the cluster in a browser.",
-    "join": "Make a node join other nodes.",
-    "leave": "Make a node finish its calls and leave the cluster.",
-    "event": "Send a small event to all nodes.",
-    "query": "Ask all nodes a question and print the answers.",
-    "call": "Call a method of a service.",
-    "schema": "Show services, methods and their types.",
-    "gateway": "Offer services over HTTP, with JSON and OpenAPI.",
-    "relay": "Let clients reach the cluster through one TCP address.",
-    "ping": "Check whether a node is healthy.",
-    "rtt": "Measure the round-trip time between two nodes.",
-    "bench": "Measure how many calls a method answers per second.",
-    "demo": "Run a cluster on this machine and kill one of its workers.",
-    "tags": "Change the tags of a running node.",
-    "keys": "Rotate the keys that encrypt gossip.",
-    "cert": "Create certificates without an authority of your own.",
-    "sim": "Simulate large clusters in virtual time.",
+GROUPS = {
+    "Serve and call": {
+        "run": "Serve the services of a Python module.",
+        "call": "Call a method of a service.",
+        "schema": "Show services, methods and their types.",
+        "bench": "Measure how many calls a method answers per second.",
+    },
+    "Reach a cluster from outside": {
+        "gateway": "Offer services over HTTP, with JSON and OpenAPI.",
+        "relay": "Let clients reach the cluster through one TCP address.",
+    },
+    "Watch a cluster": {
+        "members": "List the members of the cluster.",
+        "top": "Watch members, load and events on one screen.",
+        "dashboard": "Show the cluster in a browser.",
+        "monitor": "Print the events of the cluster as they happen.",
+        "info": "Show how a node is configured and what it has counted.",
+        "ping": "Check whether a node is healthy.",
+        "rtt": "Measure the round-trip time between two nodes.",
+    },
+    "Manage a cluster": {
+        "agent": "Run a member of a cluster that serves nothing itself.",
+        "join": "Make a node join other nodes.",
+        "leave": "Make a node finish its calls and leave the cluster.",
+        "tags": "Change the tags of a running node.",
+        "event": "Send a small event to all nodes.",
+        "query": "Ask all nodes a question and print the answers.",
+        "cert": "Create certificates without an authority of your own.",
+        "keys": "Rotate the keys that encrypt gossip.",
+    },
+    "Try rpcnet": {
+        "demo": "Run a cluster on this machine and kill one of its workers.",
+        "sim": "Simulate large clusters in virtual time.",
+    },
 }
-"""A summary of each command, in the order of the help.
+"""A summary of each command, by task and in the order of the help.
 
 The module of a command has a function, or a group of commands, of the same name.
 """
+SUMMARIES = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 
 
 class Commands(MutableMapping[str, Any]):
@@ -89,8 +100,10 @@ class AllCommands(TyperGroup):
 
     def format_commands(self, _: Any, formatter: Any) -> None:
         """List the commands in the help, without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl(list(SUMMARIES.items()))
+        width = max(map(len, SUMMARIES))
+        for task, group in GROUPS.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in group.items()])
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
         """Complete the name of a command, without importing the commands."""

@@ -67,7 +67,15 @@ def rpcnet(
         ),
     ] = False,
 ) -> None:
-    """Distributed programs in the style of Trio."""
+    """Serve Python classes on a cluster, and call their methods.
+
+    \b
+    Serve the class Greeter from greeter.py, and call it in another terminal:
+      rpcnet run greeter:Greeter --workers 2
+      rpcnet call Greeter.hello name=world
+
+    'rpcnet COMMAND --help' describes a command.
+    """  # noqa: D301 - the backspace keeps the help from wrapping that paragraph
     from ._options import tidy_environment  # noqa: PLC0415 - help needs neither
     from ._outcomes import debugging  # noqa: PLC0415
 

@@ -115,7 +115,9 @@ def test_help_is_found_in_the_usual_ways(words: str) -> None:
     assert result.stdout.startswith(f"Usage: rpcnet {'cert issue ' if 'cert' in words else ''}[OPTIONS]")
 
 
-def test_the_help_lists_every_command() -> None:
+def test_the_help_lists_every_command_and_begins_with_run_and_call() -> None:
     lines = CliRunner().invoke(app, ["--help"]).output.splitlines()
-    assert {line.split()[0] for line in lines[lines.index("Commands:") + 1 :]} == set(SUMMARIES)
+    listed = [line.split()[0] for line in lines[lines.index("Serve and call:") :] if line.startswith("  ")]
+    assert listed == list(SUMMARIES)
+    assert listed[:2] == ["run", "call"]
     assert all(command.name == name for name, command in Commands().items())
