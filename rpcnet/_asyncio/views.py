@@ -18,7 +18,7 @@ import asyncio
 import enum
 import functools
 import inspect
-from collections.abc import AsyncIterable, Callable, Coroutine
+from collections.abc import AsyncIterable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
 
@@ -26,7 +26,7 @@ import attrs
 import trio
 
 from rpcnet._net.rpc.stream_values import CHUNK, ReceivedValues
-from rpcnet._util.context import COPY_ARGUMENTS, FROM_ASYNCIO, current_bridge
+from rpcnet._util.context import COPY_ARGUMENTS, CallableFromAsyncio, current_bridge
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
@@ -90,10 +90,15 @@ def call(bridge: Bridge, function: Callable[..., Any], /, *args: Any, **kwargs: 
     """Call a method, and convert its result for asyncio."""
     if trio.lowlevel.in_trio_task() and not in_asyncio_task():
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
-    if (direct := getattr(function, FROM_ASYNCIO, None)) is not None:
-        return direct(bridge, *args, **kwargs)
+    if isinstance(function, CallableFromAsyncio):
+        return function.from_asyncio(bridge, *args, **kwargs)
     if (copied := getattr(function, COPY_ARGUMENTS, None)) is not None:
         args, kwargs = copied(args, kwargs)
+    return call_in_trio(bridge, function, args, kwargs)
+
+
+def call_in_trio(bridge: Bridge, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+    """Call a function from asyncio; a coroutine or a context manager that it returns runs in Trio."""
     token = current_bridge.set(None)  # so that a stub which the function uses does not convert its result too
     try:
         result = function(*map(passed, args), **{name: passed(value) for name, value in kwargs.items()})

@@ -29,7 +29,7 @@ from rpcnet._core.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
 from .argument_copies import Arguments
-from .remote_methods import RemoteMethod
+from .stubs import RemoteMethod
 
 MAX_COPIED_BYTES = 64 << 20
 """The encoded size of the arguments that a nursery copies for children that have not ended."""
@@ -105,17 +105,17 @@ class ArgumentCopies:
             body = _encode(remote, arguments, may_block=not caller_waits)
         except Bulky:
             args, kwargs = OuterCopy().of(arguments)
-            return CapturedCall(partial(remote.call, *args, **kwargs))
+            return CapturedCall(partial(remote, *args, **kwargs))
         args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
-            return CapturedCall(partial(remote.call, *args, **kwargs))
+            return CapturedCall(partial(remote, *args, **kwargs))
         if self._size + len(body) > MAX_COPIED_BYTES:
             unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))
-            return CapturedCall(partial(call_with, remote.call, unchanged))
+            return CapturedCall(partial(call_with, remote, unchanged))
         self._size += len(body)
         if not remote.has_layers:
             return CapturedCall(partial(remote.caller.call_encoded, remote.target, body), len(body))
-        return CapturedCall(partial(call_with, remote.call, snapshot(remote, args, kwargs)), len(body))
+        return CapturedCall(partial(call_with, remote, snapshot(remote, args, kwargs)), len(body))
 
     async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:
         """Run a child with the function that makes its call and more arguments; then its copies no longer count."""

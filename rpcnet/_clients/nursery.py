@@ -33,7 +33,8 @@ from rpcnet.selectors import Selector
 
 from .argument_copies import sends_arguments
 from .captured import ArgumentCopies
-from .remote_methods import NamedByClass, RemoteMethod, StreamNamedByClass, StubMaker, remote_method
+from .remote_methods import NamedByClass, StreamNamedByClass, StubMaker, remote_method
+from .stubs import RemoteMethod
 
 _T = TypeVar("_T")
 

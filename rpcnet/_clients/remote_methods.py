@@ -15,17 +15,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
-import attrs
-
-from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError
-from rpcnet.selectors import Selector
-from rpcnet.service import Shape, contract_of_method
+from rpcnet.service import contract_of_method
 
-from .caller import Caller
-from .one_peer import OnePeerCaller
-from .stubs import MADE_OF, caller_of
-from .targets import Target
+from .stubs import RemoteMethod
 
 _P = ParamSpec("_P")
 _T_co = TypeVar("_T_co", covariant=True)
@@ -57,57 +50,6 @@ class StreamNamedByClass(Protocol[_P, _T_co]):
         """Call it."""
 
 
-@attrs.frozen(eq=False)
-class RemoteMethod:
-    """A method of a stub, with the settings of the stub."""
-
-    caller: Caller[Any]
-    """Chooses the peer."""
-    target: Target
-    """What is called, and where."""
-    config: RpcConfig
-    """Limits."""
-    call: Callable[..., Any] = attrs.field(init=False)
-    """Makes the call, as the stub does."""
-
-    @call.default
-    def _make_call(self) -> Callable[..., Any]:
-        return caller_of(self.caller, self.target, self.config)
-
-    @property
-    def name(self) -> str:
-        """The full name, ``"service.method"``."""
-        return self.target.full_name
-
-    @property
-    def has_layers(self) -> bool:
-        """Whether a call needs :attr:`call`, because of middleware, hedging, a timeout or streams."""
-        return self.caller.has_layers(self.target)
-
-    def narrowed(self, where: Selector) -> RemoteMethod:
-        """Return the method restricted to nodes that match another selector as well.
-
-        Raises:
-            ConfigError: it is a method of a single server, where a selector has no meaning.
-        """
-        if not where.terms:
-            return self
-        if isinstance(self.caller, OnePeerCaller):
-            raise ConfigError(f"where = {str(where)!r}: {self.name} is called through a connection with one server")
-        both = Selector(self.target.where.terms + where.terms)
-        return attrs.evolve(self, target=attrs.evolve(self.target, where=both))
-
-    def check_unary(self) -> None:
-        """Check that the method has no streams.
-
-        Raises:
-            ConfigError: it has one.
-        """
-        shape = self.target.shape
-        if shape is not Shape.UNARY:
-            raise ConfigError(f"{self.name} is {shape.value}: this requires a method without streams")
-
-
 def remote_method(method: object, stub_of: StubMaker | None = None) -> RemoteMethod:
     """Return the remote method for a function that the application passes.
 
@@ -118,9 +60,8 @@ def remote_method(method: object, stub_of: StubMaker | None = None) -> RemoteMet
     Raises:
         ConfigError: it is neither; the message says what it is, and what to pass instead.
     """
-    made_of = getattr(method, MADE_OF, None)
-    if made_of is not None:
-        return RemoteMethod(*made_of)
+    if isinstance(method, RemoteMethod):
+        return method
     if isinstance(method, types.MethodType):
         name = method.__qualname__
         raise ConfigError(f"{name} is a method of a local object: pass the method of the class, or of a stub")

@@ -51,8 +51,8 @@ from .argument_copies import Arguments
 from .attempt import Attempt
 from .captured import call_with, has_bulky_arguments, snapshot
 from .nursery import check_concurrency
-from .remote_methods import RemoteMethod, remote_method
-from .stubs import MADE_OF, caller_of
+from .remote_methods import remote_method
+from .stubs import RemoteMethod
 from .targets import Peer, Target
 
 logger = logging.getLogger("rpcnet.client")
@@ -296,7 +296,7 @@ class ManyCalls:
 
     def _call_through_layers(self, slot: Slot) -> Callable[[], Awaitable[object]]:
         """Return a function that makes the call of an item as a stub does."""
-        call = caller_of(self._caller, attrs.evolve(self._target, on_attempt=slot.watch), self.remote.config)
+        call = self.remote.watched(slot.watch)
         if slot.arguments is None:
             return partial(call, *self._args, slot.item, **self._kwargs)
         return partial(call_with, call, slot.arguments)
@@ -524,7 +524,7 @@ def scatter(
     Raises:
         ConfigError: an argument is wrong; raised by the call itself, before ``async with``.
     """
-    fixed = method if isinstance(method, partial) and not hasattr(method, MADE_OF) else None  # stubs use partial too
+    fixed = method if isinstance(method, partial) and not isinstance(method, RemoteMethod) else None
     remote = remote_method(method if fixed is None else fixed.func).narrowed(Selector.parse(where))
     remote.check_unary()
     check_concurrency(concurrency)

@@ -16,8 +16,9 @@ import types
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast
 
+import attrs
 import trio
 
 from rpcnet._core.contracts.contracts import Contract, contract_of
@@ -26,18 +27,23 @@ from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet._util.blocks import STREAM_USAGE, AsyncOnlyStream
-from rpcnet._util.context import COPY_ARGUMENTS, FROM_ASYNCIO, current_bridge
+from rpcnet._util.context import CallableFromAsyncio, current_bridge
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.config import RpcConfig
-from rpcnet.errors import StatusError
+from rpcnet.errors import ConfigError, StatusError
+from rpcnet.selectors import Selector
 from rpcnet.service import Shape, definition_of
 
 from .argument_copies import copied_arguments
 from .attempt import OpenCall
 from .caller import Caller
 from .middleware import stream_with_middleware, with_middleware
-from .targets import Target
+from .one_peer import OnePeerCaller
+from .targets import OnAttempt, Target
 from .timeouts import with_timeout
+
+if TYPE_CHECKING:
+    from rpcnet._asyncio.bridge import Bridge
 
 T = TypeVar("T")
 
@@ -123,8 +129,72 @@ class StreamCall(AsyncOnlyStream, AbstractAsyncContextManager[AsyncIterator[T]])
         return error
 
 
-MADE_OF = "__rpcnet_made_of__"
-"""The attribute of a stub's method that stores the arguments of :func:`caller_of`."""
+class RemoteMethod(functools.partial[Any], CallableFromAsyncio):
+    """A method of a stub, with the settings of the stub.
+
+    As a partial function it is called without a frame of its own, and ``inspect`` sees whether it is async.
+    """
+
+    caller: Caller[Any]
+    """Chooses the peer."""
+    target: Target
+    """What is called, and where."""
+    config: RpcConfig
+    """Limits."""
+    has_layers: bool
+    """Whether a call is more than its attempts, because of middleware, hedging, a timeout or streams."""
+
+    @classmethod
+    def of(cls, caller: Caller[Any], target: Target, config: RpcConfig) -> Self:
+        """Return the method that calls a target."""
+        call, has_layers = caller_of(caller, target, config), caller.has_layers(target)
+        method = cls(_also_for_asyncio(call, target) if has_layers else call)
+        method.caller, method.target, method.config, method.has_layers = caller, target, config, has_layers
+        return method
+
+    def __repr__(self) -> str:
+        return f"<rpcnet method {self.name}>"
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # like a function
+
+    @property
+    def name(self) -> str:
+        """The full name, ``"service.method"``."""
+        return self.target.full_name
+
+    def from_asyncio(self, bridge: Bridge, /, *args: object, **kwargs: object) -> Any:
+        """Make a call from an asyncio task. Only layers need a Trio task."""
+        if self.has_layers:
+            return _call_in_trio(bridge, self, self.target, args, kwargs)
+        return self.caller.call_from_asyncio(self.target, bridge, *args, **kwargs)
+
+    def narrowed(self, where: Selector) -> Self:
+        """Return the method restricted to nodes that match another selector as well.
+
+        Raises:
+            ConfigError: it is a method of a single server, where a selector has no meaning.
+        """
+        if not where.terms:
+            return self
+        if isinstance(self.caller, OnePeerCaller):
+            raise ConfigError(f"where = {str(where)!r}: {self.name} is called through a connection with one server")
+        both = Selector(self.target.where.terms + where.terms)
+        return self.of(self.caller, attrs.evolve(self.target, where=both), self.config)
+
+    def watched(self, on_attempt: OnAttempt) -> Callable[..., Any]:
+        """Return a function that makes the call in a Trio task, and reports each attempt."""
+        return caller_of(self.caller, attrs.evolve(self.target, on_attempt=on_attempt), self.config)
+
+    def check_unary(self) -> None:
+        """Check that the method has no streams.
+
+        Raises:
+            ConfigError: it has one.
+        """
+        shape = self.target.shape
+        if shape is not Shape.UNARY:
+            raise ConfigError(f"{self.name} is {shape.value}: this requires a method without streams")
 
 
 class TargetMaker(Protocol):
@@ -166,13 +236,7 @@ def make_stub(caller: Caller[Any], service: Callable[..., Any], config: RpcConfi
             idempotent=method.idempotent,
             contract=contract,
         )
-        call = caller_of(caller, target, config)
-        if caller.has_layers(target):
-            call = _also_for_asyncio(call, target)
-        else:
-            setattr(call, FROM_ASYNCIO, functools.partial(caller.call_from_asyncio, target))
-        methods[method.name] = call
-        setattr(call, MADE_OF, (caller, target, config))
+        methods[method.name] = RemoteMethod.of(caller, target, config)
     return Stub(definition.name, methods)
 
 
@@ -182,18 +246,22 @@ def _also_for_asyncio(call: Callable[..., Any], target: Target) -> Callable[...,
     def start(*args: object, **kwargs: object) -> Any:
         if (bridge := current_bridge.get()) is None or not in_asyncio_task():
             return call(*args, **kwargs)
-        from rpcnet._asyncio import views  # noqa: PLC0415 - Trio programs do not import asyncio
-
-        return views.call(bridge, call, *args, **kwargs)
+        return _call_in_trio(bridge, call, target, args, kwargs)
 
     async def awaited(*args: object, **kwargs: object) -> object:
         return await start(*args, **kwargs)
 
     awaited.__qualname__ = target.full_name  # the name in Python's warning if the coroutine is never awaited
-    method = start if target.shape.streams_results else awaited
-    for each in (call, method):
-        setattr(each, COPY_ARGUMENTS, functools.partial(copied_arguments, target.codec))
-    return method
+    return start if target.shape.streams_results else awaited
+
+
+def _call_in_trio(
+    bridge: Bridge, call: Callable[..., Any], target: Target, args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> Any:
+    """Make a call for an asyncio task. Trio runs a turn later, so it gets copies of the arguments."""
+    from rpcnet._asyncio.views import call_in_trio  # noqa: PLC0415 - Trio programs do not import asyncio
+
+    return call_in_trio(bridge, call, *copied_arguments(target.codec, args, kwargs))
 
 
 def caller_of(caller: Caller[Any], target: Target, config: RpcConfig) -> Callable[..., Any]:

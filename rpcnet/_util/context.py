@@ -22,6 +22,14 @@ class ServedCall(Protocol):
     """The result of ``rpcnet.current_call()``, created on demand."""
 
 
+class CallableFromAsyncio:
+    """A method of a stub, as the layers below the clients know it."""
+
+    def from_asyncio(self, bridge: Any, /, *args: object, **kwargs: object) -> Any:
+        """Make the call from an asyncio task, given its ``Bridge``."""
+        raise NotImplementedError
+
+
 class ServingRun(NamedTuple):
     """The Trio run in which a call is served, for the thread of a plain ``def`` handler."""
 
@@ -47,9 +55,6 @@ own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 
 current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
 """The ``Bridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
-
-FROM_ASYNCIO = "__rpcnet_from_asyncio__"
-"""The attribute of a stub's method that makes its call without a Trio task, given a bridge and the arguments."""
 
 COPY_ARGUMENTS = "__rpcnet_copy_arguments__"
 """The attribute of a function that sends its arguments in a Trio task: copies its ``args`` and ``kwargs``."""

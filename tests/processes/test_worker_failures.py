@@ -12,7 +12,6 @@ from _pools import PATIENCE, config, gil_held, is_running, needs_workers, pids, 
 from _worker_apps import Work
 
 import rpcnet
-from rpcnet._clients.stubs import MADE_OF
 from rpcnet._handlers.processes import supervisor
 from rpcnet._handlers.processes.process import WorkerProcess
 from rpcnet._handlers.processes.worker_socket import Message
@@ -178,7 +177,7 @@ async def test_the_node_keeps_a_deadline_and_warns_while_its_worker_is_blocked(c
         with gil_held():
             nursery.start_soon(work.block, "held")
             await sign("held")
-            caller, target, _ = getattr(work.who, MADE_OF)
+            caller, target = work.who.caller, work.who.target
             body = target.codec.encode_arguments((), {})
             caller.start_attempt(target, body, math.inf)  # waits for as long as the worker is blocked
             for seconds in (3, 2):  # this caller does not cancel, like one that was cut off

@@ -22,7 +22,7 @@ import attrs
 import trio
 
 from rpcnet._clients.attempt import Attempt
-from rpcnet._clients.remote_methods import RemoteMethod
+from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.targets import Peer, Target
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._net.rpc.stream_values import ReceivedValues
@@ -94,7 +94,7 @@ def call_with_requests(
 ) -> Any:
     """Call a method that takes a stream of requests and returns one result."""
     _, _, requests = remote.target.codec.split_requests(args, kwargs)
-    job = TaskJob(loop, remote.name, until, lambda: remote.call(*args, **kwargs))
+    job = TaskJob(loop, remote.name, until, lambda: remote(*args, **kwargs))
     if requests is None or not needs_calling_thread(requests):
         return job.run()
     with TakenByCaller[object](job, requests) as taken:  # type: ignore[arg-type]
@@ -227,7 +227,7 @@ class Stream(Generic[T]):
         if self._results is not None:
             raise RuntimeError("a stream can be entered once; call the method again")
         loop, remote, until = self._bind()
-        job = _StreamJob(loop, remote, until, partial(remote.call, *self._args, **self._kwargs))
+        job = _StreamJob(loop, remote, until, partial(remote, *self._args, **self._kwargs))
         self._results = _Results(job)
         try:
             loop.submit(job)

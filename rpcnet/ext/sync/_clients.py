@@ -16,8 +16,8 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
 
-from rpcnet._clients.remote_methods import RemoteMethod, remote_method
-from rpcnet._clients.stubs import Stub
+from rpcnet._clients.remote_methods import remote_method
+from rpcnet._clients.stubs import RemoteMethod, Stub
 from rpcnet._clients.timeouts import checked_timeout
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._util.context import serving_run

@@ -21,7 +21,7 @@ import attrs
 
 from rpcnet._clients.captured import call_with, snapshot
 from rpcnet._clients.nursery import check_concurrency
-from rpcnet._clients.remote_methods import RemoteMethod
+from rpcnet._clients.stubs import RemoteMethod
 from rpcnet._clients.targets import Peer
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
@@ -162,10 +162,8 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
             body = remote.target.keys.encode_arguments((*self._args, slot.item), self._kwargs)
             return UnaryCall(loop, remote, body, until, self._mailbox)
         arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
-        watched = RemoteMethod(
-            remote.caller, attrs.evolve(remote.target, on_attempt=partial(note_peer, slot)), remote.config
-        )
-        return TaskJob(loop, remote.name, until, partial(call_with, watched.call, arguments), self._mailbox)
+        watched = remote.watched(partial(note_peer, slot))
+        return TaskJob(loop, remote.name, until, partial(call_with, watched, arguments), self._mailbox)
 
     def _wait(self) -> _Slot:
         """Wait until the next result is known. An error that ends everything does not wait for its turn."""
