@@ -3,21 +3,19 @@
 The rules of this file:
 
 * A separate task takes the items and makes the calls. It never outlives the block: leaving cancels running calls.
-* Items with a running call and items with an unread result are at most ``concurrency`` together. An item is only taken
-  when there is room for it. So a slow reader stops new calls, and memory is bounded.
+* An item is only taken when the window has room for it. So a slow reader stops new calls, and memory is bounded.
 * An item is encoded or copied before the next one is taken, because a generator may use one buffer for all of them.
 * A plain iterator may block, so it runs in a thread, which takes as many items at once as there is room for. In
   a simulation nothing blocks, and taking items costs no virtual time.
 * A small call over an existing connection has no task of its own, and the reader wakes once for all answers that arrive
   together. A call that needs more, such as a connection, a retry or middleware, gets a task.
-* The first error cancels running calls, but not the block: the reader gets it at its next step. With
-  ``return_errors``, the errors of calls are results and end nothing. Errors are raised without a group.
+* An error that ends everything cancels running calls, but not the block: the reader gets it at its next step. Errors
+  are raised without a group.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -47,13 +45,12 @@ from rpcnet._util.threads import check_run, has_real_threads
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 
-from .argument_copies import Arguments
 from .attempt import Attempt
 from .captured import call_with, has_bulky_arguments, snapshot
 from .nursery import check_concurrency
 from .remote_methods import remote_method
+from .scatter_window import LatestResult, ScatterWindow, Slot
 from .stubs import RemoteMethod
-from .targets import Peer, Target
 
 logger = logging.getLogger("rpcnet.client")
 _IN_THREAD = (
@@ -61,70 +58,24 @@ _IN_THREAD = (
 )
 
 
-@attrs.define(eq=False)
-class Slot:
-    """The state of one item, from its call until its result is read."""
-
-    item: Any
-    """The argument."""
-    result: Any = None
-    """The result or the error."""
-    is_done: bool = False
-    """Whether there is a result."""
-    request: bytes = b""
-    """The encoded arguments, if the call needs no middleware or hedging."""
-    arguments: Callable[[], Arguments] | None = None
-    """Otherwise, returns the arguments; None if they cannot have changed."""
-    error: Exception | None = None
-    """Why the item cannot be sent."""
-    answer: bytes | None = None
-    """The encoded result, which the reader decodes."""
-    peer: Peer | None = None
-    """The peer that returned the result."""
-
-    def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
-        """Note the peer if an attempt on it succeeds; see ``Target.on_attempt``."""
-
-        def end(error: BaseException | None) -> None:
-            if error is None:
-                self.peer = peer
-
-        return attrs.evolve(target, on_attempt=None), end
-
-
 class ManyCalls:
     """The calls of one method for many items, shared by the task that makes them and the reader of the results.
 
     Args:
         remote: the method.
-        concurrency: the maximum number of items in progress.
+        window: the items in progress.
         fixed: a partial function with the arguments that all calls share, if there are any.
-        ordered: whether results are read in the order of the items, or as they arrive.
-        return_errors: whether an :class:`RpcNetError` of a call is its result.
         in_thread: whether a plain iterator runs in a thread; None to guess.
     """
 
     def __init__(
-        self,
-        remote: RemoteMethod,
-        concurrency: int,
-        fixed: partial[Any] | None,
-        *,
-        ordered: bool,
-        return_errors: bool,
-        in_thread: bool | None = None,
+        self, remote: RemoteMethod, window: ScatterWindow, fixed: partial[Any] | None, *, in_thread: bool | None = None
     ) -> None:
-        self.remote = remote
-        self._caller, self._target, self._codec = remote.caller, remote.target, remote.target.codec
+        self.remote, self.window = remote, window
+        self._caller, self._target, self._decode = remote.caller, remote.target, remote.target.codec.decode_result
         self._args, self._kwargs = ((), {}) if fixed is None else (fixed.args, fixed.keywords)
-        self._concurrency = concurrency
-        self._is_ordered = ordered
-        self._returns_errors = return_errors
         self._in_thread = in_thread
-        self._slots: deque[Slot] = deque()  # the next to be read comes first; unless ordered, only finished ones
-        self._n_taken = 0
         self._is_over = False
-        self._error: Exception | None = None
         self._pending: dict[Attempt[Any], Slot] = {}
         self._readable, self._capacity = ParkingLot(), ParkingLot()
         self._is_parked = False
@@ -135,41 +86,20 @@ class ManyCalls:
 
     # --- for the reader
 
-    @property
-    def is_ready(self) -> bool:
-        """Whether :meth:`take` has a result."""
-        return bool(self._slots) and self._slots[0].is_done
-
     async def wait(self) -> None:
         """Wait until there is something to take. A checkpoint."""
         await trio.lowlevel.checkpoint()
-        while not (self.is_ready or self._is_over):
+        while not (self.window.is_ready or self._is_over):
             await self._readable.park()
 
     def take(self) -> Slot | None:
-        """Return the next item if it has a result, and make room for another one."""
-        slots = self._slots
-        if not slots or not slots[0].is_done or self._error is not None:
-            return None
-        slot = slots.popleft()
-        self._n_taken -= 1
-        if self._is_parked:
+        """Return the next item if it has a result, and let the calling task take another one."""
+        slot = self.window.take()
+        if slot is None:
+            self._stop_if_failed()
+        elif self._is_parked:
             self._wake_task()
-        if slot.answer is not None:
-            try:
-                slot.result = self._codec.decode_result(slot.answer)
-            except Exception as error:  # noqa: BLE001 - the reader gets it
-                if not self._is_result(error):
-                    self._fail(error)
-                    return None
-                slot.result = error
         return slot
-
-    def raise_error(self) -> None:
-        """Raise the error that ended everything, if there is one, and only once."""
-        if self._error is not None:
-            error, self._error = self._error, None
-            raise error
 
     # --- the calling task
 
@@ -188,7 +118,8 @@ class ManyCalls:
                     while self._pending:
                         await self._wait_for_capacity()
                 except Exception as error:  # noqa: BLE001 - the reader gets it
-                    self._fail(error)
+                    self.window.abort(error)
+                    self._stop_if_failed()
                 finally:
                     for attempt in self._pending:
                         attempt.cancel()
@@ -209,7 +140,7 @@ class ManyCalls:
             async with values_from_thread(
                 lambda _: self._slots_in_thread(items),
                 may_abandon=True,
-                wanted=lambda: self._concurrency - self._n_taken,
+                wanted=lambda: self.window.room,
             ) as slots:
                 await self._call_each(slots, lambda slot: slot)
 
@@ -253,23 +184,21 @@ class ManyCalls:
 
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
         async with iterating(values) as iterator:
-            left = CHUNK
+            window, left = self.window, CHUNK
             async for value in iterator:
-                self._n_taken += 1
                 try:
                     slot = slot_for(value)
                 except Bulky:
                     slot = await encode_in_thread(self._slot_in_thread, value)
                     slot.item = value  # instead of its copy
-                if self._is_ordered:
-                    self._slots.append(slot)
+                window.add(slot)
                 self._begin(slot)
                 left -= 1
-                if self._n_taken < self._concurrency and left:
+                if window.room > 0 and left:
                     continue
-                if self._n_taken < self._concurrency:
+                if window.room > 0:
                     await trio.lowlevel.checkpoint()
-                while self._n_taken >= self._concurrency:
+                while window.room <= 0:
                     await self._wait_for_capacity()
                 left = CHUNK
 
@@ -307,7 +236,8 @@ class ManyCalls:
 
     async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
         try:
-            self._finish(slot, await call())
+            if self.window.finish(slot, await call()):
+                self._readable.unpark_all()
         except Exception as error:  # noqa: BLE001 - the reader gets it
             self._end_with_error(slot, error)
 
@@ -318,9 +248,8 @@ class ManyCalls:
             slot.peer = attempt.peer
         if attempt.result is None or is_bulky(attempt.result):
             self._continue_in_task(slot, attempt)
-        else:
-            slot.answer = attempt.result
-            self._finish(slot, None)
+        elif self.window.finish(slot, attempt.result, self._decode):
+            self._readable.unpark_all()
         if self._is_parked and not self._pending:
             self._wake_task()
 
@@ -329,28 +258,16 @@ class ManyCalls:
         if self._nursery is not None and self._context is not None:
             self._context.run(partial(self._nursery.start_soon, name=self.remote.name), function, *args)
 
-    # --- results
-
-    def _is_result(self, error: Exception) -> bool:
-        return self._returns_errors and isinstance(error, RpcNetError)
+    # --- errors and the end
 
     def _end_with_error(self, slot: Slot, error: Exception) -> None:
-        if self._is_result(error):
-            self._finish(slot, error)
-        else:
-            self._fail(error)
-
-    def _finish(self, slot: Slot, result: object) -> None:
-        slot.result, slot.is_done = result, True
-        if not self._is_ordered:
-            self._slots.append(slot)
-        if self._slots and self._slots[0] is slot:
+        self.window.fail(slot, error)
+        self._stop_if_failed()
+        if self.window.is_ready:
             self._readable.unpark_all()
 
-    def _fail(self, error: Exception) -> None:
-        if not self._is_over:
-            self._error = error
-            self._slots.clear()
+    def _stop_if_failed(self) -> None:
+        if self.window.has_failed:
             self._end()
             if self._nursery is not None:
                 self._nursery.cancel_scope.cancel()
@@ -370,43 +287,17 @@ _T = TypeVar("_T")
 _R = TypeVar("_R")
 
 
-class ScatterResults(AsyncIterator[_R], Generic[_T, _R]):
+class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
     """The results of :func:`scatter`: an async iterator."""
 
     def __init__(self, calls: ManyCalls) -> None:
-        self._calls = calls
+        self._calls, self._window = calls, calls.window
         self._left = CHUNK
         self._is_read = False
-        self._last: Slot | None = None
 
     def __repr__(self) -> str:
         """Return the name of the method."""
         return f"<rpcnet results of {self._calls.remote.name}>"
-
-    @property
-    def item(self) -> _T:
-        """The item of the latest result.
-
-        Raises:
-            RuntimeError: no result has been read yet.
-        """
-        item: _T = self._latest().item
-        return item
-
-    @property
-    def worker(self) -> str:
-        """The name of the node that returned the latest result, or its address; empty if the result is an error.
-
-        Raises:
-            RuntimeError: no result has been read yet.
-        """
-        peer = self._latest().peer
-        return "" if peer is None else peer.name or peer.address
-
-    def _latest(self) -> Slot:
-        if self._last is None:
-            raise RuntimeError("no result has been read yet")
-        return self._last
 
     async def __anext__(self) -> _R:
         """Return the next result. A checkpoint at least every 64 results; cancelling loses none.
@@ -429,9 +320,8 @@ class ScatterResults(AsyncIterator[_R], Generic[_T, _R]):
             self._left = CHUNK
             slot = self._calls.take()
             if slot is None:
-                self._calls.raise_error()
+                self._window.raise_error()
                 raise StopAsyncIteration
-        self._last = slot
         result: _R = slot.result
         return result
 
@@ -534,5 +424,5 @@ def scatter(
         raise ConfigError("in_thread=True is for a plain iterator; an async one runs in the event loop")
     if not hasattr(items, "__aiter__") and not hasattr(items, "__iter__"):
         items = iter(items)  # for the TypeError; an __iter__ is called later, because it may block
-    calls = ManyCalls(remote, concurrency, fixed, ordered=ordered, return_errors=return_errors, in_thread=in_thread)
-    return _Scatter(calls, items)
+    window = ScatterWindow(concurrency, ordered=ordered, return_errors=return_errors)
+    return _Scatter(ManyCalls(remote, window, fixed, in_thread=in_thread), items)

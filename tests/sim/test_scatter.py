@@ -230,6 +230,13 @@ def test_an_undecodable_result_is_treated_like_any_other_error() -> None:
                 assert await anext(weights, None) is None
             async with rpcnet.scatter(weigh, [1, 5000, 3], return_errors=True) as found:
                 assert [type(weight) async for weight in found] == [LightWeight, rpcnet.Internal, LightWeight]
+            for ordered in (True, False):
+                async with rpcnet.scatter(weigh, [1, 5000, 3], ordered=ordered) as late:
+                    await trio.sleep(1)  # all calls have ended
+                    assert await anext(late) == LightWeight(1)
+                    with pytest.raises(rpcnet.Internal):
+                        await anext(late)
+                    assert await anext(late, None) is None
 
     simulate(scenario, workers=1)
 

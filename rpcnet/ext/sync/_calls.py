@@ -70,7 +70,7 @@ class UnaryCall(Job):
     def _on_end(self, attempt: Attempt[Any]) -> None:
         self.peer = attempt.peer
         if attempt.result is None:
-            attempt.target = attrs.evolve(attempt.target, on_attempt=partial(note_peer, self))
+            attempt.target = attrs.evolve(attempt.target, on_attempt=self._watch)
             self.start_task(partial(self._remote.caller.finish, attempt))
         elif not self.is_over:
             self._is_encoded = True
@@ -78,15 +78,10 @@ class UnaryCall(Job):
         if attempt.result is not None or self._scope is not None:
             self._attempt = None  # it has ended, or belongs to the task
 
-
-def note_peer(call: Any, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
-    """Store the peer of an attempt in ``call.peer`` if it succeeds; see ``Target.on_attempt``."""
-
-    def end(error: BaseException | None) -> None:
-        if error is None:
-            call.peer = peer
-
-    return attrs.evolve(target, on_attempt=None), end
+    def _watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
+        """Note the peer of a further attempt; see ``Target.on_attempt``."""
+        self.peer = peer
+        return attrs.evolve(target, on_attempt=None), lambda _: None
 
 
 def call_with_requests(

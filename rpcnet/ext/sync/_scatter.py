@@ -4,13 +4,12 @@ The rules of this file:
 
 * The reading thread takes the items, so they may come from a database cursor. An item is encoded or copied before the
   next one is taken.
-* Items with a running call and items with an unread result are at most ``concurrency`` together.
+* Only that thread uses the window. It passes on the outcomes of the calls when it needs a result.
 * Each call has the timeout of the stub, from its own start.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
@@ -21,13 +20,13 @@ import attrs
 
 from rpcnet._clients.captured import call_with, snapshot
 from rpcnet._clients.nursery import check_concurrency
+from rpcnet._clients.scatter_window import LatestResult, ScatterWindow, Slot
 from rpcnet._clients.stubs import RemoteMethod
-from rpcnet._clients.targets import Peer
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 from rpcnet.service import Shape
 
-from ._calls import UnaryCall, note_peer
+from ._calls import UnaryCall
 from ._clients import Method
 from ._jobs import Job, Loop, Mailbox, TaskJob
 
@@ -36,30 +35,7 @@ _R = TypeVar("_R")
 _END = object()
 
 
-@attrs.define(eq=False)
-class _Slot:
-    """One item, from its call until its result is read."""
-
-    item: Any
-    job: Job | None = None
-    error: Exception | None = None
-    """Why its call could not be started."""
-    peer: Peer | None = None
-
-    @property
-    def is_over(self) -> bool:
-        return self.job is None or self.job.is_over
-
-    def result(self) -> Any:
-        if self.job is None:
-            raise self.error or AssertionError("a slot has a job or an error")
-        value = self.job.result()
-        if isinstance(self.job, UnaryCall):
-            self.peer = self.job.peer
-        return value
-
-
-class ScatterResults(Iterator[_R], Generic[_T, _R]):
+class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     """The results of :func:`scatter`: an iterator."""
 
     def __init__(
@@ -75,41 +51,14 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
         self._method = method
         self._args, self._kwargs = fixed.args, fixed.keywords
         self._items: Iterator[_T] | None = items
-        self._concurrency = concurrency
+        self._window = ScatterWindow(concurrency, ordered=ordered, return_errors=return_errors)
         self._is_ordered = ordered
-        self._returns_errors = return_errors
         self._mailbox: Mailbox = SimpleQueue()
-        self._slots: deque[_Slot] = deque()
-        self._last: _Slot | None = None
+        self._jobs: dict[Slot, Job] = {}  # those whose outcome the window does not have yet, the oldest first
 
     def __repr__(self) -> str:
         """Return the name of the method."""
         return f"<rpcnet results of {self._method.definition.full_name}>"
-
-    @property
-    def item(self) -> _T:
-        """The item of the latest result.
-
-        Raises:
-            RuntimeError: no result has been read yet.
-        """
-        item: _T = self._latest().item
-        return item
-
-    @property
-    def worker(self) -> str:
-        """The name of the node that returned the latest result, or its address; empty if the result is an error.
-
-        Raises:
-            RuntimeError: no result has been read yet.
-        """
-        peer = self._latest().peer
-        return "" if peer is None else peer.name or peer.address
-
-    def _latest(self) -> _Slot:
-        if self._last is None:
-            raise RuntimeError("no result has been read yet")
-        return self._last
 
     def __next__(self) -> _R:
         """Start as many calls as there is room for, and return the next result.
@@ -119,74 +68,74 @@ class ScatterResults(Iterator[_R], Generic[_T, _R]):
         """
         try:
             self._start_calls()
-            if self._slots:
-                slot = self._wait()
-                self._slots.remove(slot)
-                result: _R = self._result_of(slot)
-                self._last = slot
-                return result
+            while self._jobs and not self._window.is_ready:
+                self._collect(*self._wait())
+            slot = self._window.take()
+            self._window.raise_error()
         except Exception:
             self._close()
             raise
-        raise StopIteration
-
-    def _result_of(self, slot: _Slot) -> Any:
-        try:
-            return slot.result()
-        except RpcNetError as error:
-            if not self._returns_errors:
-                raise
-            return error
+        if slot is None:
+            raise StopIteration
+        result: _R = slot.result
+        return result
 
     def _start_calls(self) -> None:
-        while self._items is not None and len(self._slots) < self._concurrency:
+        while self._items is not None and self._window.room > 0:
             item = next(self._items, _END)
             if item is _END:
                 self._items = None
                 return
-            slot = _Slot(item)
+            slot = Slot(item)
             bound = self._method.bind()  # if connecting fails, it would fail for every item
             try:
-                slot.job = job = self._job_for(slot, *bound)
+                self._jobs[slot] = job = self._job_for(slot, *bound)
             except RpcNetError as error:
-                if not self._returns_errors:
-                    raise
-                slot.error = error
-                self._slots.append(slot)
+                self._window.add(slot)
+                self._window.fail(slot, error)
+                self._window.raise_error()
             else:
-                self._slots.append(slot)
+                self._window.add(slot)
                 job.loop.submit(job)
 
-    def _job_for(self, slot: _Slot, loop: Loop, remote: RemoteMethod, until: float) -> Job:
+    def _job_for(self, slot: Slot, loop: Loop, remote: RemoteMethod, until: float) -> Job:
         if not remote.has_layers:
             body = remote.target.keys.encode_arguments((*self._args, slot.item), self._kwargs)
             return UnaryCall(loop, remote, body, until, self._mailbox)
         arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
-        watched = remote.watched(partial(note_peer, slot))
-        return TaskJob(loop, remote.name, until, partial(call_with, watched, arguments), self._mailbox)
+        call = partial(call_with, remote.watched(slot.watch), arguments)
+        return TaskJob(loop, remote.name, until, call, self._mailbox)
 
-    def _wait(self) -> _Slot:
-        """Wait until the next result is known. An error that ends everything does not wait for its turn."""
+    def _wait(self) -> tuple[Slot, Job]:
+        """Wait for a call that the reader needs. An error that ends everything does not wait for its turn."""
+        first = next(iter(self._jobs.values()))
         while True:
             while not self._mailbox.empty():
                 self._mailbox.get_nowait()
-            first = self._slots[0]
-            if first.job is None or first.job.is_over:
-                return first
-            for slot in self._slots:
-                if slot.is_over and (not self._is_ordered or self._ends_all(slot)):
-                    return slot
-            first.job.loop.check()
-            first.job.wait()  # the mailbox is shared, and this job has the earliest deadline
+            for slot, job in self._jobs.items():
+                if job.is_over and (job is first or not self._is_ordered or self._ends_all(job)):
+                    return slot, job
+            first.loop.check()
+            first.wait()  # the mailbox is shared, and this job has the earliest deadline
 
-    def _ends_all(self, slot: _Slot) -> bool:
-        return not self._returns_errors and slot.job is not None and slot.job.error is not None
+    def _ends_all(self, job: Job) -> bool:
+        return job.error is not None and not self._window.returns_errors
+
+    def _collect(self, slot: Slot, job: Job) -> None:
+        """Pass the outcome of a call to the window, or raise the error that ends everything."""
+        if self._ends_all(job):
+            job.result()
+        if isinstance(job, UnaryCall):
+            slot.peer = job.peer
+        self._window.finish(slot, job, type(job).result)
+        del self._jobs[slot]  # last, so that Ctrl-C loses no result
 
     def _close(self) -> None:
         self._items = None
-        while self._slots:
-            job = self._slots.pop().job
-            if job is not None and not job.is_over:
+        self._window.abort()
+        while self._jobs:
+            _, job = self._jobs.popitem()
+            if not job.is_over:
                 job.cancel()
 
 
