@@ -17,6 +17,7 @@ from typing import Any, Generic, Self, TypeVar
 import trio
 from outcome import Error, Outcome, Value, capture
 
+from rpcnet._net.rpc.stream_values import TAKEN
 from rpcnet._util.trio_internals import AsyncioWait
 from rpcnet.errors import CallCancelled
 
@@ -88,7 +89,8 @@ class HostIterator(Generic[T]):
     """Iterates an asyncio iterable from Trio.
 
     A single asyncio task iterates and closes it, so that a generator may keep timeouts and task groups open across its
-    yields. Values are not fetched in advance: the task continues when the next value is requested.
+    yields. Values are not fetched in advance: the task continues when ``on_yield`` has taken a value, or when the next
+    one is requested.
 
     Args:
         loop: the loop of the iterable.
@@ -143,9 +145,12 @@ class HostIterator(Generic[T]):
         iterator = aiter(self._values)
         try:
             async for value in iterator:
-                self._set_answer(Value(self.on_yield(value)))
-                await self._wanted.wait()
-                self._wanted.clear()
+                if self._is_closed:  # it has caught its cancellation
+                    break
+                if (answer := self.on_yield(value)) is not TAKEN:
+                    self._set_answer(Value(answer))
+                    await self._wanted.wait()
+                    self._wanted.clear()
         finally:
             close = getattr(iterator, "aclose", None)
             if close is not None:

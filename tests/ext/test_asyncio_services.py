@@ -8,7 +8,7 @@ import functools
 import logging
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -193,6 +193,94 @@ async def test_a_stream_waits_for_credit_and_sends_bulky_values_and_files(tmp_pa
             assert [len(table) async for table in tables] == [60_000]
         async with stub.download(str(tmp_path / "file")) as blocks:
             assert b"".join([block async for block in blocks]) == b"x" * 300_000
+
+
+@in_loops("asyncio", "simulation")
+async def test_requests_from_a_generator_keep_their_order_and_wait_for_credit() -> None:
+    async def words() -> AsyncIterator[str]:
+        for number in range(300):
+            taken.append(number)
+            yield f"word {number}"
+
+    taken: list[int] = []
+    config = rpcnet.RpcConfig(stream_window_bytes=1024, window_growth_bytes=0)
+    async with (
+        aio.Server([Shop()], security=SECURITY, config=config) as server,
+        aio.connect(server.address, security=SECURITY, config=config) as connection,
+        connection.stub(Shop).echo(words()) as echoes,
+    ):
+        for number in range(300):
+            assert await anext(echoes) == f"WORD {number}"
+            assert len(taken) < number + 40  # two windows of 15 values
+
+
+@in_loops("asyncio")
+async def test_a_generator_of_requests_that_never_waits_needs_few_turns_and_lets_others_run() -> None:
+    async def numbers() -> AsyncIterator[int]:
+        for number in range(640):
+            turns_seen.add(turns)
+            yield number
+
+    async def count_turns() -> None:
+        nonlocal turns
+        while True:
+            turns += await asyncio.sleep(0, 1)
+
+    turns, turns_seen = 0, set()
+    async with serving(Shop()) as stub, asyncio.TaskGroup() as group:
+        counter = group.create_task(count_turns())
+        assert await stub.total(numbers()) == sum(range(640))
+        counter.cancel()
+    assert 10 <= len(turns_seen) <= 20
+
+
+@pytest.mark.parametrize("last", [KeyError("mine"), "not a number"])
+@in_loops("asyncio")
+async def test_requests_that_fail_after_some_values_do_not_look_complete(last: object) -> None:
+    @rpcnet.service(asyncio=True)
+    class Tally:
+        @rpcnet.rpc
+        async def count(self, numbers: AsyncIterator[int]) -> None:
+            try:
+                async for _ in numbers:
+                    pass
+            finally:
+                ending.set_result(sys.exception())
+
+    async def numbers() -> AsyncIterator[Any]:
+        for number in range(100):
+            yield number
+        if isinstance(last, Exception):
+            raise last
+        yield last
+
+    ending = asyncio.get_running_loop().create_future()
+    async with serving(Tally()) as stub:
+        with pytest.raises(KeyError if isinstance(last, Exception) else rpcnet.InvalidArgument):
+            await stub.count(numbers())
+        assert await ending is not None
+
+
+@in_loops("asyncio")
+async def test_a_generator_of_requests_that_catches_its_cancellation_is_closed() -> None:
+    async def numbers() -> AsyncIterator[int]:
+        try:
+            with suppress(asyncio.CancelledError):
+                yield 1
+                waiting.set()
+                await asyncio.Event().wait()
+            yield 2
+            log.append("continued")
+        finally:
+            log.append("closed")
+
+    waiting, log = asyncio.Event(), []
+    async with serving(Shop()) as stub:
+        call = asyncio.ensure_future(stub.total(numbers()))
+        await waiting.wait()
+        call.cancel()
+        await asyncio.wait([call])
+        assert (call.cancelled(), log) == (True, ["closed"])
 
 
 @in_loops()

@@ -7,6 +7,7 @@ The rules of this file:
   granted for them, while others are processed.
 * The function that sends values closes their iterator, in the same task, however sending ended. The iterator has
   ``CLOSE_TIMEOUT`` seconds to close, even if it is cancelled.
+* If an asyncio task yields the values, it encodes them and sends those that need not wait. Trio does the waiting.
 * Bulky values are encoded and decoded in a thread; see ``codec_threads.py``.
 * Plain iterators may block, so they run in a thread. Only the elements of a list or another builtin collection are
   read directly. An open binary file is sent in blocks, not in lines.
@@ -50,6 +51,8 @@ SMALL_BYTES = 4 << 10
 """A value counts once more for each time that it contains so many bytes."""
 _CHUNK_BYTES = 64 << 10
 """Bytes of values that a thread gets at once, apart from the first and the last."""
+TAKEN = object()
+"""Replaces a value that needs nothing more from Trio; see :func:`converting_at_source`."""
 
 
 class Encode(Protocol):
@@ -183,7 +186,7 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
     if file is not None:
         await _send_all(stream, FileBlocks(blocks_of(file)), encode)
     elif isinstance(values, AsyncIterable):
-        await _send_all(stream, values, converting_at_source(values, encode))
+        await _send_all(stream, values, converting_at_source(values, encode, _sender_without_waiting(stream)))
     elif is_in_memory(values):
         await _send_all(stream, each_of(values), encode)
     else:
@@ -231,6 +234,21 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
     check_complete(values)
 
 
+def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
+    """Return a function that sends a value, unless it has to wait or a checkpoint is due; it returns whether it did."""
+    left = CHUNK
+
+    def send(body: bytes) -> bool:
+        nonlocal left
+        left -= 1 + len(body) // SMALL_BYTES
+        if left > 0 and stream.send_nowait(body):
+            return True
+        left = CHUNK
+        return False
+
+    return send
+
+
 def check_complete(values: object) -> None:
     """Check that values that were passed on are not the results of another call whose block was left too early.
 
@@ -245,19 +263,23 @@ class _Converted(NamedTuple):
     outcome: Any
 
 
-def converting_at_source(values: object, convert: Callable[..., T]) -> Callable[..., T]:
+def converting_at_source(
+    values: object, convert: Callable[..., T], take: Callable[[T], bool] = lambda _: False
+) -> Callable[..., T]:
     """Return the function that converts the values of an iterable, like an :class:`Encode`.
 
-    If another task yields them, they could change before they get here. Then that task converts them already.
+    If another task yields them, they could change before they get here. Then that task converts them already, and
+    offers each to ``take``. If that returns True, the iteration skips the value, which saves a change of tasks.
     """
     if not hasattr(values, "on_yield"):
         return convert
 
     def on_yield(value: object) -> object:
         try:
-            return _Converted(convert(value, may_block=False))
+            outcome = convert(value, may_block=False)
         except Bulky:
             return OuterCopy().of(value)
+        return TAKEN if take(outcome) else _Converted(outcome)
 
     values.on_yield = on_yield
     return lambda value, **options: value.outcome if type(value) is _Converted else convert(value, **options)
