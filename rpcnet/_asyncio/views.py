@@ -86,7 +86,7 @@ def shown(value: Any, bridge: Bridge) -> Any:
     return View(value, bridge) if _is_live(type(value)) else value
 
 
-def call(bridge: Bridge, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def call(bridge: Bridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method, and convert its result for asyncio."""
     if trio.lowlevel.in_trio_task() and not in_asyncio_task():
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
