@@ -2,7 +2,7 @@
 # docs/_site/hooks.py adds what is not written down here: the pages of the reference, the documents outside of docs/ that
 # pages link to, and pages that nobody has listed below.
 site_name: rpcnet
-site_description: Distributed programs built the way Trio programs are.
+site_description: Serve Python classes on a cluster, and call them with types, deadlines and failover.
 docs_dir: docs
 site_dir: .site
 use_directory_urls: false  # so that the built site can be read without a server, too
@@ -18,12 +18,15 @@ nav:
       - Examples: source/examples/README.md
   - Write services:
       - services.md
+      - handlers.md
       - values.md
+      - contract-versions.md
       - errors.md
       - workers.md
       - batching.md
       - streaming.md
       - state.md
+      - jobs.md
       - testing.md
   - Call services:
       - calls.md
@@ -48,6 +51,20 @@ nav:
       - limits.md
       - performance.md
       - Services and calls:
+          - reference/services.md
+          - reference/calls.md
+          - reference/values.md
+          - reference/classes.md
+          - reference/errors.md
+          - reference/streaming.md
+          - reference/batching.md
+          - reference/workers.md
+          - reference/state.md
+          - reference/nursery.md
+          - reference/asyncio.md
+          - reference/blocking.md
+          - reference/connections.md
+          - reference/testing.md
           - protocol.md
       - Project:
           - architecture.md

@@ -44,6 +44,7 @@ from rpcnet.service import Shape, definition_of
 pytestmark = pytest.mark.quick
 
 DOCS = ROOT / "docs"
+REFERENCE = DOCS / "reference"
 
 T = TypeVar("T")
 
@@ -57,7 +58,7 @@ def code(cell: str) -> list[str]:
 
 
 def test_every_status_is_explained_with_its_class() -> None:
-    rows = [(*cells[0].split(), *cells[1:]) for cells in tables_of(DOCS / "errors.md", "Statuses")]
+    rows = [(*cells[0].split(), *cells[1:]) for cells in tables_of(REFERENCE / "errors.md", "Statuses")]
     assert [(int(number), *code(name)) for number, name, *_ in rows] == [
         (each.value, each.name) for each in rpcnet.Status
     ]
@@ -65,9 +66,18 @@ def test_every_status_is_explained_with_its_class() -> None:
         assert code(name) == ([type(error_for_status(int(number), "")).__name__] if int(number) else [])
 
 
+def test_every_error_without_a_status_is_listed() -> None:
+    listed = {
+        name for first, _ in tables_of(REFERENCE / "errors.md", "Errors without a status") for name in code(first)
+    }
+    exported = [getattr(rpcnet.errors, name) for name in rpcnet.errors.__all__]
+    direct = {each.__name__ for each in exported if rpcnet.RpcNetError in getattr(each, "__bases__", ())}
+    assert listed == direct - {"StatusError"}
+
+
 def test_every_name_for_asyncio_programs_is_listed() -> None:
     listed = {
-        call.partition("(")[0] for first, _ in tables_of(DOCS / "asyncio.md", "Reference") for call in code(first)
+        call.partition("(")[0] for first, _ in tables_of(REFERENCE / "asyncio.md", "Names") for call in code(first)
     }
     assert listed == set(rpcnet.ext.asyncio.__all__)
 
@@ -85,7 +95,7 @@ def test_every_setting_is_in_a_table() -> None:
 
 
 def test_every_attribute_of_the_current_call_is_listed() -> None:
-    listed = [code(name)[0] for name, _ in tables_of(DOCS / "services.md", "The current call")]
+    listed = [code(name)[0] for name, _ in tables_of(REFERENCE / "services.md", "The current call")]
     assert sorted(listed) == [name for name in dir(rpcnet.ServerCall) if not name.startswith("_")]
 
 
@@ -161,7 +171,7 @@ KINDS = {"enum.Enum", "NewType", "TypeAlias", "type", "NamedTuple", "TypedDict"}
 
 def shown(*, kept: bool) -> list[str]:
     """Return the annotations in the tables: the supported ones, or the unsupported ones."""
-    rows = tables_of(DOCS / "values.md", "Values")
+    rows = tables_of(REFERENCE / "values.md", "Types")
     return [text for row in rows if (len(row) == 3) is kept for text in code(row[0]) if text not in KINDS]
 
 
@@ -264,7 +274,7 @@ CHANGES: list[tuple[Any, Any]] = [
 
 
 def test_every_change_of_a_contract_is_as_compatible_as_documented() -> None:
-    _, *rows = tables_of(DOCS / "values.md", "Schemas and versions")  # a new method has no old contract to compare
+    _, *rows = tables_of(DOCS / "contract-versions.md", "Compatible changes")  # a new method has no old contract
     for (change, *cells), (old, new) in zip(rows, CHANGES, strict=True):
         found = [not differences(*pair) for pair in ((old, new), (new, old))]
         assert [{"yes": True, "no": False}[re.split(r"\W", cell)[0]] for cell in cells] == found, change

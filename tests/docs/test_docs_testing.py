@@ -12,7 +12,7 @@ from rpcnet import testing
 from rpcnet.testing import SimulatedCluster, run
 from rpcnet.testing.strategies import SIMPLEST_FIRST
 
-PAGE = ROOT / "docs" / "testing.md"
+PAGE = ROOT / "docs" / "reference" / "testing.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
 UNTABLED = {"converged", "end", "nodes", "running", "security", "trace"}

@@ -19,7 +19,7 @@ from _pools import PATIENCE, command, connected, needs_workers
 import rpcnet
 
 pytestmark = [needs_workers, pytest.mark.slow]
-MANUAL = Path(__file__).parents[2] / "docs" / "services.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "blocking.md"
 SETTINGS = """
 DATABASES = {{"default": {{
     "ENGINE": "django.db.backends.postgresql", "HOST": {folder!r}, "USER": "shop", "NAME": "postgres",
@@ -101,6 +101,7 @@ async def test_no_call_fails_after_the_database_has_restarted(signs, postgres):
 
     folder, restart = postgres
     recipe = re.search(r"```py\n(# shop/rpc\.py\n.*?)\n\n\n@rpcnet\.service", MANUAL.read_text("utf-8"), re.DOTALL)[1]
+    recipe = recipe.replace("from shop.models import Order", "")  # this shop has no models
     (signs / "settings.py").write_text(SETTINGS.format(folder=folder), "utf-8")
     (signs / "shop.py").write_text(f"{recipe}\n{SHOP}", "utf-8")
     words, variables = ("-m", "rpcnet", "run", "shop:Shop", "--workers", "1"), {"DJANGO_SETTINGS_MODULE": "settings"}
