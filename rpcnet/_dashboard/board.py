@@ -19,7 +19,9 @@ import attrs
 from rpcnet._builtin.admin_contract import EventReport, MemberReport
 from rpcnet.events import NodeState
 
+from .event_details import detail_of
 from .figures import CallBook, rounded
+from .services import summarize
 
 MOST_EVENTS = 400
 """The number of events that are kept for pages that open later."""
@@ -55,6 +57,9 @@ class Board:
     members: dict[str, _Member] = attrs.field(factory=dict, init=False)
     cluster: dict[str, Any] = attrs.field(factory=dict, init=False)
     cluster_changed: int = attrs.field(default=0, init=False)
+    services: dict[str, Any] = attrs.field(factory=dict, init=False)
+    services_changed: int = attrs.field(default=0, init=False)
+    _reports: list[MemberReport] = attrs.field(factory=list, init=False)
     _joined: set[str | None] = attrs.field(factory=set, init=False)
     """The members whose ``NodeJoined`` has been received."""
 
@@ -77,6 +82,13 @@ class Board:
             self._next()
         for member in there.values():
             self._take_member(member, now - member.age)
+        self._reports = list(there.values())
+        self._update_services()
+
+    def _update_services(self) -> None:
+        services = summarize(self._reports, self.calls)
+        if self.services != services:
+            self.services, self.services_changed = services, self._next()
 
     def _take_member(self, member: MemberReport, since: float) -> None:
         known = self.members.get(member.id)
@@ -122,7 +134,7 @@ class Board:
         elif event.kind in ("NodeFailed", "NodeLeft", "NodeReaped"):
             self._joined.discard(_node_id(event))
         data = {"kind": event.kind, "time": round(now - event.age, 3), "text": event.text, "node": _node_id(event)}
-        self.events.append((self._next(), data))
+        self.events.append((self._next(), {**data, "detail": detail_of(event)}))
 
     def sample(self, now: float) -> None:
         """Add a sample of the current call rates."""
@@ -132,6 +144,7 @@ class Board:
         total = every[0] if len(every) == 1 else sum(every[1:], every[0]) if every else None
         data = {"time": round(now, 1), "all": total.row() if total else None, "services": rows}
         self.samples.append((self._next(), data))
+        self._update_services()
 
     def _next(self) -> int:
         self.change += 1
@@ -173,6 +186,7 @@ class Reader:
             "events": [event for number, event in board.events if number > seen],
             "samples": [sample for number, sample in board.samples if number > seen],
             "cluster": board.cluster if board.cluster_changed > seen else None,
+            "services": board.services if board.services_changed > seen else None,
         }
         self._members, self._seen = frozenset(members), board.change
         return {"now": round(now, 3), **{key: value for key, value in news.items() if value}}

@@ -10,8 +10,9 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Self
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Self
 
 import attrs
 
@@ -20,6 +21,8 @@ from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet.errors import Status
 
 _NO_FAULT = (Status.OK, Status.CANCELLED)  # cancelling a call is not an error
+ERROR_WINDOW = 60.0
+"""Seconds for which errors are listed."""
 
 
 @attrs.frozen
@@ -69,6 +72,11 @@ def rounded(value: float | None) -> float | None:
 class CallBook:
     """The calls of all queried workers, by service."""
 
+    waiting: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
+    """The waiting calls of each worker that answers, by service."""
+    processes: dict[str, Sequence[Mapping[str, Any]]] = attrs.field(factory=dict, init=False)
+    """The worker processes of each worker that answers."""
+    _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
     _last: dict[str, tuple[float, Mapping[str, MethodReport]]] = attrs.field(factory=dict, init=False)
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
 
@@ -79,18 +87,50 @@ class CallBook:
         if last is None or now <= last[0]:
             return
         services: dict[str, Rates] = {}
+        errors = Counter[tuple[str, int]]()
         for name, method in counted.items():
             service = name.rpartition(".")[0] or name
-            rates = _rates(last[1].get(name), method, now - last[0])
+            durations, faults = _difference(last[1].get(name), method)
+            seconds = now - last[0]
+            rates = Rates(tuple([calls / seconds for calls in durations]), faults.total() / seconds)
             services[service] = services.get(service, Rates()) + rates
+            errors.update({(name, status): calls for status, calls in faults.items()})
         self._rates[node_id] = services
+        if errors:
+            self._errors.append((now, errors))
+
+    def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
+        """Store the waiting calls and the worker processes of a worker; an older one may report neither."""
+        self.waiting[node_id] = statistics.get("waiting_calls", {})
+        self.processes[node_id] = statistics.get("processes", ())
+
+    def miss(self, node_id: str) -> None:
+        """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
+        for figures in (self._rates, self.waiting, self.processes):
+            figures.pop(node_id, None)
 
     def forget_all_but(self, node_ids: Iterable[str]) -> None:
         """Remove the workers that are no longer queried."""
         kept = set(node_ids)
         for gone in [node_id for node_id in self._last if node_id not in kept]:
             del self._last[gone]
-            self._rates.pop(gone, None)
+            self.miss(gone)
+
+    def forget_old_errors(self, now: float) -> None:
+        """Remove the errors that are older than ``ERROR_WINDOW``."""
+        while self._errors and self._errors[0][0] <= now - ERROR_WINDOW:
+            self._errors.popleft()
+
+    def recent_errors(self) -> Counter[tuple[str, int]]:
+        """Return the number of failed calls by method and status, also of workers that have gone."""
+        found = Counter[tuple[str, int]]()
+        for _, errors in self._errors:
+            found.update(errors)
+        return found
+
+    def has_rates(self, node_id: str) -> bool:
+        """Return whether the rates of a worker are known, which takes two readings."""
+        return node_id in self._rates
 
     def of_worker(self, node_id: str) -> Rates | None:
         """Return the rates of all calls of one worker; None if they are unknown."""
@@ -106,12 +146,13 @@ class CallBook:
         return services
 
 
-def _rates(last: MethodReport | None, counted: MethodReport, seconds: float) -> Rates:
+def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[int], Counter[int]]:
+    """Return the calls between two readings by duration, and the failed ones by status."""
     if last is None or sum(counted.durations) < sum(last.durations):
         last = MethodReport({}, [0] * len(counted.durations))
-    durations = [max(0, now - then) / seconds for now, then in zip(counted.durations, last.durations, strict=True)]
-    return Rates(tuple(durations), max(0, _faults(counted) - _faults(last)) / seconds)
+    durations = [max(0, now - then) for now, then in zip(counted.durations, last.durations, strict=True)]
+    return durations, _faults(counted) - _faults(last)
 
 
-def _faults(counted: MethodReport) -> int:
-    return sum(count for status, count in counted.statuses.items() if status not in _NO_FAULT)
+def _faults(counted: MethodReport) -> Counter[int]:
+    return Counter({status: count for status, count in counted.statuses.items() if status not in _NO_FAULT})

@@ -2,8 +2,8 @@
 
 The rules of this file:
 
-* One node provides the members, their states and the events. Call rates come from the workers themselves, up to a
-  maximum number of workers.
+* One node provides the members, their states and the events. Call rates, waiting calls and worker processes come
+  from the workers themselves, up to a maximum number of workers.
 * While no page is open, they are queried rarely, so that a new page can show some history.
 * Queries take at most a twentieth of the time, however large the cluster is.
 * If a node does not answer, the dashboard shows that and continues.
@@ -141,7 +141,6 @@ class Watcher:
                 "version": report.version,
                 "partition": report.cluster.partition.value,
                 "writable": report.cluster.writable,
-                "asked": MOST_WORKERS,
                 "problem": None,
             }
         )
@@ -161,7 +160,7 @@ class Watcher:
 
 
 async def ask_workers(admin_of: Callable[[str], Admin], asked: Sequence[str], calls: CallBook) -> None:
-    """Store the call counters of workers, and remove those that are not queried.
+    """Store the counters and statistics of workers, and remove those that are not queried.
 
     Args:
         admin_of: returns the client for a node, by its id.
@@ -169,12 +168,17 @@ async def ask_workers(admin_of: Callable[[str], Admin], asked: Sequence[str], ca
         calls: stores the counters.
     """
     calls.forget_all_but(asked)
+    calls.forget_old_errors(trio.current_time())
     limiter = trio.CapacityLimiter(_AT_ONCE)
 
     async def ask(node_id: str) -> None:
         async with limiter:
             with _failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
-                calls.take(node_id, await admin_of(node_id).served(), trio.current_time())
+                admin = admin_of(node_id)
+                calls.take(node_id, await admin.served(), trio.current_time())
+                calls.take_statistics(node_id, (await admin.info()).statistics)
+                return
+            calls.miss(node_id)
 
     async with trio.open_nursery() as nursery:
         for node_id in asked:

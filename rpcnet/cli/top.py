@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import attrs
 import trio
@@ -27,7 +27,6 @@ from .members import members_table, read_members
 __all__ = ["top"]
 
 _MOST_EVENTS = 5
-_TIMEOUT = 5.0
 
 
 @asking
@@ -75,8 +74,6 @@ class _View:
     _events: deque[str] = attrs.field(factory=lambda: deque(maxlen=_MOST_EVENTS), init=False)
     _last: rpcnet.NodeReport | None = attrs.field(default=None, init=False)
     _calls: CallBook = attrs.field(factory=CallBook, init=False)
-    _processes: dict[str, Any] = attrs.field(factory=dict, init=False)
-    """The worker processes of each node, by its id."""
 
     async def listen(self) -> None:
         """Remember the latest events."""
@@ -94,20 +91,7 @@ class _View:
                     workers = sorted(client.registry.alive(), key=lambda node: node.name)
                     asked = [node.id for node in workers if node.services][:MOST_WORKERS]
                     await ask_workers(lambda node_id: client.stub(rpcnet.Admin, node=node_id), asked, self._calls)
-                    await self._ask_for_processes(client, asked)
                     await trio.sleep(interval)
-
-    async def _ask_for_processes(self, client: rpcnet.ClusterClient, asked: Iterable[str]) -> None:
-        found: dict[str, Any] = {}
-
-        async def ask(node_id: str) -> None:
-            with suppress(rpcnet.RpcNetError), trio.move_on_after(_TIMEOUT):
-                found[node_id] = (await client.stub(rpcnet.Admin, node=node_id).info()).statistics.get("processes")
-
-        async with trio.open_nursery() as nursery:
-            for node_id in asked:
-                nursery.start_soon(ask, node_id)
-        self._processes = found
 
     async def look(self) -> RenderableType:
         """Return the current view."""
@@ -115,7 +99,7 @@ class _View:
         last, self._last = self._last, report
         members.sort(key=lambda member: (member.state is not rpcnet.NodeState.ALIVE, -member.load, member.name))
         head = [_summary(report), _traffic(report, last), ""]
-        known = {**self._processes, report.id: report.statistics.get("processes")}
+        known = {**self._calls.processes, report.id: report.statistics.get("processes")}
         shown = members_table(members, self._calls, {node_id: each for node_id, each in known.items() if each})
         return Group(*map(text_of, head), shown, *map(text_of, ["", *self._events]))
 

@@ -13,6 +13,7 @@ from rpcnet import ClusterHealth, NodeState, PartitionStatus
 from rpcnet._builtin.admin_contract import Admin, EventReport, MemberReport, MethodReport, NodeReport
 from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet._dashboard import ClusterSource
+from rpcnet._version import __version__
 from rpcnet.service import rpc
 
 SERVICES = ("printing", "search", "thumbnails", "billing")
@@ -28,6 +29,7 @@ class World:
         self.partition = PartitionStatus.WHOLE
         self.counted: dict[str, dict[str, MethodReport]] = {}
         self.busy: dict[str, float] = {}
+        self.statistics: dict[str, dict[str, object]] = {"newcomer": {"processes": PROCESSES}}
         self.readers: list[trio.MemorySendChannel[EventReport]] = []
         self.past: list[tuple[float, EventReport]] = []
         for number, name in enumerate(names):
@@ -92,6 +94,12 @@ class World:
             for service in member.services:
                 self._count(methods, f"{service}.submit", round(busy * seconds * self.rng.uniform(0.8, 1.2)))
 
+    def fail_calls(self, name: str, method: str, status: int) -> None:
+        """Let a member count ten failed calls."""
+        methods = self.counted.setdefault(self.id_of(name), {})
+        calls = 10 + (methods[method].statuses[status] if method in methods else 0)
+        methods[method] = MethodReport({status: calls}, [calls] + [0] * len(DURATIONS))
+
     def _count(self, methods: dict[str, MethodReport], method: str, calls: int) -> None:
         known = methods.setdefault(method, MethodReport({}, [0] * (len(DURATIONS) + 1)))
         durations, statuses = list(known.durations), dict(known.statuses)
@@ -135,7 +143,7 @@ class WorldAdmin(Admin):
             name=here.name,
             id=here.id,
             address=here.address,
-            version="0.1.0",
+            version=__version__,
             python="3.13.1",
             state=here.state,
             draining=False,
@@ -148,7 +156,7 @@ class WorldAdmin(Admin):
                 "gossip_queue": 0,
                 "restarts": {"membership": 0},
                 "port": {"datagrams_received": 104_233},
-                **({"processes": PROCESSES} if here.name == "newcomer" else {}),
+                **self._world.statistics.get(here.name, {}),
             },
         )
 

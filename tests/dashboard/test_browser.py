@@ -1,4 +1,4 @@
-"""The page in a real browser: members join, are suspected and fail; a partition starts and heals.
+"""The page in a real browser: calls fail; members join, are suspected and fail; a partition starts and heals.
 
 The browser is the Chromium that CHROME_PATH names, one on the PATH, or one that Playwright has installed. Without a
 browser these tests are skipped. A thread drives the browser, while the cluster runs in the event loop of the test.
@@ -15,11 +15,11 @@ from unittest import mock
 
 import pytest
 import trio
-from _fake_cluster import World, WorldAdmin
+from _fake_cluster import PROCESSES, World, WorldAdmin
 from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright
 
 from _browser import find_chromium, require_chromium
-from rpcnet import PartitionStatus
+from rpcnet import PartitionStatus, Status
 from rpcnet._dashboard import watcher
 from rpcnet._dashboard.server import serve_dashboard
 
@@ -88,14 +88,14 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
     world = World(NAMES, Random(1))
 
     def see(page: Page) -> None:
-        verdict, table, events = page.locator("#verdict"), page.locator("#table"), page.locator("#events")
+        verdict, table, events = page.locator("#detail"), page.locator("#table"), page.locator("#events")
         expect(verdict).to_have_text("All 9 members answer.")
         trio.from_thread.run_sync(world.add, "newcomer", "us")
         expect(verdict).to_have_text("All 10 members answer.")
         expect(events.locator("li").first).to_contain_text("newcomer joined")
 
         trio.from_thread.run_sync(world.become, "newcomer", "NodeSuspected", ": phi 4.2, missed by 3")
-        expect(verdict).to_have_text("9 of 10 members answer.")
+        expect(verdict).to_have_text("9 of 10 members answer: newcomer suspected.")
         row = table.get_by_role("row", name="newcomer")
         expect(row).to_contain_text("suspect")  # in words, in addition to shape and colour
         trio.from_thread.run_sync(world.become, "newcomer", "NodeFailed", ": not refuted")
@@ -126,6 +126,38 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
     await show(chromium, world, see, DESK)
 
 
+async def test_the_first_screen_shows_the_problems_of_services(chromium: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, markup = World(NAMES[:4], Random(1)), "<img src=x>"
+    world.statistics["worker-1"] = {
+        "waiting_calls": {"search": 7},
+        "processes": [{**process, "pool": markup} for process in PROCESSES],
+    }
+    served = WorldAdmin.served
+
+    async def served_with_failures(admin: WorldAdmin) -> object:
+        world.fail_calls("worker-2", f"thumbnails.{markup}", Status.NOT_FOUND)
+        return await served(admin)
+
+    def see(page: Page) -> None:
+        verdict, services = page.locator("#verdict"), page.locator("#services")
+        expect(verdict).to_have_text("100% of the calls to thumbnails fail.")
+        expect(services.locator("tbody th")).to_have_text(
+            ["All services", "billing", "printing", "search", "thumbnails"]
+        )
+        expect(services.get_by_role("row", name="search").locator("td")).to_have_text(["2", "0", "0", "7", "–", "–"])  # noqa: RUF001 - the dash for a missing figure
+        expect(page.locator("#errors tbody tr")).to_have_text(re.compile(rf"thumbnails\.{markup}NotFound\d+"))
+        expect(page.locator("#pools tbody tr > *")).to_have_text([markup, "1 of 2 ready, 1 down", "2"])
+        for table in ("#services", "#errors", "#pools"):
+            expect(page.locator(table)).to_be_in_viewport(ratio=1)
+        trio.from_thread.run_sync(world.become, "worker-3", "NodeFailed")
+        expect(verdict).to_have_text("No node answers for billing.")
+        expect(services.get_by_role("row", name="billing")).to_contain_text("0 of 1")
+
+    monkeypatch.setattr(WorldAdmin, "served", served_with_failures)
+    monkeypatch.setattr(watcher, "_CALLS_INTERVAL", 0.2)
+    await show(chromium, world, see, DESK)
+
+
 async def test_the_page_claims_nothing_before_and_after_it_gets_news(
     chromium: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,7 +174,7 @@ async def test_the_page_claims_nothing_before_and_after_it_gets_news(
             expect(verdict).to_have_text("Waiting for the members.")
         finally:
             trio.from_thread.run_sync(may_answer.set)
-        expect(verdict).to_have_text("All 9 members answer.")
+        expect(verdict).to_have_text("All 4 services are available.")
         page.route("**/api/feed", lambda route: route.fulfill(body=""))
         page.reload()
         expect(verdict).to_have_text("The dashboard does not answer.")
@@ -165,7 +197,7 @@ async def test_a_click_works_even_if_the_page_changes_meanwhile(chromium: str) -
                 page.evaluate("new Promise(requestAnimationFrame)")
             page.mouse.up()
 
-        load = page.locator("#table tbody td.in-hand").first
+        load = page.locator("#table tbody td.in-progress").first
         service = page.get_by_role("button", name="printing")
         trio.from_thread.run_sync(world.breathe, 0.05)
         expect(service).to_have_attribute("aria-pressed", "false")
@@ -190,17 +222,17 @@ async def test_a_phone_with_the_token_shows_a_partition_and_its_end(chromium: st
     def see(page: Page) -> None:
         page.locator("#token").fill("sesame")
         page.keyboard.press("Enter")
-        expect(page.locator("#door-problem")).to_have_text("That was not it.")
+        expect(page.locator("#door-problem")).to_have_text("That token is wrong.")
         page.locator("#token").fill(TOKEN)
         page.keyboard.press("Enter")
         verdict, overview = page.locator("#verdict"), page.locator("#overview")
-        expect(verdict).to_have_text("All 9 members answer.")
+        expect(verdict).to_have_text("All 4 services are available.")
         trio.from_thread.run_sync(turn, "NodeFailed", PartitionStatus.MINORITY)
-        expect(verdict).to_have_text("The cluster has fallen apart.")
+        expect(verdict).to_have_text("The cluster is split.")
         expect(page.locator("#detail")).to_contain_text("3 of 9 members are out of reach. The others have the majority")
         expect(overview).to_have_class(re.compile("is-split"))
         trio.from_thread.run_sync(turn, "NodeRecovered", PartitionStatus.WHOLE)
-        expect(verdict).to_have_text("All 9 members answer.")
+        expect(verdict).to_have_text("All 4 services are available.")
         expect(page.locator("#events li").first).to_contain_text("The cluster is whole again")
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")  # nothing exceeds the page
 
@@ -212,11 +244,11 @@ async def test_a_thousand_members_can_be_shown_and_searched_and_fail_visibly(chr
     world = World(["lead", *(f"worker-{number}" for number in range(1, 1000))], Random(1))
 
     def see(page: Page) -> None:
-        verdict, table = page.locator("#verdict"), page.locator("#table")
+        verdict, table = page.locator("#detail"), page.locator("#table")
         expect(verdict).to_have_text("All 1,000 members answer.")
         trio.from_thread.run_sync(world.breathe, 0.05)  # updates of all of them at once
         trio.from_thread.run_sync(world.become, "worker-777", "NodeFailed", ": not refuted")
-        expect(verdict).to_have_text("999 of 1,000 members answer.")
+        expect(verdict).to_have_text("999 of 1,000 members answer: worker-777 failed.")
         page.keyboard.press("/")
         page.keyboard.type("worker-777")
         expect(table.get_by_role("row", name="worker-777")).to_contain_text("failed")

@@ -44,6 +44,8 @@ async def test_a_node_shows_its_cluster_and_the_calls_of_its_workers() -> None:
                 while not (sample := (await page.wait_for("samples"))[-1])["services"]:
                     await a.stub(Shop).order("tea")
                 assert (list(sample["services"]), sample["all"][0] > 0, sample["all"][3]) == (["shop"], True, 0)
+                summary = await page.wait_for("services")  # it changes when the calls have stopped, at the latest
+                assert [(row["name"], row["ready"], row["waiting"]) for row in summary["rows"]] == [("shop", 1, 0)]
             async with httpx.AsyncClient(base_url=url, trust_env=False) as client:
                 report = (await client.get(f"api/members/{b.id}")).json()
             assert report["statistics"]["served"]["shop.order"]["statuses"]["0"] >= 1

@@ -7,6 +7,7 @@ so it gets the calls that no other node can take.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import Protocol
 
 from rpcnet.events import NodeInfo
 from rpcnet.service import BUILTIN_PREFIX
@@ -16,13 +17,21 @@ NOT_READY_TAG = "rpcnet.not_ready"
 ALL_SERVICES = "*"
 
 
+class Tagged(Protocol):
+    """A node, or a report about one."""
+
+    @property
+    def tags(self) -> Mapping[str, str]:
+        """Its tags."""
+
+
 def with_readiness(tags: Mapping[str, str], not_ready: Collection[str]) -> dict[str, str]:
     """Return a node's tags with the services that are not ready, or ``ALL_SERVICES``."""
     own = {name: value for name, value in tags.items() if name != NOT_READY_TAG}
     return {**own, NOT_READY_TAG: ",".join(sorted(not_ready))} if not_ready else own
 
 
-def is_ready(node: NodeInfo, service: str | None) -> bool:
+def is_ready(node: Tagged, service: str | None) -> bool:
     """Return whether a node should get calls of a service or, for None, of any."""
     listed = node.tags.get(NOT_READY_TAG)
     if listed is None or (service is not None and service.startswith(BUILTIN_PREFIX)):

@@ -17,8 +17,8 @@ const CHARTS = [
     title: "Duration",
     show: duration,
     lines: [
-      { label: "p50", row: 1, colour: "alive" },
-      { label: "p99", row: 2, colour: "accent", dash: [6, 4] },
+      { label: "median", row: 1, colour: "alive" },
+      { label: "slowest 1%", row: 2, colour: "accent", dash: [6, 4] },
     ],
   },
   { title: "Errors per second", show: number, lines: [{ label: "errors/s", row: 3, colour: "failed", fill: true }] },

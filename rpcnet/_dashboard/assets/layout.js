@@ -44,7 +44,7 @@ function ring(members, { x, y, wide, high }, spots) {
   const gaps = zones.length > 1 ? zones.length : 0;
   const around = gaps || members.length <= MOST_LABELS ? ZONE_LABEL : 14;
   const label = 26 + LETTER * Math.min(LONGEST, Math.max(0, ...members.map(({ record }) => record.name.length)));
-  const narrow = Math.min(wide - label, high - around);
+  const narrow = Math.min(wide - label, high - around - 6); // a name stands above the topmost member
   const isLabelled = members.length <= MOST_LABELS && narrow > 60 && rowsFor(members.length, gaps, narrow).rows === 1;
   const radius = isLabelled ? narrow : Math.max(20, Math.min(wide, high) - around);
   const { rows, distance } = rowsFor(members.length, gaps, radius);

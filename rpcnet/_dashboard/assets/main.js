@@ -1,54 +1,55 @@
-// The page: what is told goes into the store, and each part is brought up to date with it.
+// The page: updates go into the store, and each part shows what is there.
 
-import { Charts } from "./charts.js";
 import { follow, setToken } from "./feed.js";
 import { MemberMap } from "./map.js";
 import { MemberPage } from "./member.js";
 import { Search } from "./search.js";
+import { Services, problemsOf } from "./services.js";
 import { Store } from "./store.js";
 import { MemberTable } from "./table.js";
 import { Timeline } from "./timeline.js";
-import { STATES, arrange, duration, glyph, linkTo, make, members, number, setText } from "./words.js";
+import { STATES, glyph, linkTo, make, members, setText } from "./words.js";
 
 const $ = (id) => document.getElementById(id);
-const EVERYTHING = "All services";
 
 const store = new Store();
 const open = (name) => (location.hash = linkTo(name));
 const map = new MemberMap($("map"), $("tip"), store, open);
 const table = new MemberTable($("table"), store);
 const timeline = new Timeline($("events"), store);
-const charts = new Charts($("charts"));
+const services = new Services($, store);
 const page = new MemberPage($("member"), store);
 const search = new Search($("search"), $("found"), store, (found) => {
   map.found = table.found = found;
   map.move();
   table.update();
 });
-let service = EVERYTHING;
 let isLost = false;
 
 // --- parts of the overview
 
 const PARTITION = {
-  majority: "This side has the majority, and may go on.",
-  minority: "The others have the majority; this side should not go on.",
-  tie: "Neither side has a majority; neither should go on.",
-  isolated: "The node that tells this is alone.",
+  majority: "This side has the majority, and stays writable.",
+  minority: "The others have the majority, so this side is not writable.",
+  tie: "Neither side has a majority, so neither is writable.",
+  isolated: "This node is alone.",
 };
 
+/** Return the headline, which names the worst problem, and a line about the members. */
 function verdict() {
   const { cluster } = store;
+  const { count } = store.services;
   const { alive, suspect, failed, left } = store.counts();
   const there = alive + suspect + failed;
   const lost = suspect + failed;
   if (isLost) return ["The dashboard does not answer.", "What is shown here may be out of date."];
-  if (cluster.problem) return [`${cluster.name ?? "The node"} does not tell anything.`, cluster.problem];
+  if (cluster.problem) return [`${cluster.name ?? "The node"} does not answer.`, cluster.problem];
   if (!there) return left ? ["All members have left.", ""] : ["Waiting for the members.", ""];
-  if (store.isSplit()) return ["The cluster has fallen apart.", `${lost} of ${members(there)} are out of reach. ${PARTITION[cluster.partition]}`];
-  if (lost) return [`${alive} of ${members(there)} answer.`, troubles({ suspect, failed })];
-  const more = left ? ` ${left} left in good order.` : "";
-  return [there === 1 ? "One member, and it answers." : `All ${members(there)} answer.`, `The cluster is whole.${more}`];
+  if (store.isSplit()) return ["The cluster is split.", `${lost} of ${members(there)} are out of reach. ${PARTITION[cluster.partition]}`];
+  const whole = there === 1 ? "The only member answers." : `All ${members(there)} answer.`;
+  const detail = lost ? `${alive} of ${members(there)} answer: ${troubles({ suspect, failed })}` : whole;
+  const available = ["No member has a service.", "The service is available."][count] ?? `All ${count} services are available.`;
+  return [problemsOf(store)[0] ?? available, detail];
 }
 
 function troubles(lost) {
@@ -82,42 +83,11 @@ function showCounts() {
   });
 }
 
-function showCalls() {
-  const last = store.samples.at(-1);
-  const rows = { [EVERYTHING]: last?.all, ...last?.services };
-  const body = $("services").tBodies[0];
-  const lines = new Map([...body.rows].map((line) => [line.dataset.name, line]));
-  arrange(body, Object.entries(rows).map(([name, figures]) => fillService(lines.get(name) ?? serviceLine(name), figures)));
-  const history = store.samples.map(({ time, all, services }) => [time, ...((service === EVERYTHING ? all : services[service]) ?? [null, null, null, null])]);
-  charts.show(history, store.events, store.now());
-  const workers = [...store.members.values()].filter(({ record }) => record.services.length && record.state === "alive").length;
-  const { asked } = store.cluster;
-  setText($("calls-note"), workers > asked ? `Of ${asked} workers, the first by name; there are ${workers}.` : "As the workers count them.");
-}
-
-function serviceLine(name) {
-  const button = make("button", { type: "button" }, name);
-  button.addEventListener("click", () => {
-    service = name;
-    showCalls();
-  });
-  const line = make("tr", {}, make("th", { scope: "row" }, button), ...[0, 1, 2, 3].map(() => make("td", { class: "number" })));
-  line.dataset.name = name;
-  return line;
-}
-
-function fillService(line, figures) {
-  line.querySelector("button").setAttribute("aria-pressed", line.dataset.name === service);
-  const shown = [number, duration, duration, number].map((show, at) => show(figures?.[at]));
-  shown.forEach((text, at) => setText(line.children[at + 1], text));
-  return line;
-}
-
 // --- everything together
 
 let isDue = false;
 
-/** Bring the page up to date once, however much was told since the last time; not while nobody sees it. */
+/** Bring the page up to date once, however many updates have arrived; not while it is hidden. */
 function refresh() {
   if (isDue) return;
   isDue = true;
@@ -135,7 +105,7 @@ function showOverview() {
   map.update();
   timeline.update();
   table.update();
-  showCalls();
+  services.update();
 }
 
 function route() {
@@ -164,7 +134,7 @@ addEventListener("keydown", (event) => {
 
 function recolour() {
   map.recolour();
-  charts.recolour();
+  services.charts.recolour();
   page.plots?.recolour();
 }
 $("theme").addEventListener("click", () => {
@@ -177,7 +147,7 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", recolour);
 
 function askForToken(again) {
   const [door, token] = [$("door"), $("token")];
-  setText($("door-problem"), token.value ? "That was not it." : "");
+  setText($("door-problem"), token.value ? "That token is wrong." : "");
   door.showModal();
   door.addEventListener("close", () => {
     setToken(token.value);

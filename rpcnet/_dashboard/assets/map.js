@@ -2,7 +2,7 @@
 
 import { LONGEST, place } from "./layout.js";
 import { VITALS } from "./store.js";
-import { looks, number } from "./words.js";
+import { counted, looks, number } from "./words.js";
 
 const QUIET = 2; // phi below which nothing is drawn
 const SUSPICIOUS = 8; // phi that fills the arc
@@ -220,8 +220,8 @@ export class MemberMap {
   }
 
   describe({ member: { record, vitals }, look, wanted }) {
-    const words = [record.name, look, `${vitals[VITALS.load] ?? 0} calls in hand`];
-    if (vitals[VITALS.phi] != null) words.push(`phi ${vitals[VITALS.phi]}`);
+    const words = [record.name, look, `${counted(vitals[VITALS.load] ?? 0, "call")} in progress`];
+    if (vitals[VITALS.phi] >= QUIET) words.push("unusually silent");
     this.tip.textContent = words.join(" · ");
     const half = this.tip.offsetWidth / 2;
     this.tip.style.left = `${Math.min(this.width - half, Math.max(half, wanted.x))}px`;

@@ -4,15 +4,15 @@ import { Charts } from "./charts.js";
 import { ask } from "./feed.js";
 import { VITALS } from "./store.js";
 import { Timeline } from "./timeline.js";
-import { ago, duration, glyph, looks, make, number, setText } from "./words.js";
+import { ago, counted, duration, glyph, looks, make, number, setText } from "./words.js";
 
 const INTERVAL = 2000;
 const SAYS = {
   alive: "It answers.",
-  slow: "It answers, but its event loop stalls; calls go elsewhere while they can.",
-  suspect: "It did not answer. Unless it refutes that, it counts as failed soon.",
-  failed: "It did not answer, and nobody heard of it since.",
-  left: "It said goodbye.",
+  slow: "It answers, but its event loop is often blocked, so calls prefer other nodes.",
+  suspect: "It did not answer. If it stays silent, it soon counts as failed.",
+  failed: "It stopped answering, and gets no calls.",
+  left: "It has left the cluster.",
 };
 
 export class MemberPage {
@@ -28,19 +28,19 @@ export class MemberPage {
     this.facts = make("dl", { class: "facts" });
     this.charts = make("div", { class: "charts" });
     this.list = make("ol", { id: "member-events" });
-    this.counters = make("div", { class: "counters" }, make("p", { class: "note" }, "Asking it."));
+    this.counters = make("div", { class: "counters" }, make("p", { class: "note" }, "Loading."));
     const part = (title, ...content) => make("section", {}, make("h2", {}, title), ...content);
     this.processes = make("dl", { class: "facts", id: "member-processes" });
     this.processPart = part("Worker processes", this.processes);
     this.processPart.hidden = true;
     this.place.replaceChildren(
-      make("a", { href: "#/", class: "back" }, "← All members"),
+      make("a", { href: "#/", class: "back" }, "← Overview"),
       make("section", { class: "verdict" }, this.title, this.state),
       this.facts,
       this.processPart,
-      part("Calls it serves", this.charts),
-      part("What happened to it", this.list),
-      part("What it counts", this.counters),
+      part("Calls", this.charts),
+      part("Events", this.list),
+      part("Counters", this.counters),
     );
     this.plots = new Charts(this.charts);
     this.timeline = new Timeline(this.list, this.store);
@@ -73,8 +73,8 @@ export class MemberPage {
       Address: record.address,
       Since: `${ago(this.store.now() - record.since)} ago`,
       "Round trip": duration(vitals[VITALS.rtt]),
-      "Calls in hand": number(vitals[VITALS.load]),
-      phi: vitals[VITALS.phi]?.toFixed(1) ?? "–",
+      "Calls in progress": number(vitals[VITALS.load]),
+      "Suspicion level (phi)": vitals[VITALS.phi]?.toFixed(1) ?? "–",
       Services: record.services.join(", ") || "none",
       Tags: Object.entries(record.tags).map((pair) => pair.join("=")).join(", ") || "none",
     });
@@ -98,7 +98,7 @@ export class MemberPage {
     const { processes = [], ...statistics } = report.statistics ?? {};
     this.processPart.hidden = !processes.length;
     list(this.processes, processes.map(processRow));
-    if (report.error) this.counters.replaceChildren(make("p", { class: "note" }, `It does not tell: ${report.error}`));
+    if (report.error) this.counters.replaceChildren(make("p", { class: "note" }, `It does not answer: ${report.error}`));
     else this.count({ about: { version: report.version, python: report.python, draining: report.draining }, ...statistics, served: served(statistics.served) });
   }
 
@@ -123,7 +123,6 @@ function served(methods = {}) {
 }
 
 function processRow({ pool, index, pid, state, calls, restarts }) {
-  const counted = (count, word) => `${tidy(count)} ${word}${count === 1 ? "" : "s"}`;
   return [`${pool} ${index}`, `${state}${pid ? `, pid ${pid}` : ""}, ${counted(calls, "call")}, ${counted(restarts, "restart")}`];
 }
 

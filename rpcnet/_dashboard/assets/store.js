@@ -16,6 +16,7 @@ export class Store {
     this.events = [];
     this.samples = [];
     this.cluster = {};
+    this.services = { rows: [], count: 0, errors: [], pools: [], workers: 0, answered: 0 };
     this.skew = 0;
   }
 
@@ -30,6 +31,7 @@ export class Store {
     for (const id of news.gone ?? []) this.members.delete(id);
     for (const [id, vitals] of Object.entries(news.vitals ?? {})) this.members.get(id).vitals = vitals;
     if (news.cluster) this.cluster = news.cluster;
+    if (news.services) this.services = news.services;
     this.events = [...this.events, ...(news.events ?? [])].slice(-MOST_EVENTS);
     this.samples = [...this.samples, ...(news.samples ?? [])].slice(-MOST_SAMPLES);
     if (news.samples) this.remember(news.samples.at(-1).time);

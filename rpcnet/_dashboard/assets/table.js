@@ -13,12 +13,11 @@ const vital = (name, show) => ({ value: ({ vitals }) => vitals[VITALS[name]], sh
 const COLUMNS = {
   State: { value: ({ record }) => looks(record), by: (member) => SEVERITY[looks(member.record)] },
   Name: { value: ({ record }) => record.name },
-  "calls/s": vital("rate", number),
-  p99: vital("p99", duration),
-  "errors/s": vital("errors", number),
-  "in hand": vital("load", number),
-  phi: vital("phi", (phi) => (phi == null ? "–" : phi.toFixed(1))),
-  rtt: vital("rtt", duration),
+  "Calls/s": vital("rate", number),
+  "Errors/s": vital("errors", number),
+  "In progress": vital("load", number),
+  "Slowest 1%": vital("p99", duration),
+  "Round trip": vital("rtt", duration),
   Since: { value: ({ record }, now) => ago(now - record.since), by: ({ record }) => -record.since, isNumber: true },
   Tags: { value: ({ record }) => Object.entries(record.tags).map((pair) => pair.join("=")).join("  ") },
   Services: { value: ({ record }) => record.services.join(", ") },
@@ -95,7 +94,7 @@ export class MemberTable {
   }
 }
 
-const classOf = (name, { isNumber }) => `${name.toLowerCase().replace(/\W/g, "-")}${isNumber ? " number" : ""}`;
+const classOf = (name, { isNumber }) => `${name.toLowerCase().match(/\w+/g).join("-")}${isNumber ? " number" : ""}`;
 
 function row() {
   const cells = Object.entries(COLUMNS).map(([name, column]) =>

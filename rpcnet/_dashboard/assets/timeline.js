@@ -1,6 +1,6 @@
 // What happened, the latest first. What happens to many members at once is one line.
 
-import { arrange, clock, detailOf, glyph, linkTo, make, markOf, members, setText, titleOf, verbOf } from "./words.js";
+import { arrange, clock, glyph, linkTo, make, markOf, members, titleOf, verbOf } from "./words.js";
 
 const TOGETHER = 2; // seconds
 const MOST_NAMES = 3;
@@ -43,9 +43,7 @@ export class Timeline {
   }
 
   detail(event) {
-    const small = make("small", {});
-    setText(small, detailOf(event));
-    return small;
+    return make("small", {}, event.detail);
   }
 }
 

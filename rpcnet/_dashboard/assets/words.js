@@ -12,19 +12,14 @@ const MARK = { NodeJoined: "alive", NodeRecovered: "alive", NodeReplaced: "alive
   PartitionHealed: "alive", SelfIsolated: "failed", LinkDegraded: "suspect", LocalDegraded: "slow" };
 const VERB = { NodeJoined: "joined", NodeRecovered: "is back", NodeReplaced: "was restarted", NodeReaped: "was forgotten",
   NodeSuspected: "is suspected", NodeFailed: "failed", NodeLeft: "left", NodeUpdated: "changed" };
-const TITLE = { PartitionSuspected: "This looks like a partition", PartitionDetected: "The cluster has fallen apart",
-  PartitionHealed: "The cluster is whole again", SelfIsolated: "This node is cut off", LinkDegraded: "A path is broken",
-  LocalDegraded: "This node stalls", WritableChanged: "What this side may do has changed", EventsDropped: "Events were left out" };
+const TITLE = { PartitionSuspected: "The cluster may be split", PartitionDetected: "The cluster is split",
+  PartitionHealed: "The cluster is whole again", SelfIsolated: "This node is cut off", LinkDegraded: "A network path is broken",
+  LocalDegraded: "This node's event loop is blocked", WritableChanged: "The state of this side has changed",
+  NameConflictDetected: "Two nodes have the same name", EventsDropped: "Some events were skipped" };
 
 export const markOf = (event) => MARK[event.kind] ?? "news";
 export const verbOf = (event) => VERB[event.kind];
 export const titleOf = (event) => TITLE[event.kind] ?? event.text;
-
-/** What an event says beyond its kind and its member: what follows the first colon. */
-export function detailOf(event) {
-  const colon = event.text.indexOf(": ");
-  return colon < 0 ? "" : event.text.slice(colon + 2);
-}
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const precise = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
@@ -50,9 +45,9 @@ export function ago(seconds) {
   return `${Math.round(seconds / 86400)} days`;
 }
 
-export function members(count) {
-  return count === 1 ? "1 member" : `${whole.format(count)} members`;
-}
+export const percent = (share) => `${number(100 * share)}%`;
+export const counted = (count, word) => `${whole.format(count)} ${word}${count === 1 ? "" : "s"}`;
+export const members = (count) => counted(count, "member");
 
 /** Make an element; what is given as text stays text. */
 export function make(tag, attributes = {}, ...children) {

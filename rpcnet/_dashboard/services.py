@@ -1,0 +1,89 @@
+"""The tables at the top of the dashboard: services, recent errors and worker processes.
+
+The rules of this file:
+
+* Membership says which nodes have a service, so a service without calls, or without a live node, has a row too.
+* Each table is bounded. If rows must be left out, those that show a problem are kept.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from rpcnet._builtin.admin_contract import MemberReport
+from rpcnet._core.registry.readiness import is_ready
+from rpcnet.errors import error_for_status
+from rpcnet.events import NodeState
+
+from .figures import CallBook, Rates
+
+MOST_ROWS = 100
+"""The number of services, and of pools."""
+MOST_ERRORS = 8
+"""The number of kinds of errors, the most frequent first."""
+
+_Row = dict[str, Any]
+
+
+def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any]:
+    """Return the three tables, and the number of live workers and of those whose calls they include."""
+    workers = [member for member in members if member.services and member.state is not NodeState.LEFT]
+    alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
+    services = _services(workers, calls)
+    return {
+        "rows": _bounded(
+            services, [not row["ready"] or bool(row["figures"] and row["figures"][3]) for row in services]
+        ),
+        "count": len(services),
+        "errors": [
+            {"method": method, "error": type(error_for_status(status, "")).__name__, "calls": count}
+            for (method, status), count in calls.recent_errors().most_common(MOST_ERRORS)
+        ],
+        "pools": _pools([calls.processes[worker.id] for worker in alive if worker.id in calls.processes]),
+        "workers": len(alive),
+        "answered": sum(worker.id in calls.waiting for worker in alive),
+    }
+
+
+def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
+    by_service = defaultdict[str, list[MemberReport]](list)
+    for worker in workers:
+        for service in worker.services:
+            by_service[service].append(worker)
+    rates, rows = calls.of_services(), []
+    for service, nodes in sorted(by_service.items()):
+        alive = [node for node in nodes if node.state is NodeState.ALIVE]
+        waiting = [calls.waiting[node.id].get(service, 0) for node in alive if node.id in calls.waiting]
+        is_measured = any(calls.has_rates(node.id) for node in alive)
+        rows.append(
+            {
+                "name": service,
+                "nodes": len(nodes),
+                "alive": len(alive),
+                "ready": sum(is_ready(node, service) for node in alive),
+                "waiting": sum(waiting) if waiting else None,
+                "figures": rates.get(service, Rates()).row() if is_measured else None,
+            }
+        )
+    return rows
+
+
+def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
+    counts = defaultdict[str, Counter[str]](Counter)
+    for processes in nodes:
+        slots = defaultdict[tuple[str, int], list[Mapping[str, Any]]](list)  # two processes during a replacement
+        for process in processes:
+            slots[process["pool"], process["index"]].append(process)
+        for (pool, _), slot in slots.items():
+            states = [process["state"] for process in slot]
+            state = "ready" if "ready" in states else states[-1]
+            counts[pool].update({"processes": 1, "restarts": slot[0]["restarts"], state: 1})
+    rows: list[_Row] = [{"name": pool, "ready": 0, **counted} for pool, counted in sorted(counts.items())]
+    return _bounded(rows, [row["ready"] < row["processes"] for row in rows])
+
+
+def _bounded(rows: Sequence[_Row], has_problem: Sequence[bool]) -> list[_Row]:
+    kept = sorted(range(len(rows)), key=lambda number: not has_problem[number])[:MOST_ROWS]
+    return [rows[number] for number in sorted(kept)]

@@ -1,0 +1,146 @@
+"""The tables of services, errors and worker processes, and the words for events."""
+
+from __future__ import annotations
+
+from random import Random
+
+import attrs
+import pytest
+import trio
+from _fake_cluster import World, WorldAdmin
+
+import rpcnet
+from rpcnet import NodeState, Status
+from rpcnet._builtin.admin_contract import Admin, EventReport
+from rpcnet._builtin.event_forms import as_data, as_line
+from rpcnet._dashboard.event_details import detail_of
+from rpcnet._dashboard.figures import ERROR_WINDOW, CallBook
+from rpcnet._dashboard.services import MOST_ROWS, summarize
+from rpcnet._dashboard.watcher import ask_workers
+
+pytestmark = pytest.mark.quick
+
+
+def world_of(**services):
+    world = World(list(services), Random(1))
+    for name, served in services.items():
+        change(world, name, services=served)
+    return world
+
+
+def change(world, name, **fields):
+    world.members[world.id_of(name)] = attrs.evolve(world.members[world.id_of(name)], **fields)
+
+
+async def look(world, book, after=1.0):
+    await trio.sleep(after)
+    await ask_workers(world.source.admin_of, list(world.members), book)
+    return summarize(world.members.values(), book)
+
+
+def process(index, state, restarts=0, pool="shop:Orders"):
+    return {"pool": pool, "index": index, "state": state, "restarts": restarts}
+
+
+async def test_a_service_has_a_row_until_its_last_node_has_left(autojump_clock):
+    world = world_of(a=["shop", "mail"], b=["shop"], c=["shop", "maps"], d=["shop", "old"], e=[])
+    change(world, "a", tags={"rpcnet.not_ready": "shop"})
+    change(world, "c", state=NodeState.FAILED)
+    change(world, "d", state=NodeState.LEFT)
+    world.statistics = {"a": {"waiting_calls": {"shop": 2}}, "b": {"waiting_calls": {"shop": 3}}}
+    assert (await look(world, CallBook()))["rows"] == [
+        {"name": "mail", "nodes": 1, "alive": 1, "ready": 1, "waiting": 0, "figures": None},
+        {"name": "maps", "nodes": 1, "alive": 0, "ready": 0, "waiting": None, "figures": None},
+        {"name": "shop", "nodes": 3, "alive": 2, "ready": 1, "waiting": 5, "figures": None},
+    ]
+
+
+async def test_errors_are_listed_for_a_minute_without_cancelled_and_earlier_calls(autojump_clock):
+    world, book = world_of(a=["shop"], b=["shop"]), CallBook()
+    world.fail_calls("a", "shop.earlier", Status.INTERNAL)
+    await look(world, book)
+    world.fail_calls("a", "shop.find", Status.NOT_FOUND)
+    world.fail_calls("a", "shop.wait", Status.CANCELLED)
+    for name in "ab":
+        world.fail_calls(name, "shop.order", Status.INTERNAL)
+    expected = [
+        {"method": "shop.order", "error": "Internal", "calls": 20},
+        {"method": "shop.find", "error": "NotFound", "calls": 10},
+    ]
+    assert (await look(world, book))["errors"] == expected
+    del world.members[world.id_of("b")]
+    assert (await look(world, book, ERROR_WINDOW - 1))["errors"] == expected
+    assert (await look(world, book, 2))["errors"] == []
+
+
+async def test_a_process_and_its_replacement_count_once(autojump_clock):
+    world = world_of(a=["shop"], b=["shop"])
+    world.statistics = {
+        "a": {"processes": [process(0, "ready", 2), process(0, "starting", 2), process(1, "down", 1)]},
+        "b": {"processes": [process(0, "stopping"), process(0, "ready"), process(0, "stalled", pool="mail:app")]},
+    }
+    assert (await look(world, CallBook()))["pools"] == [
+        {"name": "mail:app", "processes": 1, "ready": 0, "stalled": 1, "restarts": 0},
+        {"name": "shop:Orders", "processes": 3, "ready": 2, "down": 1, "restarts": 3},
+    ]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_the_figures_of_a_worker_that_stops_answering_are_not_shown_as_current(autojump_clock, hangs):
+    class Gone(WorldAdmin):
+        @rpcnet.rpc
+        async def served(self) -> dict[str, rpcnet.MethodReport]:
+            if hangs:
+                await trio.sleep_forever()
+            raise rpcnet.Unavailable("gone")
+
+    def gone(node_id: str) -> Admin:
+        return Gone(world, node_id)
+
+    world, book = world_of(a=["shop"]), CallBook()
+    world.statistics["a"] = {"waiting_calls": {"shop": 2}, "processes": [process(0, "ready")]}
+    await look(world, book)
+    world.fail_calls("a", "shop.order", Status.INTERNAL)
+    assert (await look(world, book))["rows"][0]["figures"][::3] == [10, 10]
+    await ask_workers(gone, list(world.members), book)
+    summary = summarize(world.members.values(), book)
+    assert (summary["workers"], summary["answered"], summary["pools"]) == (1, 0, [])
+    assert (summary["rows"][0]["figures"], summary["rows"][0]["waiting"]) == (None, None)
+
+
+async def test_of_too_many_services_those_with_problems_are_kept(autojump_clock):
+    world = world_of(a=[f"s{number:03}" for number in range(2 * MOST_ROWS)], b=["z"])
+    change(world, "b", state=NodeState.FAILED)
+    summary = await look(world, CallBook())
+    names = [row["name"] for row in summary["rows"]]
+    assert (summary["count"], len(names), names[0], names[-1]) == (2 * MOST_ROWS + 1, MOST_ROWS, "s000", "z")
+
+
+NODE = rpcnet.NodeInfo("1", "b", "127.0.0.1:7946", 1, 0, NodeState.ALIVE, {"zone": "eu"}, ("shop",))
+SILENT = "no answer to 2 accusers (evidence 9.1 of 8.0), and no refutation for 4.2 s"
+
+
+def updated(*, back=False, **fields):
+    new = attrs.evolve(NODE, **fields)
+    return rpcnet.NodeUpdated(NODE, new, at=0) if back else rpcnet.NodeUpdated(new, NODE, at=0)
+
+
+@pytest.mark.parametrize(
+    ("event", "detail"),
+    [
+        (rpcnet.NodeJoined(NODE, at=0), ""),
+        (rpcnet.NodeSuspected(NODE, 3.0, ("x",), at=0), "it did not answer 1 member"),
+        (rpcnet.NodeFailed(NODE, SILENT, at=0), "it did not answer 2 members, and stayed silent for 4.2 s"),
+        (rpcnet.NodeFailed(NODE, "declared failed by another node", at=0), "declared failed by another node"),
+        (updated(stall=1.0), "slow to respond, by up to 1 s"),
+        (updated(stall=1.0, is_halted=True, back=True), "responds in time again; writable again"),
+        (updated(address="h:1", services=()), "moved to h:1; now serves nothing"),
+        (updated(tags={"gpu": "a100"}), "tag gpu=a100; tag zone removed"),
+        (updated(tags={"zone": "eu", "rpcnet.not_ready": "a,b"}), "not ready for calls of a, b"),
+        (updated(tags={"zone": "eu", "rpcnet.not_ready": "*"}, back=True), "ready for calls"),
+        (rpcnet.UserEvent("x", "deploy", b"v2", 1, at=0), ""),
+    ],
+)
+def test_events_are_described_in_plain_words(event, detail):
+    fields = as_data(event)
+    assert detail_of(EventReport(type(event).__name__, 0.0, as_line(event), fields)) == detail
