@@ -1,6 +1,6 @@
 # The site of docs/: `make docs` serves it, `make site` builds it and takes warnings for errors.
-# docs/_site/hooks.py adds what is not written down here: the pages of the reference, the documents outside of docs/ that
-# pages link to, and pages that nobody has listed below.
+# docs/_site/hooks.py adds what is not written down here: the pages of the API, and the documents outside of docs/ that
+# pages link to. The pages before "Reference" are the guides.
 site_name: rpcnet
 site_description: Serve Python classes on a cluster, and call them with types, deadlines and failover.
 docs_dir: docs
@@ -46,7 +46,9 @@ nav:
       - failures.md
       - operations.md
       - observability.md
+      - troubleshooting.md
   - Reference:
+      - reference/settings.md
       - command-line.md
       - limits.md
       - performance.md
@@ -66,7 +68,17 @@ nav:
           - reference/connections.md
           - reference/testing.md
           - protocol.md
+      - Clusters:
+          - reference/security.md
+          - reference/membership.md
+          - reference/failures.md
+          - reference/resilience.md
+          - reference/operations.md
+          - reference/observability.md
+          - reference/metrics.md
+          - reference/statistics.md
       - Project:
+          - reference/comparison.md
           - architecture.md
           - Changes: source/CHANGELOG.md
   - API: []
@@ -150,7 +162,7 @@ markdown_extensions:
 
 validation:
   nav:
-    omitted_files: info  # hooks.py puts them into the navigation
+    omitted_files: info  # documents outside of docs/; a test checks the others
     not_found: warn
   links:
     not_found: warn

@@ -6,7 +6,6 @@ The rules of this file:
   comes from, or on the first page.
 * A document or a file outside of docs/ that a page links to becomes a page itself, below ``source/``. So the same link
   works where the repository is read and on the site.
-* A page that ``mkdocs.yml`` does not list stands at the end of "Reference".
 * A picture of docs/pictures/ is put into the page itself, so that it has the colours of the page, light or dark.
 * Nothing is asked of other hosts when a page is read. Whatever would do so is a warning, and so the build fails.
 """
@@ -143,15 +142,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def _navigation(nav: list[Any], files: Files) -> list[Any]:
-    text = repr(nav)
-    unlisted = [
-        file.src_uri
-        for file in files.documentation_pages()
-        if f"'{file.src_uri}'" not in text and not file.src_uri.startswith(("api/", "source/"))
-    ]
     reference = sorted((file.src_uri for file in files if file.src_uri.startswith("api/")), key=_in_order)
-    added = {"Reference": unlisted, "API": reference}
-    return [{title: [*pages, *added.get(title, ())] for title, pages in section.items()} for section in nav]
+    return [{"API": reference} if "API" in section else section for section in nav]
 
 
 def _in_order(place: str) -> tuple[int, str]:

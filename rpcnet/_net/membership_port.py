@@ -67,6 +67,7 @@ class DatagramCount:
     """The number and size of the datagrams of one kind."""
 
     datagrams: int
+    """The number of datagrams."""
     bytes: int
     """Their size in bytes, without sealing."""
 

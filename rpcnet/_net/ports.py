@@ -43,9 +43,11 @@ class PortStatistics:
     datagrams_received: int
     """Datagrams passed to the reader."""
     bytes_received: int
+    """Their size, without UDP and IP headers."""
     datagrams_sent: int
     """Datagrams passed to the kernel or the simulated network."""
     bytes_sent: int
+    """Their size, without UDP and IP headers."""
     datagrams_refused: int
     """Datagrams that could not be sent: the buffer was full, the datagram too large, or the host unreachable."""
     datagrams_overflowed: int

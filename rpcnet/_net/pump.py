@@ -69,11 +69,13 @@ class PumpStatistics:
     """Counters of a pump since it was created."""
 
     datagrams_read: int
+    """Datagrams read from the port."""
     datagrams_dropped: int
     """Datagrams that are neither QUIC, nor membership, nor a health check of this cluster."""
     strangers_dropped: int
     """Datagrams of unknown sources that were dropped unread because too many arrived."""
     flushes: int
+    """How often the output that had been collected was sent."""
 
 
 @cache  # once is enough, and further blocks would have to be cleared

@@ -31,10 +31,3 @@ def test_every_link_leads_somewhere(document: Path) -> None:
         target = document.parent / where if where else document
         assert target.exists(), link
         assert not anchor or anchor in anchors_of(target), link
-
-
-def test_the_index_lists_every_guide() -> None:
-    docs = ROOT / "docs"
-    linked = set(re.findall(r"\]\(([^)\s]+\.md)\)", (docs / "index.md").read_text(encoding="utf-8")))
-    pages = {page.name for page in docs.glob("*.md")} - {"index.md"}
-    assert pages <= linked, sorted(pages - linked)

@@ -11,7 +11,7 @@ from _examples import ROOT, tables_of
 import rpcnet
 from rpcnet import events
 
-PAGE = ROOT / "docs" / "membership.md"
+PAGE = ROOT / "docs" / "reference" / "membership.md"
 PROFILES = (rpcnet.NodeConfig.local(), rpcnet.NodeConfig.lan(), rpcnet.NodeConfig.wan())
 UNTABLED = {"ClusterEvent", "NodeEvent"}
 """Base classes."""
@@ -39,7 +39,7 @@ def settings(config: rpcnet.NodeConfig) -> dict[str, object]:
 
 
 def test_the_profiles_differ_in_what_is_listed_and_nothing_else() -> None:
-    rows = [(code(name)[0], cells) for name, *cells in tables_of(PAGE, "Choosing a profile") if name]
+    rows = [(code(name)[0], cells) for name, *cells in tables_of(PAGE, "Profiles") if name]
     for name, cells in rows:
         assert [float(cell) for cell in cells] == [settings(profile)[name] for profile in PROFILES], name
     local, lan, wan = (settings(profile) for profile in PROFILES)
@@ -54,6 +54,6 @@ def test_every_public_name_is_explained_somewhere() -> None:
 
 
 def test_every_strategy_for_partitions_is_in_the_table() -> None:
-    rows = tables_of(ROOT / "docs" / "failures.md", "Partition strategies")
+    rows = tables_of(ROOT / "docs" / "reference" / "failures.md", "Partition strategies")
     listed = {code(first)[0].partition("(")[0] for first, *_ in rows}
     assert listed == {kind.__name__ for kind in rpcnet.QuorumStrategy.__subclasses__()} | {"None"}

@@ -35,7 +35,8 @@ def expressions() -> Iterator[str]:
 
 
 def test_every_metric_is_in_a_table() -> None:
-    rows = tables_of(ROOT / "docs" / "observability.md", "Metrics")
+    page = ROOT / "docs" / "reference" / "metrics.md"
+    rows = [row for heading in ("Nodes and servers", "Nodes only", "ClientCalls") for row in tables_of(page, heading)]
     assert [row[0].strip("`") for row in rows] == list(METRICS)
 
 

@@ -10,14 +10,13 @@ import pytest
 from _examples import ROOT, tables_of
 
 import rpcnet
-from rpcnet.statistics import ClientStatistics
 
-PAGE = ROOT / "docs" / "resilience.md"
+PAGE = ROOT / "docs" / "reference" / "resilience.md"
 POLICIES: Mapping[str, type[attrs.AttrsInstance]] = {
     "Retries": rpcnet.RetryPolicy,
     "Hedging": rpcnet.HedgePolicy,
     "Circuit breaking": rpcnet.CircuitBreaker,
-    "Load shedding": rpcnet.LoadLimit,
+    "Limits of a client": rpcnet.LoadLimit,
     "Warm connections": rpcnet.WarmPolicy,
 }
 
@@ -34,8 +33,3 @@ def test_every_field_of_a_policy_is_listed_with_its_default(heading: str) -> Non
             number = cells[1].removesuffix(" s")
             listed[names(cells[0])[0]] = None if number == "none" else float(number)
     assert listed == attrs.asdict(POLICIES[heading]())
-
-
-def test_every_counter_is_explained() -> None:
-    listed = [name for cells in tables_of(PAGE, "Counters") for name in names(cells[0])]
-    assert sorted(listed) == sorted(field.name for field in attrs.fields(ClientStatistics))

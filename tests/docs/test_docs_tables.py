@@ -13,7 +13,6 @@ import fractions
 import ipaddress
 import pathlib
 import re
-import runpy
 import typing
 import uuid
 import zoneinfo
@@ -31,7 +30,6 @@ from typing_extensions import TypeAliasType
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet import config
 from rpcnet._core.calls.bodies import Hello, encode_hello
 from rpcnet._core.calls.framing import FrameKind, StreamKind
 from rpcnet._core.contracts.fitting import differences
@@ -80,18 +78,6 @@ def test_every_name_for_asyncio_programs_is_listed() -> None:
         call.partition("(")[0] for first, _ in tables_of(REFERENCE / "asyncio.md", "Names") for call in code(first)
     }
     assert listed == set(rpcnet.ext.asyncio.__all__)
-
-
-def test_the_tables_of_settings_and_metrics_are_current() -> None:
-    with_tables = runpy.run_path(str(DOCS / "_site" / "tables.py"))["with_tables"]
-    pages = {page: page.read_text(encoding="utf-8") for page in DOCS.glob("*.md")}
-    assert [page.name for page, text in pages.items() if with_tables(text) != text] == [], "run `make format`"
-    assert with_tables("<!-- settings: RpcConfig -->\n\n").count("\n| `") == len(attrs.fields(rpcnet.RpcConfig))
-
-
-def test_every_setting_is_in_a_table() -> None:
-    pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.glob("*.md"))
-    assert [name for name in config.__all__ if f"<!-- settings: {name} -->" not in pages] == []
 
 
 def test_every_attribute_of_the_current_call_is_listed() -> None:

@@ -60,7 +60,9 @@ class SealingStatistics:
     """Counters of a sealer, with one per reason for rejection."""
 
     sealed: int
+    """Membership datagrams that were encrypted."""
     opened: int
+    """Membership datagrams that were decrypted and accepted."""
     malformed: int
     """Too short, or of an unknown type."""
     too_long: int
