@@ -1,6 +1,6 @@
 """Ordinary calls next to gRPC, FastAPI and the limit of Python: typed values, a deadline, and a choice of workers.
 
-The candidates take turns, each round with fresh processes. It takes about five minutes, and prints tables in Markdown.
+The candidates take turns, each round with fresh processes. It takes about six minutes, and prints tables in Markdown.
 ``--publish`` writes them and the plot into ``docs/performance.md``.
 """
 
@@ -44,7 +44,10 @@ from rpcnet._net.quic.engines import engine_name
 HERE = Path(__file__).resolve().parent
 WARM_UP = 0.25
 """The time before each measurement, as a share of it."""
-_PACKAGES = ("rpcnet", "trio", "pydantic", "msgspec", "grpcio", "protobuf", "fastapi", "uvicorn", "httptools", "httpx")
+_PACKAGES = (
+    *("rpcnet", "trio", "pydantic", "msgspec", "grpcio", "pygrpc-native", "protobuf"),
+    *("fastapi", "uvicorn", "httptools", "httpx"),
+)
 _MEASURED = re.compile(r"(?<=<!-- measured calls -->\n).*?(?=<!-- end of measured calls -->)", re.DOTALL)
 
 

@@ -1,5 +1,10 @@
 """Ordinary calls with gRPC, protobuf and mutual TLS. The variant is ``aio`` or ``blocking``, on both sides.
 
+Two more variants are like ``aio``:
+
+* ``pydantic``: like ``aio``, but the caller and the handlers begin and end with pydantic models, as with rpcnet.
+* ``native``: the server is that of pygrpc-native, which has no TLS.
+
 The message classes come from a descriptor, as in generated code, so that no compiler is needed.
 """
 
@@ -16,6 +21,7 @@ import grpc
 from google.protobuf import descriptor_pb2, message_factory
 from ordinary_calls import (
     HOST,
+    MODELS,
     ROWS,
     TIMEOUT,
     Arguments,
@@ -104,6 +110,56 @@ ANSWERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+def _order_message(order: Any) -> Any:
+    return MESSAGES.build_order(read_order(order))
+
+
+def _order_model(message: Any) -> Any:
+    return MODELS.build_order(read_order(message))
+
+
+def _rows_message(rows: Sequence[Any]) -> Any:
+    message = pb.Rows()
+    add = message.rows.add
+    for row in rows:
+        add(
+            number=row.number,
+            name=row.name,
+            email=row.email,
+            score=row.score,
+            is_active=row.is_active,
+            visits=row.visits,
+        )
+    return message
+
+
+def _row_models(message: Any) -> list[Any]:
+    model = MODELS.row
+    return [
+        model(
+            number=row.number,
+            name=row.name,
+            email=row.email,
+            score=row.score,
+            is_active=row.is_active,
+            visits=row.visits,
+        )
+        for row in message.rows
+    ]
+
+
+def use_models() -> None:
+    """Convert each message from or to the models that the caller and the handlers use."""
+    METHODS["order"] = (
+        pb.Order,
+        pb.Order,
+        lambda request, _: _order_message(MODELS.build_order(read_order(_order_model(request)))),
+    )
+    METHODS["rows"] = (pb.Count, pb.Rows, lambda request, _: _rows_message(MODELS.build_rows(request.count)))
+    REQUESTS["order"] = _order_message
+    ANSWERS.update(order=_order_model, rows=_row_models)
+
+
 def _as_coroutine(handle: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     async def handler(request: Any, context: Any) -> Any:
         return handle(request, context)
@@ -111,13 +167,15 @@ def _as_coroutine(handle: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any
     return handler
 
 
-def _listen(server: Any, files: dict[str, bytes], adapt: Callable[[Any], Any]) -> int:
+def _listen(server: Any, files: dict[str, bytes] | None, adapt: Callable[[Any], Any]) -> int:
     handlers = {
         name: grpc.unary_unary_rpc_method_handler(adapt(handle), request.FromString, response.SerializeToString)
         for name, (request, response, handle) in METHODS.items()
     }
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Store", handlers)])
     server.add_registered_method_handlers("Store", handlers)
+    if files is None:
+        return server.add_insecure_port(f"{HOST}:0")
     keys = [(files["server.key"], files["server.pem"])]
     return server.add_secure_port(f"{HOST}:0", grpc.ssl_server_credentials(keys, files["ca.pem"], True))  # noqa: FBT003
 
@@ -131,8 +189,8 @@ def _stubs(channel: Any) -> dict[str, Any]:
     }
 
 
-async def serve_aio(files: dict[str, bytes]) -> None:
-    server = grpc.aio.server()
+async def serve_aio(files: dict[str, bytes] | None, create: Callable[[], Any] = grpc.aio.server) -> None:
+    server = create()
     port = _listen(server, files, _as_coroutine)
     await server.start()
     announce(port)
@@ -147,13 +205,14 @@ def serve_blocking(files: dict[str, bytes]) -> None:
     server.wait_for_termination()
 
 
-async def call_aio(address: str, credentials: Any) -> None:
+async def call_aio(address: str, credentials: Any, classes: Classes = MESSAGES) -> None:
     async def call(method: str, arguments: Sequence[Any]) -> Any:
         return ANSWERS[method](await stubs[method](REQUESTS[method](*arguments), timeout=TIMEOUT))
 
-    async with grpc.aio.secure_channel(address, credentials) as channel:
+    channel = grpc.aio.secure_channel(address, credentials) if credentials else grpc.aio.insecure_channel(address)
+    async with channel:
         stubs = _stubs(channel)
-        await call_in_tasks(AsyncioLoop(), MESSAGES, call)
+        await call_in_tasks(AsyncioLoop(), classes, call)
 
 
 def call_blocking(address: str, credentials: Any) -> None:
@@ -168,15 +227,23 @@ def call_blocking(address: str, credentials: Any) -> None:
 def main(arguments: Arguments) -> None:
     files = {path.name: path.read_bytes() for path in arguments.directory.iterdir()}
     credentials = grpc.ssl_channel_credentials(files["ca.pem"], files["client.key"], files["client.pem"])
+    if arguments.variant == "pydantic":
+        use_models()
     match arguments.role, arguments.variant:
-        case "serve", "aio":
-            asyncio.run(serve_aio(files))
-        case "serve", _:
+        case "serve", "blocking":
             serve_blocking(files)
-        case _, "aio":
-            asyncio.run(call_aio(arguments.address, credentials))
-        case _:
+        case "serve", "native":
+            from pygrpc_native import aio  # noqa: PLC0415 - the other variants do without
+
+            asyncio.run(serve_aio(None, aio.server))
+        case "serve", _:
+            asyncio.run(serve_aio(files))
+        case _, "blocking":
             call_blocking(arguments.address, credentials)
+        case _, "native":
+            asyncio.run(call_aio(arguments.address, None))
+        case _, variant:
+            asyncio.run(call_aio(arguments.address, credentials, MODELS if variant == "pydantic" else MESSAGES))
 
 
 if __name__ == "__main__":

@@ -29,6 +29,8 @@ class Candidate:
 _RPCNET, _GRPC = "ordinary_rpcnet.py", ("grpc", "google.protobuf")
 CANDIDATES = {
     "asyncio": Candidate("rpcnet: asyncio, asyncio, pydantic", _RPCNET, "asyncio,asyncio,pydantic"),
+    "grpc-pydantic": Candidate("grpc.aio, from and to pydantic models", "ordinary_grpc.py", "pydantic", _GRPC),
+    "pygrpc-native": Candidate("pygrpc-native, without TLS", "ordinary_grpc.py", "native", (*_GRPC, "pygrpc_native")),
     "trio": Candidate("rpcnet: Trio, Trio, dataclasses", _RPCNET, "trio,trio,dataclasses"),
     "grpc.aio": Candidate("grpc.aio, protobuf", "ordinary_grpc.py", "aio", _GRPC),
     "trio-pydantic": Candidate("rpcnet: Trio, Trio, pydantic", _RPCNET, "trio,trio,pydantic"),
@@ -41,6 +43,8 @@ CANDIDATES = {
     "limit": Candidate("limit: msgspec over asyncio TLS, no deadline", "ordinary_limit.py", "-", ("msgspec",)),
 }
 """In the order of their turns: each reference is measured close to those that are compared with it."""
+RIVALS = ("grpc-pydantic", "pygrpc-native")
+"""The candidates in a table of their own, which compares ``asyncio`` with them."""
 CELLS = (("get", 1), ("get", 32), ("order", 1), ("order", 32), ("rows", 1))
 """The workloads, each with its calls in flight."""
 SHARED_CANDIDATES = ("asyncio", "trio", "grpc.aio", "limit")
@@ -68,12 +72,15 @@ Rates = dict[tuple[str, str, int], float]
 """Calls per second, by candidate, workload and calls in flight."""
 
 
-def rates(turns: Iterable[Turn], *, is_shared: bool = False) -> Rates:
-    """Return the medians of the turns with one client; or with several, per second of the server's processor."""
+def rates(turns: Iterable[Turn], *, is_shared: bool = False, by_server: bool = False) -> Rates:
+    """Return the medians of the turns with one client, or with several.
+
+    With several, or with ``by_server``, they are per second of the server's processor time.
+    """
     found: dict[tuple[str, str, int], list[float]] = {}
     for turn in turns:
         if (turn.clients > 1) is is_shared:
-            seconds = turn.server_cpu_seconds if is_shared else turn.seconds
+            seconds = turn.server_cpu_seconds if is_shared or by_server else turn.seconds
             found.setdefault((turn.candidate, turn.workload, turn.in_flight), []).append(turn.count / seconds)
     return {key: statistics.median(values) for key, values in found.items()}
 
@@ -85,8 +92,8 @@ def rounded(number: float, digits: int = 2) -> str:
 
 
 def _names(found: Rates) -> list[str]:
-    """Return the candidates that were measured, those with rpcnet first."""
-    names = [name for name in CANDIDATES if any(key[0] == name for key in found)]
+    """Return the candidates that were measured, those with rpcnet first, without the rivals."""
+    names = [name for name in CANDIDATES if name not in RIVALS and any(key[0] == name for key in found)]
     return sorted(names, key=lambda name: CANDIDATES[name].program != _RPCNET)
 
 
@@ -97,20 +104,39 @@ def _ratio(found: Rates, name: str, cell: tuple[str, int]) -> float | None:
 
 def table(found: Rates, cells: Sequence[tuple[str, int]]) -> str:
     """Return the rates as Markdown, each with its ratio to gRPC."""
-    heads = ["caller, handler, classes", *(f"{workload}, {in_flight} in flight" for workload, in_flight in cells)]
-    rows = [heads, ["---"] * len(heads)]
+    rows = []
     for name in _names(found):
         rows.append([CANDIDATES[name].title])
         for cell in cells:
             rate, ratio = rounded(found[name, *cell], 3), _ratio(found, name, cell)
             is_compared = ratio is not None and CANDIDATES[name].reference != name
             rows[-1].append(f"**{rounded(ratio)}x** ({rate})" if is_compared else rate)
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+    return _table("caller, handler, classes", cells, rows)
+
+
+def rivals_table(turns: Sequence[Turn]) -> str:
+    """Return the ratios of ``asyncio`` to the rivals as Markdown; an empty string if they were not measured."""
+    rows = []
+    for name in RIVALS:
+        for by_server in (False, True):
+            found = rates(turns, by_server=by_server)
+            if {name, "asyncio"} <= {key[0] for key in found}:
+                title = "the same, per second of the server's processor time" if by_server else CANDIDATES[name].title
+                pairs = [(found["asyncio", *cell], found[name, *cell]) for cell in CELLS]
+                rows.append([title, *(f"**{rounded(own / other)}x** ({rounded(other, 3)})" for own, other in pairs)])
+    return _table("compared with", CELLS, rows) if rows else ""
+
+
+def _table(corner: str, cells: Sequence[tuple[str, int]], rows: Iterable[Sequence[str]]) -> str:
+    heads = [corner, *(f"{workload}, {in_flight} in flight" for workload, in_flight in cells)]
+    return "\n".join(f"| {' | '.join(row)} |" for row in (heads, ["---"] * len(heads), *rows))
 
 
 def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
     """Return the tables, and the conditions of the session."""
     parts = [table(rates(turns), CELLS)]
+    if rivals := rivals_table(turns):
+        parts += ["The ratio of rpcnet with asyncio and pydantic to other uses of gRPC, and their rates:", rivals]
     if shared := rates(turns, is_shared=True):
         clients = max(turn.clients for turn in turns)
         title = f"One server with {clients} client processes, in calls per second of the server's processor time:"
@@ -121,7 +147,8 @@ def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
 def conditions(session: dict[str, Any]) -> str:
     """Return a paragraph that says how and where a session was measured."""
     machine, versions = session["machine"], session["versions"]
-    libraries = ", ".join(f"{name} {versions[name]}" for name in ("grpcio", "protobuf", "pydantic") if name in versions)
+    shown = ("grpcio", "pygrpc-native", "protobuf", "pydantic")
+    libraries = ", ".join(f"{name} {versions[name]}" for name in shown if name in versions)
     paragraph = (
         f"Medians of {session['rounds']} alternating rounds of {session['seconds']:g} s on loopback, with the engine "
         f"`{session['engine']}`. {machine['processor']}, {machine['usable_cores']} cores, Python {versions['python']}, "

@@ -6,13 +6,14 @@ import sys
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+import attrs
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import ordinary
 from ordinary_calls import DATACLASSES, KEY, ROWS, WORKLOADS, read_order, value_of
-from ordinary_report import CANDIDATES, CELLS, Turn, rates, rounded, table
+from ordinary_report import CANDIDATES, CELLS, RIVALS, Turn, rates, rivals_table, rounded, table
 
 SESSION = {
     "machine": {"processor": "A processor", "usable_cores": 2, "date": "2026-12-20T10:00:00+00:00"},
@@ -31,7 +32,13 @@ def turn(name, count, cell=CELLS[0], clients=1):
 
 @pytest.mark.slow
 @pytest.mark.untraced
-@pytest.mark.parametrize("name", ["asyncio", "trio", "blocking", "grpc.aio", "grpc", "fastapi", "limit"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("asyncio", "trio", "blocking", "grpc.aio", "grpc", "fastapi", "limit"),
+        *(pytest.param(name, marks=pytest.mark.release) for name in RIVALS),
+    ],
+)
 def test_a_candidate_answers_every_workload(name, tmp_path):
     if not all(map(ordinary.is_installed, CANDIDATES[name].needs)):
         pytest.skip("it needs the extra 'bench'")
@@ -60,6 +67,16 @@ def test_each_style_is_compared_with_its_own_grpc_by_medians():
         "| rpcnet: blocking, plain `def`, dataclasses | **0.75x** (1,500) |",
         "| grpc.aio, protobuf | 1,000 |",
         "| blocking gRPC, protobuf | 2,000 |",
+    ]
+
+
+def test_a_rival_is_compared_by_elapsed_time_and_by_that_of_the_server():
+    own = [turn("asyncio", 3000, cell) for cell in CELLS]
+    rival = [attrs.evolve(turn("pygrpc-native", 1000, cell), server_cpu_seconds=0.1) for cell in CELLS]
+    assert rivals_table(own) == rivals_table(rival) == ""
+    assert [row.split(" | ")[1] for row in rivals_table(own + rival).splitlines()[2:]] == [
+        "**3.0x** (500)",
+        "**0.60x** (10,000)",
     ]
 
 
@@ -94,4 +111,4 @@ def test_publishing_writes_the_plot_and_replaces_only_the_measured_part(tmp_path
     assert "**1.0x** (617)" in measured
     assert (before.startswith(head), before.endswith(tail)) == (True, True)
     bars = ET.parse(tmp_path / "plots" / "ordinary.svg").findall("{*}rect")[1:]
-    assert len(bars) == (len(CANDIDATES) - 1) * len(CELLS)
+    assert len(bars) == (len(CANDIDATES) - len(RIVALS) - 1) * len(CELLS)
