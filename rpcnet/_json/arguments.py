@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
+from rpcnet._core.contracts.wire_forms import show
 
-from .descriptions import show, signature
+from .descriptions import signature
 from .invalid import InvalidInput
 from .values import Values, read_json
 

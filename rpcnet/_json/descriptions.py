@@ -3,8 +3,8 @@
 The rules of this file:
 
 * A node may be newer than this program, or hostile: unreadable data is rejected, and additional data is ignored.
-* :func:`show` writes a type as a Python annotation. It omits the names that identify members of some unions; an error
-  message lists them if they are required.
+* Types are written as Python annotations, without the names that identify members of some unions; an error message
+  lists them if they are required.
 """
 
 from __future__ import annotations
@@ -21,10 +21,9 @@ from rpcnet._core.contracts.schema import (
     MethodDescription,
     NamedDescription,
     TypeDescription,
-    literal_value,
     read_description,
 )
-from rpcnet._core.contracts.wire_forms import show_array
+from rpcnet._core.contracts.wire_forms import show
 from rpcnet.service import Shape
 
 
@@ -67,27 +66,6 @@ def read_method(description: Any, full_name: str) -> MethodDescription:
     if read.full_name != full_name:
         raise Unreadable(f"the node was asked for {full_name}, and tells of {read.full_name}")
     return read
-
-
-_WORDS = {"none": "None", "any": "Any", "decimal": "Decimal", "uuid": "UUID"}
-
-
-def show(described: TypeDescription) -> str:
-    """Return a type as an annotation."""
-    items = [show(item) for item in described.items]
-    match described.type:
-        case "union":
-            return " | ".join(items)
-        case "enum" | "class":
-            return described.name
-        case "literal":
-            return f"Literal[{', '.join(repr(literal_value(value)) for value in described.values)}]"
-        case "tuple" if not items:
-            return "tuple[()]"
-    if described.exact_type == "array":
-        return show_array(described)
-    word = _WORDS.get(described.exact_type, described.exact_type)
-    return f"{word}[{', '.join(items)}]" if items else word
 
 
 def signature(method: MethodDescription) -> str:

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
+from rpcnet._core.contracts.scalar_types import SCALARS
 from rpcnet._core.contracts.schema import TypeDescription
 
 from .styles import Style
@@ -25,22 +26,6 @@ INPUT = "-Input"
 _DIMENSIONS = 4
 """Of an array without a declared shape, so many levels are described. Deeper ones may be anything."""
 _FLOAT_OR_TEXT: Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum": ["NaN", "Infinity", "-Infinity"]}]}
-_SCALARS: dict[str, Schema] = {
-    "any": {},
-    "none": {"type": "null"},
-    "bool": {"type": "boolean"},
-    "int": {"type": "integer"},
-    "float": {"type": "number"},
-    "str": {"type": "string"},
-    "bytes": {"type": "string", "format": "byte", "contentEncoding": "base64"},
-    "date": {"type": "string", "format": "date"},
-    "uuid": {"type": "string", "format": "uuid"},
-    # The formats of JSON Schema require a time zone, and forbid signs and fractions in a duration.
-    "datetime": {"type": "string", "description": "ISO 8601", "examples": ["2030-01-02T03:04:05+00:00"]},
-    "time": {"type": "string", "description": "ISO 8601", "examples": ["03:04:05"]},
-    "timedelta": {"type": "string", "description": "ISO 8601, in days and less", "examples": ["PT1H30M"]},
-    "decimal": {"type": ["string", "number"], "examples": ["19.99"]},
-}
 _TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string"}
 
 
@@ -48,7 +33,8 @@ def scalar_schema(kind: TypeDescription, style: Style) -> Schema:
     """Return the schema of an array of numbers, or of a type that has no parts."""
     if kind.exact_type == "array":
         return _array(kind, style)
-    return dict(_FLOAT_OR_TEXT if kind.type == "float" and style is Style.RPCNET else _SCALARS[kind.exact_type])
+    is_float_or_text = kind.type == "float" and style is Style.RPCNET
+    return dict(_FLOAT_OR_TEXT if is_float_or_text else SCALARS[kind.exact_type].json_schema)
 
 
 def _array(kind: TypeDescription, style: Style) -> Schema:

@@ -39,11 +39,10 @@ from typing import Any
 from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from rpcnet._core.contracts.durations import duration_text, read_duration
 from rpcnet._core.contracts.schema import ABSENT, MethodDescription, TypeDescription, every_type
-from rpcnet._core.contracts.wire_forms import Side
+from rpcnet._core.contracts.wire_forms import Side, show
 from rpcnet._services.arrays import ELEMENTS, is_array
 from rpcnet._services.fields import UNSET_KEY
 
-from .descriptions import show
 from .invalid import InvalidInput
 from .services import JsonClass
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import attrs
 
 from rpcnet._core.contracts.schema import MethodDescription
-from rpcnet._json.descriptions import show
+from rpcnet._core.contracts.wire_forms import show
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import DataLoss
 from rpcnet.service import Shape

@@ -22,6 +22,7 @@ from rpcnet._core.contracts.schema import (
     NamedDescription,
     TypeDescription,
 )
+from rpcnet._core.contracts.wire_forms import show
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import (
     ServiceDescription,
@@ -29,7 +30,6 @@ from rpcnet._json.descriptions import (
     read_method,
     read_service,
     service_text,
-    show,
     signature,
 )
 from rpcnet._json.values import InvalidInput, Values, plain, read_json

@@ -21,6 +21,7 @@ from typing import Any
 from rpcnet._core.typed_arrays import tags_of
 from rpcnet._services.arrays import ELEMENTS
 
+from .scalar_types import SCALARS
 from .schema import (
     FieldDescription,
     MethodDescription,
@@ -42,29 +43,10 @@ _PRELUDE = (
 """The names that CDDL predefines, as far as Python code could use them."""
 
 _OWN = {
-    "datetime": "tstr  ; ISO 8601, with an offset or without one",
-    "date": "tstr  ; ISO 8601",
-    "time-of-day": "tstr  ; ISO 8601, with an offset or without one",
-    "duration": "tstr  ; ISO 8601, in days, hours, minutes and seconds",
-    "decimal": "tstr  ; the digits, as in 1.50",
-    "uuid": "bstr .size 16",
-    "plain": "null / bool / integer / float / tstr / bstr / [* plain] / {* plain-key => plain}  ; or an array",
+    **{scalar.cddl: scalar.cddl_rule for scalar in SCALARS.values() if scalar.cddl_rule},
     "plain-key": "null / bool / integer / float / tstr / bstr",
 }
 """Additional rules, which are written only if they are used. Integers are also accepted for floats."""
-
-_WORDS = {
-    "any": "plain",
-    "none": "null",
-    "bool": "bool",
-    "int": "integer",
-    "float": "float",
-    "str": "tstr",
-    "bytes": "bstr",
-    **{name: name for name in ("datetime", "date", "decimal", "uuid")},
-    "time": "time-of-day",
-    "timedelta": "duration",
-}
 
 
 def to_cddl(description: Mapping[str, Any]) -> str:
@@ -151,7 +133,7 @@ class _Writer:
 
     def word(self, kind: str) -> str:
         """Return the word for a scalar type, and record the rules that it needs."""
-        word = _WORDS[kind]
+        word = SCALARS[kind].cddl
         if word in _OWN:
             self._own[word] = None
             if word == "plain":

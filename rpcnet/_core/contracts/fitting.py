@@ -27,6 +27,7 @@ from typing import Any
 
 import attrs
 
+from .scalar_types import SCALARS
 from .schema import ABSENT, FieldDescription, TypeDescription, read_description
 from .wire_forms import KINDS, Side, alternatives, flatten, mask_of, show, tag_of
 
@@ -39,36 +40,9 @@ _MAX_SHOWN = 200
 _MAX_WARNING = 1000
 """How many characters a warning has at most; it is logged, and contains names from a peer."""
 
-_SCALARS_READ = {
-    "str": ("str", "datetime", "date", "time", "timedelta", "decimal"),
-    "bytes": ("bytes", "uuid"),
-    "datetime": ("datetime", "date"),
-    "date": ("date",),
-    "time": ("time",),
-    "timedelta": ("timedelta",),
-    "decimal": ("decimal",),
-    "uuid": ("uuid",),
-    "int": ("int",),
-    "float": ("float", "int"),
-}
-"""For each type that is read, the types whose encoding it accepts; flags count as ints."""
-
-
 _PLAIN_DATA = (
-    "any",
-    "none",
-    "bool",
-    "int",
-    "float",
-    "str",
-    "bytes",
-    "array",
-    "literal",
-    "list",
-    "set",
-    "tuple",
-    "dict",
-    "union",
+    *(name for name, scalar in SCALARS.items() if scalar.parse is None),
+    *("array", "literal", "list", "set", "tuple", "dict", "union"),
 )
 """The types whose values arrive as they were sent, whichever of these types accepts them."""
 
@@ -235,7 +209,8 @@ class _Comparison:
             )
         else:
             written_type = "int" if self._writer.is_flag(written) else written.exact_type
-            fits = written_type in _SCALARS_READ.get(read.exact_type, ())
+            scalar = SCALARS.get(read.exact_type)
+            fits = scalar is not None and written_type in (read.exact_type, *scalar.reads)
         if fits:
             self._meaning(path, written, read)
         return fits
@@ -357,7 +332,7 @@ class _Comparison:
         self._warn(f"{path}: {self._sides(written, read)}")
 
     def _sides(self, written: TypeDescription, read: TypeDescription) -> str:
-        sent, taken = show(written)[:_MAX_SHOWN], show(read)[:_MAX_SHOWN]
+        sent, taken = (show(one, as_sent=True)[:_MAX_SHOWN] for one in (written, read))
         return f"the {self._writer.who} sends {sent}, the {self._reader.who} reads {taken}"
 
     def _add_problem(self, problem: str) -> None:

@@ -45,16 +45,17 @@ from rpcnet._services.models import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
 from .conversion import Conversions
+from .scalar_types import SCALARS
 from .scalars import Conversion, Mismatch, is_closed_flag
 
 _MAX_DEPTH = 64
 _MAX_PLACE = 120
 """How many characters of an invalid description an error message shows."""
 _PARTS = {"list": 1, "set": 1, "dict": 2}
-_SCALARS = ("any", "none", "bool", "int", "float", "str", "bytes", "datetime", "date", "decimal", "uuid")
-_FORMATS = ("time", "timedelta", "array")
+_FORMATS = (*(name for name, scalar in SCALARS.items() if scalar.is_format), "array")
 """Types that are described as ``str`` with this format."""
-_TYPES = (*_SCALARS, "literal", "enum", "class", "list", "set", "tuple", "dict", "union")
+_COMPOUNDS = ("literal", "enum", "class", "list", "set", "tuple", "dict", "union")
+_TYPES = (*(name for name in SCALARS if name not in _FORMATS), *_COMPOUNDS)
 
 
 class _Absent(enum.Enum):

@@ -10,28 +10,19 @@ The rules of this file:
 
 from __future__ import annotations
 
-import datetime as dt
-import decimal
-import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import attrs
 
 from rpcnet._services.arrays import show_shape
 
-from .durations import read_duration
+from .scalar_types import SCALARS
 from .scalars import has_unknown_bits
 from .schema import MethodDescription, NamedDescription, TypeDescription, every_type, literal_value
 
 KINDS = {
-    "int": "int",
-    "float": "float",
-    "any": "any",
-    "str": "text",
-    "bytes": "bytes",
-    "uuid": "bytes",
-    **dict.fromkeys(("datetime", "date", "time", "timedelta", "decimal"), "text"),
+    **{name: scalar.kind for name, scalar in SCALARS.items()},
     "array": "array",
     **dict.fromkeys(("list", "set", "tuple"), "list"),
     **dict.fromkeys(("dict", "class"), "map"),
@@ -94,7 +85,7 @@ class Side:
             return any(type(value) is type(one) and value == one for one in values)
         if self.is_flag(found):
             return _flag_takes(self.named(found), value)
-        parse = _PARSERS.get(found.exact_type)
+        parse = SCALARS[found.exact_type].parse
         if parse is None:
             return True
         try:
@@ -172,16 +163,6 @@ def tag_of(found: TypeDescription) -> str | None:
     return None
 
 
-_PARSERS: dict[str, Callable[[Any], object]] = {
-    "datetime": dt.datetime.fromisoformat,
-    "date": dt.date.fromisoformat,
-    "time": dt.time.fromisoformat,
-    "timedelta": read_duration,
-    "decimal": decimal.Decimal,
-    "uuid": lambda value: uuid.UUID(bytes=value),
-}
-
-
 def mask_of(flag: NamedDescription) -> int:
     """Return the bits that a flag defines."""
     mask = 0
@@ -194,29 +175,28 @@ def _flag_takes(flag: NamedDescription, value: int) -> bool:
     return flag.open or not has_unknown_bits(value, mask_of(flag))
 
 
-_WORDS = {"none": "None", "any": "Any", "decimal": "Decimal", "uuid": "UUID"}
-
-
-def show(found: TypeDescription) -> str:
-    """Return a type in readable form, for messages."""
-    match found.type:
+def show(found: TypeDescription, *, as_sent: bool = False) -> str:
+    """Return a type as a Python annotation; with ``as_sent``, also say which values are sent with their names."""
+    items = [show(item, as_sent=as_sent) for item in found.items]
+    match found.exact_type:
         case "union":
-            return " | ".join(map(show, found.items)) + (", each with its name" if found.tags else "")
-        case "tuple" if tag_of(found) is not None:
-            return f"{show(found.items[1])} with its name"
+            return " | ".join(items) + (", each with its name" if as_sent and found.tags else "")
+        case "tuple" if as_sent and tag_of(found) is not None:
+            return f"{items[1]} with its name"
+        case "tuple" if not items:
+            return "tuple" if as_sent else "tuple[()]"
         case "literal":
             return f"Literal[{', '.join(repr(literal_value(value)) for value in found.values)}]"
         case "class" | "enum":
             return found.name
-        case _ if found.exact_type == "array":
-            return show_array(found)
-        case _ if found.items:
-            return f"{found.type}[{', '.join(map(show, found.items))}]"
-    return _WORDS.get(found.exact_type, found.exact_type)
+        case "array":
+            return _show_array(found)
+        case word if word in SCALARS:
+            return SCALARS[word].python_name
+    return f"{found.type}[{', '.join(items)}]"
 
 
-def show_array(found: TypeDescription) -> str:
-    """Return the type of an array in readable form."""
+def _show_array(found: TypeDescription) -> str:
     details = [" | ".join(found.elements)] if found.elements else []
     if found.shape is not None:
         details.append(show_shape(found.shape))

@@ -19,7 +19,14 @@ from _versions import TABLE, generic, version
 
 from rpcnet._core.contracts.contracts import schema_hash
 from rpcnet._core.contracts.fitting import differences
-from rpcnet._core.contracts.schema import describe_method, describe_service, literal_value, read_description
+from rpcnet._core.contracts.schema import (
+    describe_method,
+    describe_service,
+    describe_type,
+    literal_value,
+    read_description,
+)
+from rpcnet._core.contracts.wire_forms import show
 from rpcnet.errors import ApplicationError, Status
 from rpcnet.service import definition_of, rpc, service
 
@@ -312,3 +319,17 @@ def test_the_hash_includes_everything_that_is_sent() -> None:
     assert len(set(hashes)) == len(hashes)
     for one, other in ((Literal[1], Literal[True]), (Literal["1"], Literal[1]), (Literal[b"a"], Literal["a"])):
         assert schema_hash(described(one)) != schema_hash(described(other))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "written", "sent"),
+    [
+        (dict[uuid.UUID, decimal.Decimal | None], "dict[UUID, Decimal | None]", "dict[UUID, Decimal | None]"),
+        (list[str | dt.timedelta], "list[str | timedelta]", "list[str | timedelta, each with its name]"),
+        (tuple[Literal["a"], Any], "tuple[Literal['a'], Any]", "Any with its name"),
+        (tuple[()], "tuple[()]", "tuple"),
+    ],
+)
+def test_a_type_is_shown_as_it_is_written_or_as_it_is_sent(annotation: Any, written: str, sent: str) -> None:
+    described = describe_type(annotation)
+    assert (show(described), show(described, as_sent=True)) == (written, sent)
