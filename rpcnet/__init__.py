@@ -53,6 +53,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     )
     from ._clients.middleware import ClientAttempt as ClientAttempt, ClientCall as ClientCall
     from ._clients.nursery import ClusterNursery as ClusterNursery, RemoteTask as RemoteTask
+    from ._clients.registries import NodeRegistry as NodeRegistry, WorkerRegistry as WorkerRegistry
     from ._clients.scatter import ScatterResults as ScatterResults, scatter as scatter
     from ._core.balancing.affinity import ConsistentHash as ConsistentHash
     from ._core.balancing.balancing import (
@@ -178,9 +179,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     from .views import (
         ClusterHealth as ClusterHealth,
         ClusterMembership as ClusterMembership,
-        NodeRegistry as NodeRegistry,
         PartitionView as PartitionView,
-        WorkerRegistry as WorkerRegistry,
     )
 
 _HOMES: dict[str, tuple[str, ...]] = {
@@ -207,6 +206,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     ),
     "_clients.middleware": ("ClientAttempt", "ClientCall"),
     "_clients.nursery": ("ClusterNursery", "RemoteTask"),
+    "_clients.registries": ("NodeRegistry", "WorkerRegistry"),
     "_clients.scatter": ("ScatterResults", "scatter"),
     "_services.around": ("around_calls",),
     "_services.batched": ("batched",),
@@ -298,7 +298,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "server": ("Server",),
     "service": ("rpc", "service"),
     "slow_calls": ("LogSlowCalls",),
-    "views": ("ClusterHealth", "ClusterMembership", "NodeRegistry", "PartitionView", "WorkerRegistry"),
+    "views": ("ClusterHealth", "ClusterMembership", "PartitionView"),
 }
 """The public names of each module. A module is imported when one of its names is first used.
 

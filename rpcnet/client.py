@@ -18,7 +18,9 @@ from ._clients.former_attributes import former_attribute
 from ._clients.middleware import ClientCall
 from ._clients.nursery import ClusterNursery, open_cluster_nursery
 from ._clients.prewarming import ConnectionPrewarmer, WarmBlock
+from ._clients.registries import NodeRegistry, WorkerRegistry
 from ._clients.remote_methods import remote_method
+from ._clients.statistics import ClientStatistics, NodeCalls
 from ._clients.stubs import caller_of, make_stub
 from ._clients.targets import Target
 from ._clients.timeouts import checked_timeout
@@ -40,8 +42,6 @@ from .errors import RpcNetError
 from .events import ClusterEvent, NodeInfo
 from .selectors import Selector
 from .service import definition_of
-from .statistics import ClientStatistics, NodeCalls
-from .views import NodeRegistry, WorkerRegistry
 
 __all__ = ["ClientHost", "ClientOwner", "ClusterClient"]
 

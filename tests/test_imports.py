@@ -12,8 +12,10 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import trio
 
-from rpcnet import Security
+from rpcnet import Node, Security
+from rpcnet._net.quic.engines import engine_name
 from rpcnet._net.security.health_datagrams import HealthFlags, answer_health
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -184,6 +186,32 @@ def test_the_decorator_keeps_its_name_in_any_import_order() -> None:
 def test_a_client_does_not_import_the_membership_code() -> None:
     found = imported_by("import rpcnet\nrpcnet.connect")
     assert {"rpcnet.connection", "rpcnet._core.membership.swim", "rpcnet.node"} & found == {"rpcnet.connection"}
+
+
+FIRST_CALL = """
+import rpcnet
+from rpcnet.ext.sync import connect_cluster
+
+with connect_cluster([{address!r}]) as cluster:
+    assert cluster.stub(rpcnet.Health, timeout=60).check()
+"""
+NOT_FOR_CLIENTS = (
+    *("node", "server", "views", "statistics", "_handlers", "_asyncio", "_json", "_simulator", "_dashboard"),
+    *("_core.membership", "_core.detector", "_core.partition", "_core.broadcast", "_net.membership_port"),
+)
+
+
+async def test_a_process_that_makes_a_blocking_call_imports_no_part_of_a_node_and_only_its_engine() -> None:
+    async with Node(bind="127.0.0.1:0") as node:
+        found = await trio.to_thread.run_sync(imported_by, FIRST_CALL.format(address=node.address))
+    assert {f"rpcnet.{name}" for name in NOT_FOR_CLIENTS} & found == set()
+    assert ("aioquic" in found) is (engine_name() == "aioquic")
+    assert {"asyncio", "numpy", "pydantic", "msgspec"} & found == set()
+
+
+def test_aioquic_is_imported_before_the_event_loop_runs_if_it_is_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RPCNET_ENGINE", "aioquic")
+    assert "rpcnet._net.quic.python_engine.engine" in imported_by("import rpcnet\nrpcnet.connect")
 
 
 @pytest.mark.parametrize("name", ["Node", "Server"])

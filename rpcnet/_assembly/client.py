@@ -13,6 +13,7 @@ import trio
 from rpcnet._builtin.cluster_follower import ClusterFollower
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
+from rpcnet._clients.registries import NodeRegistry
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._net.addresses import is_loopback
 from rpcnet._net.client_ports import (
@@ -39,7 +40,6 @@ from rpcnet._util.randomness import child, random_name
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import RpcConfig, SupervisionConfig
 from rpcnet.errors import ConfigError, JoinError, SecurityError, Unauthenticated, Unavailable
-from rpcnet.views import NodeRegistry
 
 from .common import checked_config, checked_security, hello_of
 from .lifetime import serving

@@ -12,10 +12,12 @@ The rules of this file:
 from __future__ import annotations
 
 import enum
+import functools
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
+from typing import TYPE_CHECKING
 
 import trio
 from trio.lowlevel import enable_ki_protection
@@ -42,10 +44,12 @@ from rpcnet.errors import Unavailable
 from rpcnet.events import NodeInfo
 
 from .addresses import is_wildcard, parse_address
-from .key_exchange import KeyExchange
-from .membership_port import MembershipPort
 from .ports import Address, DatagramPort, Environment, PortStatistics
 from .pump import PortPump
+
+if TYPE_CHECKING:
+    from .key_exchange import KeyExchange
+    from .membership_port import MembershipPort
 
 __all__ = ["CallQueue", "Endpoint", "Pause", "Role"]
 
@@ -182,9 +186,9 @@ class Endpoint:
         is_node = role is Role.NODE
         self._sealer = _sealer(security, environment, is_node=is_node)
         self._reported = self._sealer.statistics()
-        self._keys = KeyExchange(self._sealer, security, name, environment.wall_clock) if is_node else None
-        self.membership: MembershipPort = self._open_membership()
-        deliver, refused = self.membership.deliver_datagram, self._on_refused
+        self._keys = self._open_keys(security, environment) if is_node else None
+        deliver = self.membership.deliver_datagram if is_node else lambda *_: None  # only a node can open them
+        refused = self._on_refused
         self.pump: PortPump = PortPump(port, self._quic, self._sealer, deliver, refused, connected=self._peer_addresses)
         """Reads the port and flushes output."""
         self.pump.answer_health = _health_answers(security, health)
@@ -216,7 +220,16 @@ class Endpoint:
         """Set when new calls are rejected."""
         self._owed: list[ServerSession] = []
 
-    def _open_membership(self) -> MembershipPort:
+    def _open_keys(self, security: Security, environment: Environment) -> KeyExchange:
+        from .key_exchange import KeyExchange  # noqa: PLC0415 - clients do without the code of membership
+
+        return KeyExchange(self._sealer, security, self.name, environment.wall_clock)
+
+    @functools.cached_property
+    def membership(self) -> MembershipPort:
+        """The port as the membership task uses it."""
+        from .membership_port import MembershipPort  # noqa: PLC0415 - as above
+
         port = MembershipPort(self._send_sealed, self._exchange_state, self._is_connected)
         if self._keys is not None:
             port.hash_of_keys = self._keys.hash

@@ -59,7 +59,7 @@ from .link import (
     QuicLink,
     StreamsExhausted,
 )
-from .python_engine.first_packets import refusal
+from .refusal import refusal
 from .resets import StatelessResets
 from .statistics import EndpointCounters, EndpointStatistics
 from .tickets import Ticket

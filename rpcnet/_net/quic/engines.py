@@ -8,6 +8,7 @@ The rules of this file:
 * An installed engine that does not load, or has another version, is reported once, and aioquic is used.
 * A missing engine is reported once, when a port has moved so much data that it matters.
 * The native engine includes the native codec. With aioquic, only the Python codec is used, except in simulations.
+* aioquic is imported only if it is used.
 * One cluster may mix engines.
 
 Both pass the same tests. The native engine differs in this:
@@ -27,6 +28,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import importlib.util
 import logging
 import os
 from collections.abc import Callable
@@ -44,8 +46,6 @@ from rpcnet.errors import ConfigError
 
 from .endpoint import QuicEndpoint
 from .link import EarlyLinkHandler, EndpointIdentity, LinkHandler, QuicLink
-from .python_engine.endpoint import AioquicEndpoint
-from .python_engine.engine import configure
 
 _VARIABLE = "RPCNET_ENGINE"
 _MODULE = "rpcnet._net.quic._native"
@@ -59,6 +59,9 @@ _MUCH_BYTES = 50_000_000
 _SEED_BYTES = 32
 
 log = logging.getLogger("rpcnet.quic")
+
+if os.environ.get(_VARIABLE) == "aioquic" or importlib.util.find_spec(_MODULE) is None:
+    importlib.import_module("rpcnet._net.quic.python_engine.endpoint")  # now, and not while an event loop runs
 
 
 def engine_name(usual: str | None = None) -> str:
@@ -175,6 +178,9 @@ def open_endpoint(
         ConfigError: see :func:`engine_name`.
     """
     if (engine or engine_name()) == "aioquic":
+        from .python_engine.endpoint import AioquicEndpoint  # noqa: PLC0415 - slow to import
+        from .python_engine.engine import configure  # noqa: PLC0415 - as above
+
         identity = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure)
         return AioquicEndpoint(port, identity, config, accept, accept_early=accept_early, clock=clock, machine=machine)
 

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 import attrs
 import trio
 
+import rpcnet._net.quic.python_engine.endpoint  # noqa: F401 - the usual engine, which no simulation should wait for
 from rpcnet._net.addresses import is_literal, is_loopback, is_wildcard, parse_address
 from rpcnet._net.environment import current_environment, environment_of_run
 from rpcnet._net.ports import ServiceRecord

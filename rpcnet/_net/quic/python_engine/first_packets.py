@@ -15,7 +15,6 @@ from aioquic._crypto import CryptoError
 from aioquic.buffer import Buffer, BufferReadError  # type: ignore[attr-defined]
 from aioquic.quic.crypto import INITIAL_CIPHER_SUITE, INITIAL_SALT_VERSION_1, CryptoContext
 from aioquic.quic.packet import (
-    QuicErrorCode,
     encode_quic_retry,
     encode_quic_version_negotiation,
     pull_quic_header,
@@ -25,12 +24,7 @@ from aioquic.tls import cipher_suite_hash, hkdf_expand_label, hkdf_extract
 
 from rpcnet._net.quic.connection import CID_BYTES, VERSION
 
-from .fast_packets import TAG_BYTES, write_varint
-
 _HASH = cipher_suite_hash(INITIAL_CIPHER_SUITE)
-_INITIAL = 0xC0
-_NUMBER_BYTES = 2
-_CONNECTION_CLOSE = b"\x1c"
 
 
 def packet_number(data: bytes) -> int | None:
@@ -38,40 +32,19 @@ def packet_number(data: bytes) -> int | None:
     buffer = Buffer(data=data)
     try:
         header = pull_quic_header(buffer, CID_BYTES)
-        keys = _first_keys(header.destination_cid, b"client in")
+        keys = _first_keys(header.destination_cid)
         return keys.decrypt_packet(data[: header.packet_length], buffer.tell(), 0)[2]
     except (CryptoError, ValueError, BufferReadError):
         return None
 
 
-def _first_keys(connection_id: bytes, label: bytes) -> CryptoContext:
-    """Return one side's keys for the first packets of a connection, derived from the id that the client chose."""
+def _first_keys(connection_id: bytes) -> CryptoContext:
+    """Return the keys of a client's first packets, derived from the connection id that it chose."""
     common = hkdf_extract(_HASH, INITIAL_SALT_VERSION_1, connection_id)
     keys = CryptoContext()
-    secret = hkdf_expand_label(_HASH, common, label, b"", _HASH.digest_size)
+    secret = hkdf_expand_label(_HASH, common, b"client in", b"", _HASH.digest_size)
     keys.setup(cipher_suite=INITIAL_CIPHER_SUITE, secret=secret, version=VERSION)
     return keys
-
-
-def refusal(data: bytes, reason: str) -> bytes | None:
-    """Return the answer to a first packet that is rejected (RFC 9000, 5.2.2); None to send none.
-
-    Args:
-        data: the datagram that starts with the packet.
-        reason: a short message.
-    """
-    if packet_number(data) is None:
-        return None
-    header = pull_quic_header(Buffer(data=data), CID_BYTES)
-    words = reason.encode()
-    code = write_varint(QuicErrorCode.CONNECTION_REFUSED)
-    frame = b"".join((_CONNECTION_CLOSE, code, b"\0", write_varint(len(words)), words))
-    length = write_varint(_NUMBER_BYTES + len(frame) + TAG_BYTES)
-    plain = bytearray((_INITIAL | _NUMBER_BYTES - 1,)) + VERSION.to_bytes(4, "big")
-    for connection_id in (header.source_cid, os.urandom(CID_BYTES)):
-        plain += bytes((len(connection_id),)) + connection_id
-    plain += b"\0" + length + bytes(_NUMBER_BYTES)  # no token, the length, the first packet number
-    return _first_keys(header.destination_cid, b"server in").encrypt_packet(bytes(plain), frame, 0)
 
 
 def version_negotiation(source_cid: bytes, destination_cid: bytes) -> bytes:

@@ -1,0 +1,157 @@
+"""The views of the cluster that nodes and clients share: all nodes, and the workers among them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import get_args
+
+import trio
+
+from rpcnet._core.balancing.balancing import WorkerView
+from rpcnet._core.balancing.load_estimator import ReportedLoads
+from rpcnet._core.registry.snapshots import RegistrySnapshot
+from rpcnet._tasks.bus import Bus
+from rpcnet._tasks.channels.subscriptions import EventStream, SubscriptionHub
+from rpcnet._util.blocks import Block
+from rpcnet._util.checks import flattened
+from rpcnet.errors import ConfigError, NoWorkers
+from rpcnet.events import ClusterEvent, NodeInfo, NodeState
+from rpcnet.selectors import Selector
+
+
+class NodeRegistry:
+    """Every node with its state and metadata."""
+
+    def __init__(self, bus: Bus, hub: SubscriptionHub) -> None:
+        self._latest = bus.latest
+        self._peek: Callable[[], RegistrySnapshot | None] = partial(bus.latest, RegistrySnapshot)
+        self._hub = hub
+
+    def snapshot(self) -> RegistrySnapshot:
+        """Return an immutable snapshot of the registry."""
+        snapshot = self._peek()
+        if snapshot is None:
+            raise RuntimeError("the node is not running: use it inside its `async with` block")
+        return snapshot
+
+    def crowded(self, now: float) -> dict[str, float]:
+        """Return, by node id, how many calls a node reports above twice the average of the other nodes."""
+        told = self._latest(ReportedLoads)
+        return {} if told is None else told.crowded(len(self.snapshot().workers(None, Selector())), now)
+
+    def nodes(self) -> tuple[NodeInfo, ...]:
+        """Return every remembered node, sorted by name."""
+        return self.snapshot().nodes
+
+    def alive(self) -> tuple[NodeInfo, ...]:
+        """Return the nodes that are alive and not suspected, sorted by name."""
+        return self.snapshot().alive()
+
+    def get(self, id_or_name: str) -> NodeInfo | None:
+        """Return one node; None if it is unknown."""
+        return self.snapshot().get(id_or_name)
+
+    def where(self, selector: str | Selector) -> tuple[NodeInfo, ...]:
+        """Return the matching nodes that can receive calls, sorted by name.
+
+        Raises:
+            ConfigError: the selector is malformed; the message names the column.
+        """
+        return tuple([node for node in self.snapshot().where(Selector.parse(selector)) if node.is_usable])
+
+    async def wait_for(
+        self, n: int, *, where: str | Selector = "", state: NodeState = NodeState.ALIVE
+    ) -> tuple[NodeInfo, ...]:
+        """Wait until at least ``n`` nodes match, and return all that do. A checkpoint.
+
+        Args:
+            n: the number of nodes; a node counts itself.
+            where: a selector over their tags.
+            state: the state they must be in.
+
+        Raises:
+            RuntimeError: the node or client has stopped, so no more nodes will be seen.
+        """
+        selector = Selector.parse(where)
+
+        def matching() -> tuple[NodeInfo, ...]:
+            return tuple(node for node in self.nodes() if node.state is state and selector.matches(node.tags))
+
+        async with self.subscribe() as events:
+            while len(found := matching()) < n:
+                if await anext(events, None) is None:
+                    raise RuntimeError("the node has stopped, or the client was closed")
+        await trio.lowlevel.checkpoint()
+        return found
+
+    def subscribe(self, *kinds: type[ClusterEvent]) -> AbstractAsyncContextManager[EventStream]:
+        """Subscribe to events of these kinds, or of all kinds if none is given; see ``Node.events``.
+
+        Raises:
+            ConfigError: a kind is not a class of events.
+        """
+        wanted = tuple(member for kind in flattened(kinds) for member in get_args(kind) or [kind])  # as for isinstance
+        for kind in wanted:
+            if not isinstance(kind, type) or not (issubclass(kind, ClusterEvent) or kind is object):
+                raise ConfigError(f"events: {kind!r} is not a class of events, such as rpcnet.NodeFailed")
+        usage = "async with node.events() as events:"
+        return Block(self._subscribe(wanted if kinds else (ClusterEvent,)), usage, self._hub.thread)
+
+    @asynccontextmanager
+    async def _subscribe(self, kinds: tuple[type[ClusterEvent], ...]) -> AsyncGenerator[EventStream, None]:
+        mailbox = self._hub.subscribe(kinds, self.nodes())
+        try:
+            yield EventStream(mailbox)
+        finally:
+            self._hub.unsubscribe(mailbox)
+
+
+class WorkerRegistry:
+    """The nodes that serve something, and how many calls of a client are in flight on each."""
+
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        choose: Callable[[tuple[NodeInfo, ...]], NodeInfo],
+        view: Callable[[tuple[NodeInfo, ...]], WorkerView],
+    ) -> None:
+        self._registry = registry
+        self._choose = choose
+        self._view = view
+
+    def workers(self, where: str | Selector = "") -> tuple[NodeInfo, ...]:
+        """Return the matching nodes that serve something: the alive ones or, if there are none, the suspected ones."""
+        return self._registry.snapshot().workers(None, Selector.parse(where))
+
+    def worker_count(self, where: str | Selector = "") -> int:
+        """Return the number of :meth:`workers`."""
+        return len(self.workers(where))
+
+    def select_worker(self, where: str | Selector = "") -> NodeInfo:
+        """Return the worker that the client would call next.
+
+        Raises:
+            NoWorkers: no worker matches.
+        """
+        workers = self._registry.snapshot().ready_workers(None, Selector.parse(where))
+        if not workers:
+            raise NoWorkers(f"no live node serves anything where {str(where)!r}")
+        return self._choose(workers)
+
+    def active_calls(self, node_id: str) -> int:
+        """Return how many calls of the client are in flight on a worker."""
+        return self._view(()).active_calls(node_id)
+
+    def load(self, node_id: str) -> int:
+        """Return an estimate of the calls in flight on a worker, from this client and all others.
+
+        It is based on the answers of the last second and, for overloaded workers, on the load that they report by
+        gossip.
+        """
+        return self._view(()).load(node_id)
+
+    def latency(self, node_id: str) -> float | None:
+        """Return how many seconds calls to a worker take, as measured by this client; None without recent calls."""
+        return self._view(()).latency(node_id)

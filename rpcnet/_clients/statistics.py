@@ -1,0 +1,54 @@
+"""Frozen counters of clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+
+
+@attrs.frozen
+class NodeCalls:
+    """A client's attempts on one node."""
+
+    active: int
+    """Attempts in flight."""
+    done: int
+    """Attempts that returned a result."""
+    failed: int
+    """Attempts that failed."""
+
+
+@attrs.frozen
+class ClientStatistics:
+    """Counters of a client since it was created."""
+
+    calls: int
+    """Calls started."""
+    retries: int
+    """Attempts after the first one of a call, without hedges."""
+    failures: int
+    """Calls that ended with an error."""
+    per_node: Mapping[str, NodeCalls] = attrs.field(hash=False)
+    """Attempts by node id. About 4096 nodes at most; the oldest entries are dropped."""
+    hedges: int = 0
+    """Extra attempts, made because another attempt of the same call was slow; not counted as retries."""
+    hedges_won: int = 0
+    """Hedges that returned the result."""
+    ejected: tuple[str, ...] = ()
+    """The ids of the currently ejected nodes, which only get a few trial calls; in order of ejection."""
+    ejections: int = 0
+    """How often a node has been ejected."""
+    waiting: int = 0
+    """Calls that are waiting because all matching workers are at their limit."""
+    shed: int = 0
+    """Calls rejected for the same reason, before anything was sent."""
+    cold: int = 0
+    """Attempts that first had to wait for a connection."""
+    warm: int = 0
+    """Open connections that ``keep_warm`` maintains."""
+    waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    """Calls that wait for a worker to appear or to have a free slot, by service; services without any are missing."""
+
+
+NodeCalls.__module__ = ClientStatistics.__module__ = "rpcnet.statistics"  # which also imports the parts of a node
