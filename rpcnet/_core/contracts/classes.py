@@ -11,6 +11,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -35,119 +36,100 @@ def class_conversion(
     conversions = [of(field.annotation) for field in fields.values()]
     model = model_of(cls, fields)
     rebuilder = Rebuilder(cls, model)
-    known: dict[str, Any] = {
-        "cls": cls,
-        "same_classes": same_classes(cls),
-        "content": model.content,
-        "make": rebuilder.make,
-        "check_round_trip": rebuilder.check_round_trip,
-        "Mismatch": Mismatch,
-        "refusal": _refusal,
-        "unset_names": _unset_names,
-        "without_state": without_state,
-        **{f"exact{index}": one.exact for index, one in enumerate(conversions)},
-        **{f"pack{index}": one.pack for index, one in enumerate(conversions)},
-        **{f"unpack{index}": one.unpack for index, one in enumerate(conversions)},
-    }
-    source = _pack_source(fields, model, is_dict=is_typed_dict(cls), lists_unset=lists_unset)
-    source += _unpack_source(fields, model)
-    exec(source, known)  # noqa: S102 - as attrs does it
-    pack, unpack = known["pack"], known["unpack"]
+    members = list(zip(fields.values(), conversions, strict=True))
+    pack = _packer(cls, members, model, rebuilder, lists_unset=lists_unset)
+    unpack = _unpacker(cls, members, model, rebuilder)
     if is_root_model(cls):
         return Conversion(frozenset(), lambda value: pack(value)["root"], lambda value, _: unpack({"root": value}, _))
     return Conversion(frozenset(), pack, unpack)
 
 
-_CLASS_CHECK = """
-    if type(value) is not cls and type(value) not in same_classes:
-        raise Mismatch.of_class(cls, value)"""
-_DICT_CHECK = """
+_Members = list[tuple[Field, Conversion]]
+
+
+def _packer(
+    cls: type, members: _Members, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
+) -> Callable[[Any], dict[str, Any]]:
+    is_dict, same, is_validated = is_typed_dict(cls), same_classes(cls), model.is_validated
+    has_content = is_dict or is_validated
+    given = [(f.name, f.may_be_absent, one.exact, one.pack) for f, one in members if f.argument is not None]
+    derived = [(field.name, one.pack) for field, one in members if field.argument is None]
+    not_set = KeyError if has_content else AttributeError
+
+    def pack(value: Any) -> dict[str, Any]:
+        if is_dict:
+            value = _plain_dict(cls, value)
+        elif type(value) is not cls and type(value) not in same:
+            raise Mismatch.of_class(cls, value)
+        found: Any = _guarded(cls, model.content, value) if has_content else None
+        packed, name = {}, ""
+        try:
+            for name, may_be_absent, exact, pack_field in given:
+                if not may_be_absent or name in found:
+                    inner = found[name] if has_content else getattr(value, name)
+                    packed[name] = inner if type(inner) in exact else pack_field(inner)
+        except Mismatch as mismatch:
+            raise mismatch.inside(f".{name}") from None
+        except not_set:
+            raise Mismatch("is not set", f".{name}") from None
+        for (
+            name,
+            pack_field,
+        ) in derived:  # if the value does not match, it is not sent, and the receiver's class sets it
+            with contextlib.suppress(Mismatch, AttributeError, KeyError):
+                packed[name] = pack_field(found[name] if has_content else getattr(value, name))
+        if is_validated:
+            if model.knows_unset and UNSET_KEY in found:
+                packed[UNSET_KEY] = found[UNSET_KEY]
+            _guarded(cls, rebuilder.check_round_trip, value, found, packed)
+            if model.knows_unset and not lists_unset:
+                packed.pop(UNSET_KEY, None)
+        return packed
+
+    return pack
+
+
+def _unpacker(cls: type, members: _Members, model: Model, rebuilder: Rebuilder) -> Callable[[Any, Any], Any]:
+    steps = [(field.name, field.is_optional, one.exact, one.unpack) for field, one in members]
+    if model.knows_unset:
+        steps.append((UNSET_KEY, True, frozenset(), _unset_names))
+    make = rebuilder.make
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) is not dict:
+            raise Mismatch.of(cls.__name__, value)
+        found, name = {}, ""
+        try:
+            for name, is_optional, exact, unpack_field in steps:
+                if not is_optional or name in value:
+                    inner = value[name]
+                    found[name] = inner if type(inner) in exact else unpack_field(inner, None)
+        except Mismatch as mismatch:
+            raise mismatch.inside(f".{name}") from None
+        except KeyError:
+            raise Mismatch("missing", f".{name}") from None
+        try:
+            return make(found)
+        except Exception as error:  # noqa: BLE001 - code of the application
+            raise _refusal(cls, error) from None
+
+    return unpack
+
+
+def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:
     if not isinstance(value, dict):
         raise Mismatch.of(cls.__name__, value)
-    if type(value) is not dict:
-        value = dict(without_state(dict, value))"""
+    return value if type(value) is dict else dict(without_state(dict, value))
 
 
-def _guarded(statement: str) -> str:
-    return f"""
+def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
     try:
-        {statement}
-    except Exception as error:
-        raise refusal(cls, error) from None"""
+        return function(*arguments)
+    except Exception as error:  # noqa: BLE001 - code of the application
+        raise _refusal(cls, error) from None
 
 
-def _pack_source(fields: Mapping[str, Field], model: Model, *, is_dict: bool, lists_unset: bool) -> str:
-    """Generate the source of the packing function; a loop over the fields would take 50 % longer."""
-    start, required, end = _DICT_CHECK if is_dict else _CLASS_CHECK, "", ""
-    has_content = is_dict or model.is_validated
-    if has_content:
-        start += _guarded("found = content(value)")
-    for index, (name, field) in enumerate(fields.items()):
-        value = f"found[{name!r}]" if has_content else f"value.{name}"
-        if field.argument is not None:
-            indent = "\n        "
-            if field.may_be_absent:
-                required += f"{indent}if {name!r} in found:"
-                indent += "    "
-            required += f"{indent}at = {name!r}; inner = {value}"
-            required += f"{indent}packed[at] = inner if type(inner) in exact{index} else pack{index}(inner)"
-        else:  # if the value does not match, it is not sent, and the receiver's class sets it
-            end += f"""
-    try:
-        packed[{name!r}] = pack{index}({value})
-    except (Mismatch, AttributeError, KeyError):
-        pass"""
-    if model.knows_unset:
-        end += f"""
-    if {UNSET_KEY!r} in found:
-        packed[{UNSET_KEY!r}] = found[{UNSET_KEY!r}]"""
-    if model.is_validated:
-        end += _guarded("check_round_trip(value, found, packed)")
-    if model.knows_unset and not lists_unset:
-        end += f"""
-    packed.pop({UNSET_KEY!r}, None)"""
-    return f"""
-def pack(value):{start}
-    packed, at = {{}}, ""
-    try:{required}
-        pass
-    except Mismatch as mismatch:
-        raise mismatch.inside("." + at) from None
-    except {"KeyError" if has_content else "AttributeError"}:
-        raise Mismatch("is not set", "." + at) from None{end}
-    return packed
-"""
-
-
-def _unpack_source(fields: Mapping[str, Field], model: Model) -> str:
-    """Generate the source of the unpacking function."""
-    steps = ""
-    for index, (name, field) in enumerate(fields.items()):
-        indent = "\n        "
-        if field.is_optional:
-            steps += f"{indent}if {name!r} in value:"
-            indent += "    "
-        steps += f"{indent}at = {name!r}; inner = value[at]"
-        steps += f"{indent}found[at] = inner if type(inner) in exact{index} else unpack{index}(inner, None)"
-    if model.knows_unset:
-        steps += f"""
-        if {UNSET_KEY!r} in value:
-            at = {UNSET_KEY!r}; found[at] = unset_names(value[at])"""
-    return f"""
-def unpack(value, _):
-    if type(value) is not dict:
-        raise Mismatch.of(cls.__name__, value)
-    found, at = {{}}, ""
-    try:{steps}
-        pass
-    except Mismatch as mismatch:
-        raise mismatch.inside("." + at) from None
-    except KeyError:
-        raise Mismatch("missing", "." + at) from None{_guarded("return make(found)")}
-"""
-
-
-def _unset_names(value: Any) -> list[str]:
+def _unset_names(value: Any, _: Any) -> list[str]:
     if type(value) is not list or any(type(name) is not str for name in value):
         raise Mismatch.of("a list of names", value)
     return value
