@@ -233,9 +233,9 @@ def main(arguments: Arguments) -> None:
         case "serve", "blocking":
             serve_blocking(files)
         case "serve", "native":
-            from pygrpc_native import aio  # noqa: PLC0415 - the other variants do without
+            from pygrpc_native.aio import server  # noqa: PLC0415 - the other variants do without
 
-            asyncio.run(serve_aio(None, aio.server))
+            asyncio.run(serve_aio(None, server))
         case "serve", _:
             asyncio.run(serve_aio(files))
         case _, "blocking":
