@@ -21,14 +21,21 @@ def pairs_in(choices):
     return {frozenset(pair) for values in choices for pair in itertools.combinations(values.items(), 2)}
 
 
+def alike(name, values):
+    """Return a dimension's values in groups that no exclusion tells apart."""
+    groups = {}
+    for value in values:
+        groups.setdefault(tuple(value in rule.get(name, ()) for rule in EXCLUSIONS), []).append((name, value))
+    return groups.values()
+
+
 def possible_pairs(dimensions):
     """Return them by brute force, and without the code that chooses the cases."""
-    bound = {name: values for name, values in dimensions.items() if any(name in rule for rule in EXCLUSIONS)}
-    choices = (dict(zip(bound, values, strict=True)) for values in itertools.product(*bound.values()))
-    of_bound = pairs_in(values for values in choices if not is_excluded(values))
-    items = [(name, value) for name, values in dimensions.items() for value in values]
-    others = (pair for pair in itertools.combinations(items, 2) if pair[0][0] != pair[1][0])
-    return of_bound | {frozenset(pair) for pair in others if not {pair[0][0], pair[1][0]} <= bound.keys()}
+    pairs = set()
+    for groups in itertools.product(*(alike(name, values) for name, values in dimensions.items())):
+        if not is_excluded(dict(group[0] for group in groups)):
+            pairs.update(itertools.combinations(map(tuple, groups), 2))
+    return {frozenset(pair) for two_groups in pairs for pair in itertools.product(*two_groups)}
 
 
 def check_all_pairs(cases, dimensions):
