@@ -59,7 +59,7 @@ class PortStatistics:
     segmentation_offload: bool = False
     """Whether many datagrams are sent with one system call, which takes a third of the processor time.
 
-    True with the native engine on Linux 4.18 or newer, unless the device or route of the last batch did not support it.
+    True with the native engine on Linux 4.18 or newer, unless the device or route of the last send did not support it.
     """
 
 

@@ -212,8 +212,8 @@ class _Running:
     async def look(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
         """End the child when a file has changed, once."""
         async with aclosing(changes):
-            async for batch in changes:
-                self._changed_files.update(path for _, path in batch)
+            async for changed in changes:
+                self._changed_files.update(path for _, path in changed)
                 if not self._is_stale.is_set():
                     self._is_stale.set()
                     self._send(signal.SIGTERM)

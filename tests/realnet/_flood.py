@@ -26,7 +26,7 @@ KINDS = ("random", "cut short", "repeated", "initial", "forged", "handshake")
 that look like membership's, of senders unknown so far; and packets that begin a connection that nobody goes on with."""
 _TEMPLATES = 4000
 _HANDSHAKES = 300
-_BATCH = 32
+_CHUNK = 32
 _SEED = 7
 _SAFE_BYTES = 1200
 _LONGEST_SLEEP = 0.05
@@ -159,10 +159,10 @@ def flood(address: str, datagrams: Sequence[bytes], rate: float, seconds: float)
         began = now = time.monotonic()
         while now < began + seconds:
             due = int((now - began) * rate) - sent
-            if due < _BATCH:
-                time.sleep(min(_BATCH / rate / 2, _LONGEST_SLEEP))
+            if due < _CHUNK:
+                time.sleep(min(_CHUNK / rate / 2, _LONGEST_SLEEP))
             else:
-                sent += send(min(due, _BATCH))
+                sent += send(min(due, _CHUNK))
             now = time.monotonic()
     return {"sent": sent, "seconds": now - began, "rate": sent / (now - began), "cpu": time.process_time()}
 

@@ -75,7 +75,7 @@ from .session import (
 
 _SAMPLE_INTERVAL = 0.05
 _MAX_SKIPPED = 7
-_MIN_SPLIT_BATCH = 8
+_MIN_SPLIT_CALLS = 8
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
 UDP_HINT = "(rpcnet needs UDP, which a firewall may block; a client can use TCP through 'rpcnet relay')"
 """Follows the message that an address has not answered at all."""
@@ -487,7 +487,7 @@ class ClientSession(Session):
             waiter.succeed(data[start:end])
             offset = end
         woken = before - len(calls)
-        self._flush_after = woken // 2 if woken >= _MIN_SPLIT_BATCH and woken > 2 * len(calls) else 0
+        self._flush_after = woken // 2 if woken >= _MIN_SPLIT_CALLS and woken > 2 * len(calls) else 0
         return data[offset:] if offset else data
 
     def count_partial(self, stream: InboundStream, size: int) -> None:

@@ -34,7 +34,7 @@ _TOO_LARGE = 70_000
 """More bytes than a UDP datagram can have (RFC 768: the length has 16 bits)."""
 _QUIET = 0.2
 """Seconds of silence after which no more datagrams are expected."""
-_FLOOD, _BATCH = 12_000, 100
+_FLOOD, _CHUNK = 12_000, 100
 _MAX_REFUSED = 1024
 _MANY_CLOSED = _MAX_REFUSED + 76
 _MAX_WAKES = 1000
@@ -334,8 +334,8 @@ async def _check_binding(bench: _Bench) -> None:
 
 async def _check_overflow(bench: _Bench) -> None:
     a, b = await bench.ports()
-    batch = [(bytes(SAFE_DATAGRAM_BYTES), b.address)] * _BATCH
-    taken = sum(a.send(batch) for _ in range(_FLOOD // _BATCH))
+    chunk = [(bytes(SAFE_DATAGRAM_BYTES), b.address)] * _CHUNK
+    taken = sum(a.send(chunk) for _ in range(_FLOOD // _CHUNK))
     await trio.sleep(_QUIET)
     got = len(await bench.read(b))
     what = f"kept {got} of {_FLOOD} datagrams of {SAFE_DATAGRAM_BYTES} bytes that nobody read"
