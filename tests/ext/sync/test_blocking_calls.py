@@ -605,3 +605,18 @@ def test_a_pickle_of_a_stub_never_holds_a_secret(address):
             with pytest.raises(TypeError, match="holds secrets"):
                 pickle.dumps(stub.double)
             assert stub.double(1) == 2
+
+
+@pytest.mark.parametrize(
+    ("asynchronous", "blocking", "omitted"),
+    [
+        (
+            rpcnet.ClusterClient,
+            sync.ClusterClient,
+            {"call_worker", "events", "keep_warm", "name", "open_nursery", "registry", "statistics"},
+        ),
+        (rpcnet.Connection, sync.Connection, {"address", "is_connected", "name", "server", "statistics"}),
+    ],
+)
+def test_a_public_method_of_an_async_client_is_blocking_too_or_listed_as_omitted(asynchronous, blocking, omitted):
+    assert {name for name in dir(asynchronous) if not name.startswith("_")} - set(dir(blocking)) == omitted
