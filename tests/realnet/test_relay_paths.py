@@ -23,6 +23,12 @@ PATIENCE = 90
 PROGRAM = (sys.executable, str(Path(__file__).with_name("_relayed_traffic.py")))
 RPCNET = (sys.executable, "-m", "rpcnet")
 RELAY, BASTION, LAPTOP = "10.77.0.1:7947", "10.78.0.2", "10.78.0.3"
+RPCNET_ON_SIGNAL = """
+import runpy, rpcnet._assembly.relay, rpcnet.cli.relay
+
+input("loaded\\n")
+runpy.run_module("rpcnet", run_name="__main__")
+"""
 
 
 def find(program):
@@ -150,10 +156,11 @@ def test_calls_outlast_a_cut_connection_a_restarted_relay_and_a_killed_worker(si
         workers[name] = site.start(site.cluster, *PROGRAM, "worker", name, *addresses)
         assert workers[name].stdout.readline() == "ready\n"
 
-    def start_relay():
-        return site.start(site.cluster, *RPCNET, "relay", "--bind", RELAY, "--seed", seed, port=7947)
-
-    relay, carrier = start_relay(), start_carrier()
+    words = "relay", "--bind", RELAY, "--seed", seed
+    # On a busy machine, loading Python can take longer than a client waits for a tunnel.
+    next_relay = site.start(site.cluster, sys.executable, "-c", RPCNET_ON_SIGNAL, *words)
+    relay, carrier = site.start(site.cluster, *RPCNET, *words, port=7947), start_carrier()
+    assert next_relay.stdout.readline() == "loaded\n"
     assert site.command("members", "--node", seed).returncode == 78
     wait_until(
         "a command gets through", lambda: f"{site.cluster.ip}:7078" in site.command("members", "--node", url).stdout
@@ -175,7 +182,7 @@ def test_calls_outlast_a_cut_connection_a_restarted_relay_and_a_killed_worker(si
     start_carrier()
     wait_for_traffic("ab")
     kill(relay)
-    start_relay()
+    print(file=next_relay.stdin, flush=True)
     wait_for_traffic("ab")
     before = seen()
     kill(workers["a"])
