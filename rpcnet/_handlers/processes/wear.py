@@ -7,9 +7,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-if sys.platform != "win32":  # pragma: no branch: it has no worker processes, but imports this file
-    import resource
-
 _MIB = 1 << 20
 
 
@@ -52,4 +49,6 @@ def _resident_bytes() -> int:
     try:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
     except OSError:
+        import resource  # noqa: PLC0415 - Windows has no worker processes, but imports this file
+
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
