@@ -23,6 +23,7 @@ those marked ``traced``.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import tempfile
@@ -99,6 +100,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         leave_out(config, items, is_slow)
         for item in items:
             draw_fewer_examples(getattr(item, "obj", None))
+
+
+def pytest_collection_finish() -> None:
+    """Hide the collected tests from the garbage collector: each full collection would go through all of them."""
+    gc.collect()
+    gc.freeze()
 
 
 def leave_out(config: pytest.Config, items: list[pytest.Item], is_left_out: Callable[[pytest.Item], bool]) -> None:

@@ -15,13 +15,19 @@ LONG = bytes(9 << 20)
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(autouse=True)
+def nothing_is_frozen():
+    gc.unfreeze()
+    yield
+    gc.collect()
+    gc.freeze()  # as conftest.py has left it
+
+
 def many_objects(_body: bytes) -> list[list[int]]:
     return [[] for _ in range(200_000)]
 
 
 async def test_no_full_collection_is_due_after_a_long_message() -> None:
-    if gc.get_freeze_count():
-        pytest.skip("this process has frozen objects")
     thresholds = gc.get_threshold()
     await decode_in_thread(many_objects, LONG)
     assert gc.get_count()[2] <= 1
@@ -30,11 +36,8 @@ async def test_no_full_collection_is_due_after_a_long_message() -> None:
 
 async def test_objects_that_the_application_has_frozen_stay_frozen() -> None:
     gc.freeze()
-    try:
-        await decode_in_thread(many_objects, LONG)
-        assert gc.get_freeze_count() > 0
-    finally:
-        gc.unfreeze()
+    await decode_in_thread(many_objects, LONG)
+    assert gc.get_freeze_count() > 0
 
 
 class Cycle:
