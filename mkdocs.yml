@@ -67,17 +67,23 @@ nav:
           - reference/blocking.md
           - reference/connections.md
           - reference/testing.md
+          - reference/balancing.md
+          - reference/resilience.md
+          - reference/gateway.md
+          - reference/gateway-json.md
+          - reference/relay.md
           - protocol.md
       - Clusters:
+          - reference/deployment.md
           - reference/security.md
           - reference/membership.md
           - reference/failures.md
-          - reference/resilience.md
           - reference/operations.md
           - reference/observability.md
           - reference/metrics.md
           - reference/statistics.md
       - Project:
+          - reference/install.md
           - reference/comparison.md
           - architecture.md
           - Changes: source/CHANGELOG.md

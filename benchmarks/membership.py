@@ -31,7 +31,7 @@ from measure import busy_seconds, machine, versions
 from report import RESULTS
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
-PAGE = "membership.md"
+PAGE = "performance.md"
 MOST_OTHERS = 0.05
 """The share of the processors that other programs may have used."""
 TIMEOUT = 30.0

@@ -1,7 +1,7 @@
 """Goodput against offered load: how many calls an overloaded server answers in time, with rpcnet and with grpc.aio.
 
 Run it with ``python benchmarks/overload.py``; it takes five minutes and prints a table. ``--publish`` writes the
-table and the plot into ``docs/resilience.md``.
+table and the plot into ``docs/performance.md``.
 
 Each point has a new server process with default settings and a client process. The client starts calls at random
 times, regardless of the earlier ones, and does not retry. The handlers sleep instead of computing, so that
@@ -303,7 +303,7 @@ def publish(results: Results) -> None:
     import grpc  # noqa: PLC0415 - as above
 
     (DOCS / "plots" / "overload.svg").write_text(picture(results), encoding="utf-8")
-    page = DOCS / "resilience.md"
+    page = DOCS / "performance.md"
     before, _, rest = page.read_text(encoding="utf-8").partition(BEGIN)
     measured = (
         "![Goodput against offered load, for rpcnet and grpc.aio](plots/overload.svg)\n\n"

@@ -29,14 +29,19 @@ Results = dict[str, dict[str, dict[str, Any]]]
 """Medians by workload and peer."""
 
 
+def _rounded(value: float) -> str:
+    """Return two significant digits, because rounds of a second do not measure more."""
+    return f"{float(f'{value:.2g}'):,.10g}"
+
+
 def _rate(load: dict[str, Any], reference: dict[str, Any] | None, unit: str) -> str:
     rate = load["count"] / load["seconds"]
-    text = f"{rate:,.0f} {unit}/s" if rate >= 10 else f"{rate:.2g} {unit}/s"
+    text = f"{_rounded(rate)} {unit}/s"
     return text if reference is None else f"{text} ({rate * reference['seconds'] / reference['count']:.2g}x)"
 
 
 def _latency(load: dict[str, Any], reference: dict[str, Any] | None) -> str:
-    text = f"{load['p50'] * 1e6:,.0f} us"
+    text = f"{_rounded(load['p50'] * 1e6)} us"
     return text if reference is None else f"{text} ({load['p50'] / reference['p50']:.2g}x)"
 
 
@@ -47,7 +52,7 @@ def _memory(load: dict[str, Any]) -> str:
 
 def _table(results: Results, units: dict[str, str]) -> Iterator[str]:
     peers = [peer for peer in PEERS if any(peer in loads for loads in results.values())]
-    yield "| | " + " | ".join(peers) + " |"
+    yield "| | " + " | ".join("rpcnet with aioquic" if peer == "rpcnet" else peer for peer in peers) + " |"
     yield "| --- |" + " --- |" * len(peers)
     for name, loads in results.items():
         if REFERENCE not in loads:

@@ -44,7 +44,7 @@ def test_results_between_hosts_come_first_and_are_compared_with_grpc():
     titles = [line for line in text.splitlines() if line.startswith("#")]
     assert titles == ["### Between two hosts, MTU 1500", "### On loopback"]
     assert f"| {unary} | 3,000 calls/s (3x) | 1,000 calls/s |" in text
-    assert f"| {unary}, latency (p50) | 333 us (0.33x) | 1,000 us |" in text
+    assert f"| {unary}, latency (p50) | 330 us (0.33x) | 1,000 us |" in text
     assert f"| {idle} | 30 KB + 30 KB | 30 KB + 30 KB |" in text
 
 

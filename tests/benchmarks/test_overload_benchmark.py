@@ -24,7 +24,7 @@ def test_publishing_writes_the_plot_and_replaces_the_measured_part(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("grpc")
-    before, page = (overload.DOCS / "resilience.md").read_text(), tmp_path / "resilience.md"
+    before, page = (overload.DOCS / "performance.md").read_text(), tmp_path / "performance.md"
     page.write_text(before)
     (tmp_path / "plots").mkdir()
     monkeypatch.setattr(overload, "DOCS", tmp_path)

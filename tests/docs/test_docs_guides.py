@@ -1,4 +1,4 @@
-"""Every page can be found."""
+"""Every page can be found, and the guides stay short enough to be read."""
 
 from __future__ import annotations
 
@@ -22,3 +22,8 @@ def test_the_navigation_lists_every_page_once() -> None:
 def test_the_index_lists_every_guide() -> None:
     linked = re.findall(r"\]\(([^)\s#]+\.md)[)#]", (DOCS / "index.md").read_text(encoding="utf-8"))
     assert set(GUIDES) - set(linked) <= {"index.md"}
+
+
+def test_the_guides_have_at_most_25000_words() -> None:
+    words = {guide: len((DOCS / guide).read_text(encoding="utf-8").split()) for guide in GUIDES}
+    assert sum(words.values()) <= 25_000, f"move rare cases to docs/reference/: {words}"

@@ -104,7 +104,7 @@ async def test_every_request_is_counted_and_clients_choose_no_label():
 
 
 def test_the_manual_lists_every_metric():
-    manual = (Path(__file__).parents[2] / "docs" / "gateway.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs" / "reference" / "metrics.md").read_text()
     for metric in GATEWAY:
         assert f"| `{metric.name}` | {', '.join(f'`{label}`' for label in metric.labels)} |" in manual
 

@@ -70,8 +70,8 @@ def test_an_invalid_address_is_rejected(text):
 
 
 def test_the_manual_has_every_metric_and_the_command_has_the_default_limits():
-    manual = (Path(__file__).parents[3] / "docs" / "relay.md").read_text(encoding="utf-8")
-    assert re.findall(r"^\| `(rpcnet_\w+)`", manual, re.MULTILINE) == [metric.name for metric in RELAY]
+    manual = (Path(__file__).parents[3] / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\| `(rpcnet_relay_\w+)`", manual, re.MULTILINE) == [metric.name for metric in RELAY]
     assert attrs.asdict(RelayLimits()).items() <= attrs.asdict(_Options()).items()
 
 
