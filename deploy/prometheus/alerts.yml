@@ -1,5 +1,5 @@
 # Alerts for rpcnet nodes that Prometheus scrapes as the job "rpcnet". Add this file to its `rule_files`.
-# docs/observability.md explains each metric.
+# docs/reference/metrics.md explains each metric.
 groups:
   - name: rpcnet
     rules:
