@@ -82,7 +82,7 @@ class ManyCalls:
         self._nursery: trio.Nursery | None = None
         self._context: Context | None = None
         self._has_layers = remote.has_layers
-        self._items_may_change = True
+        self._is_in_memory = False
 
     # --- for the reader
 
@@ -132,7 +132,7 @@ class ManyCalls:
             slot_for = converting_at_source(items[0], self._slot_for)
             await self._call_each(items.pop(), slot_for)
         elif is_in_memory(items[0]):
-            self._items_may_change = False
+            self._is_in_memory = True
             await self._call_each(each_of(items.pop()), self._slot_for)
         elif not has_real_threads() or not self._uses_thread(items[0]):
             await self._call_each(_with_checkpoints(items.pop()), self._slot_for)
@@ -168,7 +168,7 @@ class ManyCalls:
 
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
         """Return the slot of an item, with what its call needs; raise ``Bulky`` if that needs a thread."""
-        slot, needs_copy = Slot(item), self._has_layers and self._items_may_change
+        slot, needs_copy = Slot(item), self._has_layers and not self._is_in_memory
         if needs_copy and not may_block and has_bulky_arguments(self.remote, ((*self._args, item), self._kwargs)):
             raise Bulky
         try:
@@ -185,14 +185,17 @@ class ManyCalls:
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
         async with iterating(values) as iterator:
             window, left = self.window, CHUNK
+            deadline = None  # it can only change while this task waits, or while a generator runs
             async for value in iterator:
                 try:
                     slot = slot_for(value)
                 except Bulky:
-                    slot = await encode_in_thread(self._slot_in_thread, value)
+                    slot, deadline = await encode_in_thread(self._slot_in_thread, value), None
                     slot.item = value  # instead of its copy
+                if deadline is None or not self._is_in_memory:
+                    deadline = self._caller.deadline()
                 window.add(slot)
-                self._begin(slot)
+                self._begin(slot, deadline)
                 left -= 1
                 if window.room > 0 and left:
                     continue
@@ -200,7 +203,7 @@ class ManyCalls:
                     await trio.lowlevel.checkpoint()
                 while window.room <= 0:
                     await self._wait_for_capacity()
-                left = CHUNK
+                left, deadline = CHUNK, None
 
     async def _wait_for_capacity(self) -> None:
         """Wait until a result has been read, or all calls have ended."""
@@ -211,13 +214,13 @@ class ManyCalls:
         self._is_parked = False
         self._capacity.unpark_all()
 
-    def _begin(self, slot: Slot) -> None:
+    def _begin(self, slot: Slot, deadline: float) -> None:
         if slot.error is not None:
             self._end_with_error(slot, slot.error)
         elif self._has_layers:
             self._start(self._call, slot, self._call_through_layers(slot))
         else:
-            attempt = self._caller.start_attempt(self._target, slot.request, self._caller.deadline(), self._on_end)
+            attempt = self._caller.start_attempt(self._target, slot.request, deadline, self._on_end)
             if attempt.is_in_flight:
                 self._pending[attempt] = slot
             else:
