@@ -1,5 +1,90 @@
 """The cases of ``cliffs.py`` for ``scatter``, streams of requests and files."""
 
-from cliffs_case import Case
+from __future__ import annotations
 
-CASES: dict[str, Case] = {}
+import filecmp
+import os
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+
+import rust_peer
+from cliffs_case import Case, Figures, Measure, Row, calls
+from cliffs_clients_calls import FILE_BYTES, ITEMS, SOURCE
+from network import Side
+from ordinary import Bench
+from ordinary_calls import HOST
+from ordinary_report import Candidate
+from session import PeerFailed, Session
+from workloads import LOOPBACK, RUST, Workload
+
+_PROGRAMS = {
+    "rpcnet": ("cliffs_clients_rpcnet.py", ()),
+    "grpc": ("cliffs_clients_grpc.py", ("grpc", "google.protobuf")),
+}
+_IN_FLIGHT = (64, 512)
+_MEGABYTES = FILE_BYTES // 1_000_000
+_SETTLED_AFTER = 2.0
+"""Seconds after its last change during which rpcnet reads a file twice, to be sure that it has sent one version."""
+
+
+def _times(factor: int, library: str, variant: str, *workloads: str) -> Measure:
+    """Return a turn whose figures are the calls per second of workloads, times what one call stands for."""
+    program, needs = _PROGRAMS[library]
+    turn = calls(library, Candidate("", program, variant, needs), [(workload, 1) for workload in workloads])
+    return lambda bench: {name.removesuffix(" 1"): rate * factor for name, rate in turn(bench).items()}
+
+
+def _rust_crate(bench: Bench) -> Figures:
+    """Measure the Rust crate as ``bench.py`` does, if that has built it."""
+    if not rust_peer.PROGRAM.exists():
+        return {}
+    networks = {LOOPBACK: (Side(HOST), Side(HOST))}
+    session = Session(directory=bench.directory, rounds=1, seconds=bench.seconds, networks=networks)
+    echo = partial(Workload, part="unary", name="echo", load="unary", peers=(RUST,))
+    return {f"rust {count}": session.measure(echo(in_flight=count), RUST).rate for count in _IN_FLIGHT}
+
+
+def _upload(library: str, bench: Bench) -> Figures:
+    """Measure uploads, and then compare every copy with its source."""
+    with tempfile.TemporaryDirectory() as folder:
+        source = Path(folder, SOURCE)
+        with source.open("wb") as file:
+            block = os.urandom(1_000_000)
+            file.writelines(block[number:] + block[:number] for number in range(_MEGABYTES))
+            file.flush()
+            os.fsync(file.fileno())
+        time.sleep(_SETTLED_AFTER)
+        figures = _times(_MEGABYTES, library, folder, "upload")(bench)
+        if not all(filecmp.cmp(source, copy, shallow=False) for copy in Path(folder).iterdir() if copy != source):
+            raise PeerFailed(f"{library}: a copy differs from its source")
+    return figures
+
+
+CASES: dict[str, Case] = {
+    "scatter": Case(
+        [
+            _times(
+                ITEMS, "rpcnet", "trio", *(f"{way} {count}" for count in _IN_FLIGHT for way in ("scatter", "tasks"))
+            ),
+            _rust_crate,
+        ],
+        [
+            Row(f"`scatter` with 64 B, {count} in flight", f"rpcnet scatter {count}", title, f"{reference} {count}")
+            for title, reference in (("the Rust crate", "rust"), ("a task for each call in flight", "rpcnet tasks"))
+            for count in _IN_FLIGHT
+        ],
+    ),
+    "requests": Case(
+        [_times(ITEMS, "rpcnet", "asyncio", "generator", "list"), _times(ITEMS, "grpc", "-", "generator")],
+        [
+            Row("requests from an async generator in asyncio", "rpcnet generator", title, reference, "items/s")
+            for title, reference in (("grpc.aio", "grpc generator"), ("requests from a list", "rpcnet list"))
+        ],
+    ),
+    "file": Case(
+        [partial(_upload, library) for library in _PROGRAMS],
+        [Row(f"a file of {_MEGABYTES} MB, from disk to disk", "rpcnet upload", "grpc.aio", "grpc upload", "MB/s")],
+    ),
+}
