@@ -286,6 +286,28 @@ def test_a_deadline_around_the_block_applies_to_every_call_and_one_around_a_read
     simulate(scenario)
 
 
+def test_a_deadline_that_is_moved_applies_to_the_calls_that_follow() -> None:
+    @rpcnet.service
+    class Clock:
+        @rpcnet.rpc
+        async def left(self, _: int) -> int:
+            return round(rpcnet.current_call().deadline - trio.current_time())
+
+    async def scenario(shop: Shop) -> None:
+        async with (
+            rpcnet.Server([Clock()], security=shop.cluster.security) as server,
+            rpcnet.connect(server.address, security=shop.cluster.security) as connection,
+        ):
+            await connection.stub(Clock).left(0)
+            with trio.fail_after(100) as scope:
+                async with rpcnet.scatter(connection.stub(Clock).left, range(4), concurrency=2) as results:
+                    await trio.sleep(1)
+                    scope.deadline += 101
+                    assert [left async for left in results] == [100, 100, 200, 200]
+
+    simulate(scenario, workers=1)
+
+
 @pytest.mark.slow
 def test_cancelling_at_any_moment_leaves_nothing_behind() -> None:
     async def scenario(shop: Shop) -> None:
