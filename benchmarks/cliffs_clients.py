@@ -1,4 +1,8 @@
-"""The cases of ``cliffs.py`` for ``scatter``, streams of requests and files."""
+"""The cases of ``cliffs.py`` for ``scatter``, streams of requests and files.
+
+Loopback carries larger packets than a network, which favours QUIC. To measure files with an MTU of 1500, as root:
+``unshare -nm sh -c 'mount -t sysfs sysfs /sys; ip link set lo mtu 1500 up; python benchmarks/cliffs.py --only file'``.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from pathlib import Path
 
 import rust_peer
 from cliffs_case import Case, Figures, Measure, Row, calls
-from cliffs_clients_calls import FILE_BYTES, ITEMS, SOURCE
+from cliffs_clients_calls import FILE_BYTES, ITEMS, REQUESTS, SOURCE
 from network import Side
 from ordinary import Bench
 from ordinary_calls import HOST
@@ -77,7 +81,7 @@ CASES: dict[str, Case] = {
         ],
     ),
     "requests": Case(
-        [_times(ITEMS, "rpcnet", "asyncio", "generator", "list"), _times(ITEMS, "grpc", "-", "generator")],
+        [_times(REQUESTS, "rpcnet", "asyncio", "generator", "list"), _times(REQUESTS, "grpc", "-", "generator")],
         [
             Row("requests from an async generator in asyncio", "rpcnet generator", title, reference, "items/s")
             for title, reference in (("grpc.aio", "grpc generator"), ("requests from a list", "rpcnet list"))

@@ -8,12 +8,14 @@ from typing import Any
 from ordinary_calls import Workload
 
 ITEMS = 5000
-"""The requests of one stream, and the items of one ``scatter``."""
+"""The items of one ``scatter``."""
+REQUESTS = 1000
+"""The requests of one stream."""
 FILE_BYTES = 200_000_000
 SOURCE = "source"
 """The name of the file that is sent. The server saves its copies beside it."""
 
-LINES = [(f"sku-{number}", number, number * 1.25) for number in range(ITEMS)]
+LINES = [(f"sku-{number}", number, number * 1.25) for number in range(REQUESTS)]
 PAYLOADS = [number.to_bytes(64, "big") for number in range(ITEMS)]
 
 
