@@ -13,7 +13,6 @@ The rules of this file, which authors of documents have to know:
   * If it ends with ``run(scenario)``, it has a simulation of its own. It is the only block of its section.
   * Otherwise it runs in this process, on the simulated network and in virtual time, which costs far less. That
     includes a last line ``trio.run(main)``. Such a block sees the names of the earlier ones of its section.
-    If it may ``await`` at top level, its page links to the instructions in ``index.md``.
 
 * A ``python`` block that begins with ``# name.py`` is a file of that name. ``python name.py`` in a shell runs it as a
   process, so use that for a Trio program that needs real sockets, threads or time.

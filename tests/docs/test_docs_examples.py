@@ -5,8 +5,6 @@ Pages are found by themselves; what their authors have to know stands in `_examp
 
 from __future__ import annotations
 
-import ast
-import inspect
 import os
 import re
 import secrets
@@ -18,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from _examples import ROOT, Example, Player, Section, read_sections
+from _examples import ROOT, Player, Section, read_sections
 from _forked import plain_commands
 
 from _machine import has_curl
@@ -67,17 +65,12 @@ def test_the_examples_of_a_page_run(section: Section, tmp_path: Path, monkeypatc
     run(play, starts_at=time.time() + AN_HOUR if is_of_now else STARTS_AT, stuck_after=None)
 
 
-def awaits_at_top_level(example: Example) -> bool:
-    if example.language != "python":
-        return False
-    code = compile(example.text, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    return bool(code.co_flags & inspect.CO_COROUTINE)
-
-
-@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "index.md"], ids=lambda page: page.name)
-def test_a_page_whose_examples_await_at_top_level_says_how_to_run_them(page: Path) -> None:
-    if any(awaits_at_top_level(example) for section in read_sections(page) for example in section.examples):
-        assert "index.md#run-the-examples)" in page.read_text(encoding="utf-8")
+@pytest.mark.quick
+def test_no_example_awaits_at_top_level() -> None:
+    for section in (section for page in PAGES for section in read_sections(page)):
+        for example in section.examples:
+            if example.language == "python":
+                compile("\n" * (example.line - 1) + example.text, section.document, "exec", dont_inherit=True)
 
 
 def test_the_example_without_a_cluster_counts_words(tmp_path: Path) -> None:
