@@ -323,10 +323,10 @@ class Pair:
         return self.compare("decode_result", body)
 
     def encodes_natively(self, value: Any) -> bool:
-        return self.native._native_result.encode(value, True) is not NotImplemented
+        return self.native.result._native.encode(value, True) is not NotImplemented
 
     def decodes_natively(self, body: bytes) -> bool:
-        return self.native._native_result.decode(body) is not NotImplemented
+        return self.native.result._native.decode(body) is not NotImplemented
 
 
 _ODD_ITEMS = (

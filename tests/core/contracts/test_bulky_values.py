@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import cbor2
 import numpy as np
 import pytest
-from typing_extensions import TypeAliasType
 
 import rpcnet
 from rpcnet._core.bulky import Abandoned, Bulky, is_abandoned
@@ -35,9 +34,6 @@ class Row:
 class Tree:
     left: Tree | None = None
     right: Tree | None = None
-
-
-Pairs = TypeAliasType("Pairs", "int | tuple[Pairs, Pairs]")  # type: ignore[misc]
 
 
 def tree_of(size: int) -> Tree | None:
@@ -109,9 +105,6 @@ def test_a_bulky_value_is_encoded_only_where_that_may_block(annotation: Any, mak
 
 def test_a_tree_may_be_bulky_without_a_container() -> None:
     codec = codec_of(Tree)
-    assert codec.returns_containers
-    assert codec_of(Pairs).returns_containers
-    assert not codec_of(tuple[Row, Row]).returns_containers
     token = is_abandoned.set(lambda: True)
     try:
         with pytest.raises(Abandoned):

@@ -371,7 +371,7 @@ def test_no_object_is_left_behind() -> None:
             assert native.decode(body) == value
             assert native.decode(body[:-1]) is NotImplemented
 
-    native = Pair(tuple[Settings, Tree, uuid.UUID, list[dict[str, set[int]]]]).native._native_result
+    native = Pair(tuple[Settings, Tree, uuid.UUID, list[dict[str, set[int]]]]).native.result._native
     value = (Settings(Name="name"), Tree("tree"), uuid.UUID(int=2**99), [{"key": {1000, 2000}}] * 2)
     convert()
     gc.collect()
@@ -470,7 +470,7 @@ def native_codec(annotation: Any, max_bytes: int = 1 << 27) -> Any:
     ids=["elements", "nested", "bytes"],
 )
 def test_a_bulky_value_is_encoded_only_where_that_may_block(annotation: Any, value: Any) -> None:
-    one = native_codec(annotation)._native_result
+    one = native_codec(annotation).result._native
     with pytest.raises(Bulky):
         one.encode(value, False)
     assert one.decode(one.encode(value, True)) == value
@@ -484,7 +484,7 @@ class Fork:
 
 
 def test_a_tree_without_containers_may_be_bulky() -> None:
-    one, tree = native_codec(Fork)._native_result, Fork(None, None)
+    one, tree = native_codec(Fork).result._native, Fork(None, None)
     for _ in range(BULKY_ELEMENTS.bit_length() - 1):
         tree = Fork(tree, tree)
     with pytest.raises(Bulky):
@@ -506,7 +506,7 @@ def test_a_long_string_is_not_copied() -> None:
 @pytest.mark.parametrize("receive", [bytes, LongBody, lambda body: ReceivedParts([body[:9], body[9:]])])
 def test_long_messages_are_decoded_natively_however_they_arrive(count: int, receive: Callable[[bytes], Any]) -> None:
     one, numbers = native_codec(list[float]), [1.5] * count
-    one._read = None
+    one.result._method = attrs.evolve(one.result._method, read=None)
     assert one.decode_result(receive(cbor2.dumps(numbers))) == numbers
 
 
@@ -547,7 +547,7 @@ def at_checkpoints() -> Any:
 
 
 def test_a_long_conversion_ends_when_nobody_waits_for_it(at_checkpoints: Any) -> None:
-    one, body = native_codec(list[float])._native_result, cbor2.dumps(NUMBERS)
+    one, body = native_codec(list[float]).result._native, cbor2.dumps(NUMBERS)
     at_checkpoints(lambda: True)
     with pytest.raises(Abandoned):
         one.encode(NUMBERS, True)
@@ -563,7 +563,7 @@ def test_a_container_is_sent_as_it_was_although_another_thread_changes_it(kind: 
         thread.join()
 
     before = kind(dict.fromkeys(range(70_000), 0))
-    one, value = native_codec(dict[int, int] if kind is dict else kind[int])._native_result, before.copy()
+    one, value = native_codec(dict[int, int] if kind is dict else kind[int]).result._native, before.copy()
     at_checkpoints(change)
     assert one.decode(one.encode(value, True)) == before
     assert not value
