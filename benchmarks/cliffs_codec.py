@@ -1,5 +1,34 @@
 """The cases of ``cliffs.py`` for values that need code of the application, and arrays."""
 
-from cliffs_case import Case
+from cliffs_case import Case, Row, calls
+from ordinary_report import Candidate
 
-CASES: dict[str, Case] = {}
+_IN_FLIGHT = (1, 32)
+
+
+def _case(variant: str, needs: tuple[str, ...], *pairs: tuple[str, str, str, str]) -> Case:
+    """Return a case from the title and the workload of each call, and those of its reference."""
+    workloads = dict.fromkeys(workload for pair in pairs for workload in pair[1::2])
+    cells = [(workload, count) for count in _IN_FLIGHT for workload in workloads]
+    rows = [
+        Row(f"{title}, {count} in flight", f"rpcnet {workload} {count}", other_title, f"rpcnet {other} {count}")
+        for title, workload, other_title, other in pairs
+        for count in _IN_FLIGHT
+    ]
+    return Case([calls("rpcnet", Candidate("", "cliffs_codec_calls.py", variant, needs), cells)], rows)
+
+
+CASES = {
+    "validator": _case(
+        "objects",
+        (),
+        ("a model with 20 others and a validator", "validated", "without the validator", "model"),
+        ("a dataclass with 20 others and `__post_init__`", "post_init", "without `__post_init__`", "dataclass"),
+    ),
+    "array": _case(
+        "arrays",
+        ("numpy",),
+        ("a result of 384 `float32`", "vector", "a string", "text"),
+        ("the same inside a dataclass", "embedding", "a string", "text"),
+    ),
+}
