@@ -32,6 +32,7 @@ use pyo3::prelude::*;
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<codec::Codec>()?;
+    module.add_class::<codec::Copier>()?;
     module.add_class::<endpoint::Endpoint>()?;
     module.add_class::<endpoint::Incoming>()?;
     module.add_class::<endpoint::OverAllowance>()?;

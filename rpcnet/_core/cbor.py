@@ -76,6 +76,15 @@ class TooLarge(Exception):
     """A value takes more bytes than allowed. Its full size is not known."""
 
 
+class Encoded:
+    """A value in packed data that is CBOR already. It has no arrays."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
 class _Measured(list[bytes]):
     """A writable file that accepts a limited number of bytes."""
 
@@ -106,7 +115,7 @@ class _SameFile:
 
 
 def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
-    """Encode a message that contains arrays or long buffers, whose elements are not copied.
+    """Encode a message that contains arrays or long buffers, whose elements are not copied, or :class:`Encoded`.
 
     Raises:
         CBOREncodeError: a value is neither an array nor supported by CBOR.
@@ -119,6 +128,9 @@ def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
 
     def write_array(encoder: cbor2.CBOREncoder, value: object) -> None:
         nonlocal start
+        if type(value) is Encoded:
+            encoder.write(value.data)
+            return
         elements = write_head(encoder, value)
         encoder.fp = _SameFile(written)  # type: ignore[assignment] # it needs no more of a file
         parts.extend((b"".join(written[start:]), elements))
@@ -145,12 +157,14 @@ class MessageSizer:
         max_bytes: the size limit of a message.
     """
 
-    __slots__ = ("is_for_bulky", "max_bytes", "max_count", "tally")
+    __slots__ = ("encoded_bytes", "is_for_bulky", "max_bytes", "max_count", "tally")
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.tally = Tally()
         """The approximate number of values that the current thread has converted so far."""
+        self.encoded_bytes = Tally()
+        """The size of the values that it has turned into :class:`Encoded`."""
         self.max_count = sys.maxsize
         """A conversion raises ``Bulky`` instead of counting beyond this."""
         self.is_for_bulky = False

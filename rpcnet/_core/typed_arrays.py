@@ -163,6 +163,17 @@ def write_head(encoder: cbor2.CBOREncoder, value: object) -> bytes | bytearray |
         if not is_array(value):
             raise cbor2.CBOREncodeError(f"cannot encode type {type(value)}")
         value = pack_array(value)
+    _write_tags(encoder, value)
+    encoder.encode_length(_BYTES, len(value.data))
+    return value.data
+
+
+def head_of(value: TypedArray) -> bytes:
+    """Return what precedes the string of bytes with the elements of an array."""
+    return cbor2.dumps(value, default=_write_tags)
+
+
+def _write_tags(encoder: cbor2.CBOREncoder, value: TypedArray) -> None:
     if len(value.shape) != 1:
         encoder.encode_length(_TAG, _BY_COLUMN if value.by_column else _BY_ROW)
         encoder.encode_length(_LIST, 2)
@@ -173,8 +184,6 @@ def write_head(encoder: cbor2.CBOREncoder, value: object) -> bytes | bytearray |
         encoder.encode_length(_LIST, 2)
         encoder.encode(value.element)
     encoder.encode_length(_TAG, _tag_of(code, is_little=value.is_little))
-    encoder.encode_length(_BYTES, len(value.data))
-    return value.data
 
 
 # --- reading

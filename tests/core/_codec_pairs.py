@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import collections
 import dataclasses
 import datetime as dt
@@ -15,22 +16,26 @@ import pathlib
 import random
 import struct
 import uuid
+import zoneinfo
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Union
 
 import attrs
 import cbor2
 import msgspec
+import numpy as np
+import numpy.typing as npt
 import pydantic
 from _contracts import NATIVE, Color, Film, Level, Rights, Tree, codec
 from typing_extensions import TypedDict
 
+import rpcnet
 from rpcnet._services.annotations import check_annotation
 from rpcnet._services.constraints import with_constraints
 from rpcnet.errors import ConfigError, RpcNetError
 
 RUNS: list[str] = []
-"""The code of the generated classes adds a word here whenever it runs."""
+"""The code of the generated classes adds a line here whenever it runs."""
 _numbers = itertools.count()
 
 
@@ -57,6 +62,7 @@ ODD_VALUES = (
     *(None, True, 0, 1, -1, 2**53 + 1, 2**64, -(2**63) - 1, 2**2000, 1.0, "red", "\ud800", Text("a"), b"a"),
     *(bytearray(b"a"), [], [None], (), (1, "a"), {}, {1: 2}, {"$rpcnet.unset": ["a"], "a": 1}, set(), frozenset([1])),
     *(Color.RED, Level.LOW, Word.ONE, dt.datetime(2020, 1, 2, tzinfo=dt.UTC), collections.OrderedDict(a=1), object()),
+    *(np.zeros(2, np.float32), np.zeros(3, np.int8), np.array(["a"]), np.ma.zeros(3), array.array("d", [1.0])),
 )
 
 
@@ -88,8 +94,54 @@ def among(annotation: Any, *values: Any, is_native: bool = True) -> Type:
 
 
 def _noted(value: Any) -> Any:
-    RUNS.append("validator")
+    """Note what a validator gets. It rejects a few values, and changes the lists in a few objects."""
+    RUNS.append(f"validator {exactly(value)}")
+    if type(value) is int and value == 2:
+        raise ValueError("two")
+    if getattr(value, "optional0", None) == "":
+        raise ValueError("empty")
+    if type(first := getattr(value, "field0", None)) is list and len(first) == 3:
+        first.pop()
     return value
+
+
+class Wrapper:
+    """The base class of generated registered types."""
+
+    def __init__(self, content: Any) -> None:
+        self.content = content
+
+
+def _registered(inner: Type) -> Type:
+    def encode(value: Wrapper) -> Any:
+        RUNS.append(f"encode {exactly(value)}")
+        return value.content
+
+    def decode(content: Any) -> Wrapper:
+        RUNS.append(f"decode {exactly(content)}")
+        if type(content) is str and not content:
+            raise ValueError("empty")
+        return cls(content)
+
+    cls = type(f"Drawn{next(_numbers)}", (Wrapper,), {})
+    rpcnet.register_type(cls, sent_as=inner.annotation, encode=encode, decode=decode)
+    return Type(cls, lambda rng: cls(rng.value(inner)), is_native=False)
+
+
+def _with_code(rng: Drawing, inner: Type) -> Type:
+    """Return a type that the native codec cannot convert alone, around another one."""
+    match rng.randrange(5):
+        case 0:
+            return Type(Annotated[inner.annotation, pydantic.AfterValidator(_noted)], inner.usual, is_native=False)
+        case 1:
+            config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+            body = {"__annotations__": {"root": inner.annotation}, "__module__": __name__, "model_config": config}
+            cls: Any = type(f"Drawn{next(_numbers)}", (pydantic.RootModel,), body)
+            return Type(cls, lambda rng: cls(rng.value(inner)), is_native=False)
+        case 2:
+            annotation = collections.deque[inner.annotation]
+            return Type(annotation, lambda rng: collections.deque(rng.values(inner)), is_native=False)
+    return _registered(inner)
 
 
 def _fresh() -> int:
@@ -117,6 +169,7 @@ STR = among(str, "", "a", " B ", "é", "\N{SNAKE}\0", "x" * 23, "x" * 24, "y" * 
 ANY_SCALAR = among(Any, None, True, 2, 1.5, "a", "b", b"b")
 NOON = dt.datetime.fromisoformat("2024-02-29T12:00:00.000500")
 EAST = dt.timezone(dt.timedelta(hours=5, minutes=30))
+MATRIX = np.arange(6).reshape(2, 3)
 KEYS = (
     *(INT, INT, FLOAT, STR, STR, STR),
     among(bool, True, False),
@@ -129,6 +182,7 @@ KEYS = (
     among(
         dt.datetime, NOON, NOON.replace(tzinfo=dt.UTC), NOON.replace(year=4, microsecond=0), NOON.replace(tzinfo=EAST)
     ),
+    among(dt.datetime, NOON, NOON.replace(tzinfo=zoneinfo.ZoneInfo("Europe/Berlin")), is_native=False),
     among(dt.date, NOON.date(), dt.date.max),
     among(dt.time, NOON.time(), dt.time(1, tzinfo=dt.timezone(dt.timedelta(hours=-3)))),
     among(dt.timedelta, dt.timedelta(), dt.timedelta(days=-1, microseconds=1)),
@@ -144,9 +198,13 @@ LEAVES = (
     among(Annotated[int, pydantic.Field(ge=0, lt=100)], 0, 99),
     among(Annotated[str, pydantic.StringConstraints(strip_whitespace=True, max_length=3)], "", "abc"),
     among(Annotated[int, msgspec.Meta(ge=0)], 0, 99),
-    among(Annotated[int, pydantic.AfterValidator(_noted)], 1, 2, is_native=False),
+    among(Annotated[int, pydantic.AfterValidator(_noted)], 1, 1, 1, 2, is_native=False),
     among(bytearray, bytearray(b"ab"), is_native=False),
     among(collections.deque[int], collections.deque([1]), is_native=False),
+    among(npt.NDArray[np.float32], *(MATRIX.astype(np.float32)[index] for index in (0, np.s_[:, 1], np.s_[:0], ...))),
+    among(np.ndarray[tuple[Literal[3]], np.dtype[np.integer]], MATRIX[0], MATRIX[1].astype(">u2")),
+    among(np.ndarray, MATRIX.T, MATRIX > 2, MATRIX[0] * 1j, MATRIX.astype("M8[s]"), np.array(1.5), np.zeros(0)),
+    among(array.array, array.array("f", [1.5]), array.array("B")),
     Type(Any, _plain_data),
     Type(dict[str, Any], lambda rng: {key: _plain_data(rng) for key in rng.hashables(STR)}),
     Type(Tree, _tree),
@@ -176,7 +234,7 @@ def _container(rng: Drawing, inner: Type, other: Type) -> Type:
             *[(Union[item, other.annotation], lambda rng: rng.value(rng.choice([inner, other])))] * 2,  # noqa: UP007
         ]
     )
-    return Type(annotation, usual, inner.is_native and other.is_native)
+    return Type(annotation, usual, inner.is_native and other.is_native and key.is_native)
 
 
 def _define(rng: Drawing, kind: str, types: dict[str, Any], defaults: dict[str, Any], hook: Any) -> Any:
@@ -223,7 +281,7 @@ def _class(rng: Drawing, kind: str, inner: list[Type]) -> Type:
         choices += [(among(int | msgspec.UnsetType, 1), msgspec.UNSET)]
     optional = {f"optional{index}": rng.choice(choices) for index in range(rng.randrange(4))}
     parts |= {name: one for name, (one, _) in optional.items()}
-    hook = _noted if rng.random() < 0.1 else None
+    hook = _noted if rng.random() < 0.25 else None
     types = {name: one.annotation for name, one in parts.items()}
     cls = _define(rng, kind, types, {name: default for name, (_, default) in optional.items()}, hook)
 
@@ -239,6 +297,8 @@ def _class(rng: Drawing, kind: str, inner: list[Type]) -> Type:
 def _draw(rng: Drawing, depth: int) -> Type:
     if not depth or rng.random() < 0.2:
         return rng.choice(LEAVES)
+    if rng.random() < 0.15:
+        return _with_code(rng, _draw(rng, depth - 1))
     if rng.random() < 0.5:
         return _container(rng, _draw(rng, depth - 1), _draw(rng, depth - 1))
     return _class(rng, rng.choice(CLASS_KINDS), [_draw(rng, depth - 1) for _ in range(rng.randint(1, 3))])
@@ -271,6 +331,11 @@ def exactly(value: Any) -> Any:
     if isinstance(value, pydantic.BaseModel):
         state = (vars(value), value.model_fields_set, value.__pydantic_extra__, value.__pydantic_private__)
         return kind, exactly(state)
+    if isinstance(value, Wrapper):
+        return kind, exactly(value.content)
+    if isinstance(value, np.ndarray):
+        flags = (value.flags.writeable, value.flags.aligned, value.flags.f_contiguous)
+        return kind, value.dtype.str, value.shape, value.tobytes(), flags
     if isinstance(value, msgspec.Struct):
         return kind, exactly(msgspec.structs.astuple(value))
     if attrs.has(kind):
@@ -279,7 +344,7 @@ def exactly(value: Any) -> Any:
         return kind, [exactly(getattr(value, field.name)) for field in dataclasses.fields(kind)]
     if isinstance(value, dict):
         return kind, [exactly(item) for item in value.items()]
-    if isinstance(value, (list, tuple, set, frozenset)):
+    if isinstance(value, (list, tuple, set, frozenset, collections.deque)):
         found = [exactly(inner) for inner in value]
         return kind, sorted(found, key=repr) if isinstance(value, (set, frozenset)) else found
     return kind, repr(value)
@@ -323,16 +388,28 @@ class Pair:
         return self.compare("decode_result", body)
 
     def encodes_natively(self, value: Any) -> bool:
-        return self.native.result._native.encode(value, True) is not NotImplemented
+        return self.native.result._native.writer.encode(value, True) is not NotImplemented
 
     def decodes_natively(self, body: bytes) -> bool:
-        return self.native.result._native.decode(body) is not NotImplemented
+        return self.native.result._native.writer.decode(body) is not NotImplemented
+
+    def reads_pieces(self, body: bytes) -> bool:
+        """Return whether the native codec reads a message, with or without the help of the Python codec."""
+        return self.native.result._native.reader.decode(body) is not NotImplemented
+
+    def packs_pieces(self, value: Any) -> int:
+        """Return how many bytes of a value the native codec writes as pieces."""
+        sizer = self.native.result._sizer
+        sizer.encoded_bytes.count = 0
+        self.native.encode_result(value)
+        return sizer.encoded_bytes.count
 
 
 _ODD_ITEMS = (
     *(b"\xf7", b"\xf9\x3c\x00", b"\xf9\x7e\x00", b"\xfa\x3f\x80\x00\x00", b"\xfb" + struct.pack(">d", -math.nan)),
     *(b"\x18\x01", b"\x78\x01a", b"\x61\xff", b"\x63\xed\xa0\x80", b"\x9f\xff", b"\xc2\x41\x01", b"\xc1\x00"),
     *(b"\x3b" + b"\xff" * 8, b"\x81" * 70 + b"\x00", b"\x98\x00", b"\xb8\x00", b"\xa1\x80\x00"),
+    *(b"\xd8\x55\x44abcd", b"\xd8\x55\x43abc", b"\xd8\x28\x82\x81\x01\xd8\x40\x41a", b"\xd8\x55\x00"),
     *map(cbor2.dumps, (None, True, 0, 1, -1, 100, 2**53 + 1, 1.0, "", " a", "red", "optional0", "field0", b"", [], {})),
     *map(cbor2.dumps, ("$rpcnet.unset", ["optional0"], ["field0"], ["optional1", "optional0"], ["int", 1])),
 )
@@ -342,7 +419,10 @@ def _edited(rng: random.Random, value: Any, share: float) -> bytes:
     """Encode plain data, with some items replaced, and some elements of containers dropped, repeated or moved."""
     if rng.random() < share:
         return rng.choice(_ODD_ITEMS)
-    if not isinstance(value, (list, dict)):
+    if isinstance(value, cbor2.CBORTag):
+        tag = value.tag if rng.random() > 3 * share else rng.choice([2, 27, 40, 64, 68, 76, 81, 85, 87, 1040])
+        return cbor2.dumps(cbor2.CBORTag(tag, None))[:-1] + _edited(rng, value.value, share)
+    if not isinstance(value, (list, tuple, dict)):
         return cbor2.dumps(value)
     groups = value.items() if isinstance(value, dict) else [(inner,) for inner in value]
     found = [b"".join(_edited(rng, inner, share) for inner in group) for group in groups]

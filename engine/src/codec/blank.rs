@@ -49,15 +49,15 @@ impl Blank {
     }
 }
 
-/// An object from [`Blank::create`].
+/// A new object, usually from [`Blank::create`].
 pub struct Unfinished<'py>(pub Bound<'py, PyAny>);
 
 impl<'py> Unfinished<'py> {
     /// Sets an attribute, without the `__setattr__` of the class.
     #[inline]
     pub fn set(&self, name: &Bound<'py, PyString>, value: &Bound<'py, PyAny>) -> PyResult<()> {
-        // SAFETY: all three are live objects, and the function takes no reference away. It suits every object that
-        // `object.__new__` has created.
+        // SAFETY: all three are live objects, and the function takes no reference away. It only uses the
+        // descriptors and the dict of the object, whatever its class.
         match unsafe { ffi::PyObject_GenericSetAttr(self.0.as_ptr(), name.as_ptr(), value.as_ptr()) } {
             0 => Ok(()),
             _ => Err(PyErr::fetch(self.0.py())),

@@ -15,6 +15,9 @@ use super::{new_bytes, require, Limits, Outcome, Stop};
 
 type Object<'py> = Bound<'py, PyAny>;
 
+/// The levels that the tags and pairs of a typed array may add; the same as in `array_plans.py`.
+const ARRAY_DEPTH: usize = 5;
+
 pub struct Decoder<'a, 'py> {
     py: Python<'py>,
     plan: &'a Plan,
@@ -81,6 +84,11 @@ impl<'a, 'py> Decoder<'a, 'py> {
                 Item::Bytes(bytes) => uuid.create(py, bytes)?,
                 _ => return Err(Stop::Declined),
             },
+            Node::Array { read, .. } => {
+                require(self.depth + ARRAY_DEPTH <= self.limits.max_depth)?;
+                let (head, data) = self.input.typed_array()?;
+                read.bind(py).call1((new_bytes(py, head)?, new_bytes(py, data)?))?
+            }
             Node::Leaf(leaf) => leaf.read.bind(py).call1((self.plain(leaf.wire)?,))?,
             Node::Datetime { leaf, read_zoned, .. } => match self.zones.take(self.input) {
                 Some(zone) => read_zoned.bind(py).call1((self.plain(leaf.wire)?, zone))?,
@@ -157,7 +165,7 @@ impl<'a, 'py> Decoder<'a, 'py> {
     }
 
     fn union(&mut self, union: &'a Union) -> Outcome<Object<'py>> {
-        let kind = self.input.peek()?.kind();
+        let kind = self.input.next_kind()?;
         if union.is_tagged && kind != Kind::Null {
             let member = union
                 .members

@@ -58,6 +58,13 @@ impl<'a, 'py> Encoder<'a, 'py> {
         Ok(self.output.into_bytes())
     }
 
+    /// Returns the bytes and the number of elements. Zones are declined, because they follow the whole message.
+    pub fn piece(mut self, value: &Bound<'py, PyAny>) -> Outcome<(Vec<u8>, usize)> {
+        self.value(&self.plan[self.plan.root], value)?;
+        require(!self.zones.is_some_and(|zones| zones.has_any_since(0)))?;
+        Ok((self.output.into_bytes(), self.elements))
+    }
+
     #[inline]
     fn value(&mut self, node: &'a Node, value: &Bound<'py, PyAny>) -> Outcome<()> {
         self.pace.step()?;
@@ -91,6 +98,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
                 require(is_one_of(std::slice::from_ref(&uuid.class), value))?;
                 self.plain(Kind::Bytes, &Uuid::bytes(value)?)
             }
+            Node::Array { class, write, .. } => self.typed_array(class, write, value),
             Node::Checked { inner, .. } => self.value(&plan[*inner], value),
             Node::List {
                 element,
@@ -133,7 +141,7 @@ impl<'a, 'py> Encoder<'a, 'py> {
                 self.pace.add_bytes(bytes.len());
                 self.output.item(Item::Bytes(bytes))
             }
-            Kind::Array | Kind::Map => Err(Stop::Declined),
+            Kind::Array | Kind::Map | Kind::Tagged => Err(Stop::Declined),
         }
     }
 
@@ -161,6 +169,9 @@ impl<'a, 'py> Encoder<'a, 'py> {
             self.list(&Node::Any, list)
         } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
             self.array(&Node::Any, tuple.iter())
+        } else if is_one_of(std::slice::from_ref(&self.limits.encoded), value) {
+            let data = value.getattr(intern!(self.py, "data"))?;
+            self.output.raw(data.cast_exact::<PyBytes>()?.as_bytes())
         } else {
             self.scalar(value)
         }
@@ -179,6 +190,16 @@ impl<'a, 'py> Encoder<'a, 'py> {
     fn leaf(&mut self, leaf: &Leaf, value: &Bound<'py, PyAny>) -> Outcome<()> {
         require(is_one_of(&leaf.classes, value))?;
         self.plain(leaf.wire, &leaf.write.bind(self.py).call1((value,))?)
+    }
+
+    fn typed_array(&mut self, class: &Py<PyAny>, write: &Py<PyAny>, value: &Bound<'py, PyAny>) -> Outcome<()> {
+        require(is_one_of(std::slice::from_ref(class), value))?;
+        let (head, data): (Bound<'py, PyBytes>, Bound<'py, PyBytes>) =
+            write.bind(self.py).call1((value,))?.extract()?;
+        self.output.raw(head.as_bytes())?;
+        self.output.item(Item::Bytes(data.as_bytes()))?;
+        // The Python codec does not copy the arrays of a long message.
+        require(self.output.written().len() <= self.limits.long_message_bytes)
     }
 
     fn union(&mut self, union: &'a Union, value: &Bound<'py, PyAny>) -> Outcome<()> {
@@ -272,8 +293,10 @@ impl<'a, 'py> Encoder<'a, 'py> {
             _ => (), // not all elements have an order
         }
         self.output.truncate(start);
-        self.elements = elements;
-        self.array(&Node::Any, sent.iter())
+        let counted = std::mem::replace(&mut self.elements, elements);
+        self.array(&Node::Any, sent.iter())?;
+        self.elements = counted; // tuples count as lists in plain data
+        Ok(())
     }
 
     /// Writes a dict. `is_unique` says that different keys cannot be sent alike.

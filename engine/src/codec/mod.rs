@@ -3,12 +3,14 @@
 //! The rules of this module:
 //!
 //! * The Python codec in `rpcnet/_core/contracts` is the reference. This one gives the same bytes and values, or
-//!   declines. It reports no errors of its own: the Python codec then handles the whole message.
+//!   declines. It reports no errors of its own: the Python codec then converts the same value.
 //! * It runs no code of the application, so it may decline at any point without a visible effect.
+//!   Around such code, the Python codec leads, and passes the rest to this one; see `split.py`.
 //! * It holds the interpreter lock. During a long conversion it calls a Python function at intervals, which lets other
 //!   threads run and may end the work.
 
 mod blank;
+mod copies;
 mod decode;
 mod encode;
 mod keys;
@@ -22,6 +24,7 @@ use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+pub use copies::Copier;
 use decode::Decoder;
 use encode::Encoder;
 use pace::Pace;
@@ -67,6 +70,7 @@ struct Limits {
     max_depth: usize,
     max_bytes: usize,
     long_string_bytes: usize,
+    long_message_bytes: usize,
     bulky_elements: usize,
     bulky_bytes: usize,
     many_elements: usize,
@@ -76,6 +80,7 @@ struct Limits {
     unset_key: String,
     zones_end: Vec<u8>,
     reads_zones: bool,
+    encoded: Py<PyAny>,
     bulky: Py<PyAny>,
     checkpoint: Py<PyAny>,
 }
@@ -104,6 +109,24 @@ impl Codec {
         let pace = Pace::new(may_block.then(|| self.limits.checkpoint.bind(py)));
         let body = Encoder::new(py, &self.plan, &self.limits, pace).message(value);
         self.finish(py, body.and_then(|body| Ok(new_bytes(py, &body)?.into_any())))
+    }
+
+    /// Returns the bytes of a value inside a message and the number of its elements, or `NotImplemented`.
+    #[pyo3(signature = (value, /))]
+    fn encode_piece<'py>(&self, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let py = value.py();
+        let piece = match Encoder::new(py, &self.plan, &self.limits, Pace::new(None)).piece(value) {
+            Err(Stop::Bulky) => Err(Stop::Declined),
+            other => other.and_then(|(data, count)| Ok((new_bytes(py, &data)?, count).into_pyobject(py)?.into_any())),
+        };
+        self.finish(py, piece)
+    }
+
+    /// Returns the copier for a plan.
+    #[staticmethod]
+    #[pyo3(signature = (plan, /))]
+    fn copier(plan: &Bound<'_, PyAny>) -> PyResult<Copier> {
+        Copier::read(plan)
     }
 
     /// Returns the value in a message, or `NotImplemented`.

@@ -2,8 +2,6 @@
 
 use pyo3::prelude::*;
 
-use super::Outcome;
-
 /// The values between two pauses. They take a few milliseconds, like the interpreter's own switch interval.
 const INTERVAL: usize = 1 << 15;
 /// A string counts as one more value for so many bytes.
@@ -35,7 +33,7 @@ impl<'a, 'py> Pace<'a, 'py> {
 
     /// Counts one value, and pauses if that is due.
     #[inline]
-    pub fn step(&mut self) -> Outcome<()> {
+    pub fn step(&mut self) -> PyResult<()> {
         self.done += 1;
         if self.done >= INTERVAL {
             self.done = 0;

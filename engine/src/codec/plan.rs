@@ -31,6 +31,11 @@ pub enum Node {
         read_zoned: Object,
     },
     Uuid(Uuid),
+    Array {
+        class: Object,
+        write: Object,
+        read: Object,
+    },
     Checked {
         inner: NodeId,
         check: Option<Object>,
@@ -209,6 +214,11 @@ impl PlanReader {
                 }),
                 None => Node::Unsupported,
             },
+            "Array" => Node::Array {
+                class: get(plan, "cls")?,
+                write: get(plan, "write")?,
+                read: get(plan, "read")?,
+            },
             "Checked" => Node::Checked {
                 inner: self.child(plan, "inner")?,
                 check: get(plan, "check")?,
@@ -349,6 +359,7 @@ fn kind(class: &Bound<'_, PyAny>) -> PyResult<Kind> {
         "bytes" => Kind::Bytes,
         "list" => Kind::Array,
         "dict" => Kind::Map,
+        "TypedArray" => Kind::Tagged,
         other => return Err(unknown(other)),
     })
 }
@@ -362,11 +373,11 @@ fn encoded(items: &[Item<'_>]) -> PyResult<Vec<u8>> {
     Ok(writer.written().to_vec())
 }
 
-fn get<'py, T: FromPyObjectOwned<'py>>(plan: &Bound<'py, PyAny>, name: &str) -> PyResult<T> {
+pub fn get<'py, T: FromPyObjectOwned<'py>>(plan: &Bound<'py, PyAny>, name: &str) -> PyResult<T> {
     plan.getattr(name)?.extract().map_err(Into::into)
 }
 
-fn each<'py, T>(
+pub fn each<'py, T>(
     plan: &Bound<'py, PyAny>,
     name: &str,
     mut read: impl FnMut(&Bound<'py, PyAny>) -> PyResult<T>,

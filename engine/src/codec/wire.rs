@@ -1,7 +1,7 @@
 //! The part of CBOR (RFC 8949) that ordinary messages use, without Python.
 //!
-//! The writer produces the same bytes as cbor2. The reader declines tags, indefinite lengths, simple values other than
-//! booleans and null, and floats that the writer would write in another size.
+//! The writer produces the same bytes as cbor2. The reader declines indefinite lengths, simple values other than
+//! booleans and null, floats that the writer would write in another size, and tags where it expects no typed array.
 
 use super::{require, Outcome, Stop};
 
@@ -11,6 +11,10 @@ const BYTES: u8 = 2;
 const TEXT: u8 = 3;
 const ARRAY: u8 = 4;
 const MAP: u8 = 5;
+const TAG: u8 = 6;
+
+/// The most items in a typed array: its 64 dimensions, and the tags, pairs and name around its elements.
+const MAX_ARRAY_ITEMS: usize = 72;
 
 const FALSE: u8 = 0xf4;
 const TRUE: u8 = 0xf5;
@@ -48,6 +52,8 @@ pub enum Kind {
     Bytes,
     Array,
     Map,
+    /// A typed array.
+    Tagged,
 }
 
 impl Item<'_> {
@@ -94,6 +100,40 @@ impl<'a> Reader<'a> {
     /// Returns the next item without moving on.
     pub fn peek(mut self) -> Outcome<Item<'a>> {
         self.item()
+    }
+
+    /// Returns the kind of the next item without moving on.
+    pub fn next_kind(self) -> Outcome<Kind> {
+        if self.is_at_tag() {
+            return Ok(Kind::Tagged);
+        }
+        Ok(self.peek()?.kind())
+    }
+
+    fn is_at_tag(&self) -> bool {
+        self.rest.first().is_some_and(|first| first >> 5 == TAG)
+    }
+
+    /// Reads one item with a tag that ends with a string of bytes, and returns what precedes the string, and its content.
+    pub fn typed_array(&mut self) -> Outcome<(&'a [u8], &'a [u8])> {
+        require(self.is_at_tag())?;
+        let (start, mut left) = (self.rest, 1);
+        for _ in 0..MAX_ARRAY_ITEMS {
+            if self.is_at_tag() {
+                let [first] = self.fixed()?;
+                self.argument(first)?;
+                continue;
+            }
+            let head = &start[..start.len() - self.rest.len()];
+            left = match self.item()? {
+                Item::Bytes(data) if left == 1 => return Ok((head, data)),
+                Item::Array(length) => left - 1 + length,
+                Item::Unsigned(_) | Item::Text(_) => left - 1,
+                _ => 0,
+            };
+            require(left > 0)?;
+        }
+        Err(Stop::Declined)
     }
 
     /// Returns the bytes of the next item.
@@ -303,6 +343,23 @@ mod tests {
         assert_eq!(Reader::new(b"\x82\x00\x00").item().unwrap(), Item::Array(2));
         assert!(Reader::new(b"\x83\x00\x00").item().is_err());
         assert!(Reader::new(b"\xbb\xff\xff\xff\xff\xff\xff\xff\xff\x00").item().is_err());
+    }
+
+    #[test]
+    fn a_typed_array_is_exactly_one_item() {
+        let mut reader = Reader::new(b"\xd8\x28\x82\x82\x01\x02\xd8\x40\x42ab\x00");
+        let (head, data) = reader.typed_array().unwrap();
+        assert_eq!((head.len(), data, reader.rest()), (8, &b"ab"[..], &b"\x00"[..]));
+        let others: [&[u8]; 5] = [
+            b"\x41a",
+            b"\xd8\x40",
+            b"\xd8\x40\x01\x41a",
+            b"\xd8\x28\x82\x41a\x41b",
+            &[0xc0; 99],
+        ];
+        assert!(others
+            .into_iter()
+            .all(|bytes| Reader::new(bytes).typed_array().is_err()));
     }
 
     #[test]

@@ -18,12 +18,13 @@ from typing import Any
 from rpcnet._services.fields import UNSET_KEY, Field, Model
 from rpcnet._services.models import explain, is_root_model, is_typed_dict, model_of, same_classes
 
+from .copies import Copier
 from .rebuilding import Rebuilder
 from .scalars import Conversion, Mismatch, without_state
 
 
 def class_conversion(
-    cls: type, fields: Mapping[str, Field], of: Callable[[Any], Conversion], *, lists_unset: bool
+    cls: type, fields: Mapping[str, Field], of: Callable[[Any], Conversion], copier: Copier, *, lists_unset: bool
 ) -> Conversion:
     """Create the conversion of a class.
 
@@ -31,11 +32,12 @@ def class_conversion(
         cls: the class.
         fields: the fields that are sent.
         of: returns the conversion of an annotation.
+        copier: copies and compares the fields around the code of the class.
         lists_unset: whether ``UNSET_KEY`` is sent.
     """
     conversions = [of(field.annotation) for field in fields.values()]
     model = model_of(cls, fields)
-    rebuilder = Rebuilder(cls, model)
+    rebuilder = Rebuilder(cls, model, copier)
     members = list(zip(fields.values(), conversions, strict=True))
     pack = _packer(cls, members, model, rebuilder, lists_unset=lists_unset)
     unpack = _unpacker(cls, members, model, rebuilder)

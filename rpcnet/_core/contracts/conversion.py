@@ -42,6 +42,7 @@ from rpcnet._services.fields import UNSET_KEY
 from rpcnet._services.models import same_classes
 
 from .classes import class_conversion
+from .copies import COPIER, Copier
 from .custom import concealed, custom_conversion
 from .scalars import (
     ANY_SCALAR,
@@ -74,22 +75,26 @@ class Conversions:
 
     def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
         self.lists_unset = lists_unset
-        self._max_depth = max_depth
+        self.max_depth = max_depth
         self.sizer = MessageSizer(max_bytes)
         """Measures the packed data."""
+        self._copier: Copier = COPIER
         self._made: dict[Any, Conversion] = {}
 
     def of(self, annotation: Any) -> Conversion:
         """Return the conversion of an annotation that :func:`check_annotation` has accepted."""
-        described = describe(annotation)
+        return functools.reduce(constrained, constraints_of(annotation), self.without_constraints(describe(annotation)))
+
+    def without_constraints(self, described: Description) -> Conversion:
+        """Return the conversion of an annotation, apart from the constraints on its outermost level."""
         key = (described.form, described.type, described.arguments)
         if key not in self._made:
             self._made[key] = self._forward(key)  # used by classes and aliases that contain themselves
             made = self._make(described)
             self._made[key] = _collection(described, made) if described.type in COLLECTIONS else made
-        return functools.reduce(constrained, constraints_of(annotation), self._made[key])
+        return self._made[key]
 
-    def _hashable(self, annotation: Any) -> Conversion:
+    def hashable(self, annotation: Any) -> Conversion:
         """Return the conversion of a dict's keys or a set's elements."""
         if describe(annotation).form is not Form.ANY:
             return self.of(annotation)
@@ -114,7 +119,7 @@ class Conversions:
     def _make(self, described: Description) -> Conversion:  # noqa: PLR0912 - a table
         match described.form:
             case Form.ANY:
-                return any_conversion(self._max_depth, self.sizer, is_forwarded=described.type is Forwarded)
+                return any_conversion(self.max_depth, self.sizer, is_forwarded=described.type is Forwarded)
             case Form.PLAIN | Form.LEAF | Form.BUFFER:
                 return SCALARS.get(described.type) or text_conversion(described.type)
             case Form.ARRAY:
@@ -124,21 +129,22 @@ class Conversions:
             case Form.LITERAL:
                 return literal_conversion(described)
             case Form.CLASS:
-                return class_conversion(described.type, fields_of(described), self.of, lists_unset=self.lists_unset)
+                fields = fields_of(described)
+                return class_conversion(described.type, fields, self.of, self._copier, lists_unset=self.lists_unset)
             case Form.CUSTOM:
                 return custom_conversion(described.type, self.of(described.arguments[0]))
             case Form.LIST:
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)
             case Form.SET:
-                return _set(described.type, self._hashable(described.arguments[0]), self.sizer)
+                return _set(described.type, self.hashable(described.arguments[0]), self.sizer)
             case Form.RUN:
                 return _variadic_tuple(self.of(described.arguments[0]), self.sizer)
             case Form.TUPLE:
                 return _tuple([self.of(argument) for argument in described.arguments])
             case Form.DICT:
                 key, value = described.arguments
-                made = _dict(described.type, self._hashable(key), self.of(value), self.sizer)
+                made = _dict(described.type, self.hashable(key), self.of(value), self.sizer)
                 return concealed(made, "a dict with secret keys") if any(map(is_secret, parts(key))) else made
             case Form.UNION:  # pragma: no branch: mypy knows that no other form is left
                 return _union(described, {strip(member): self.of(member) for member in union_members(described.type)})

@@ -20,7 +20,7 @@ import operator
 import types
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 
@@ -187,6 +187,19 @@ def difference(one: Any, other: Any) -> str | None:
         if isinstance(one, Mapping) and isinstance(other, Mapping):
             return _mapping_difference(one, other)
     return None if _are_equal(one, other) else ""
+
+
+class Copier(Protocol):
+    """The two functions that go through all fields of an object. The native codec has faster ones."""
+
+    def copied(self, value: Any, originals: dict[int, Any], /) -> Any:
+        """See :func:`copied`."""
+
+    def difference(self, one: Any, other: Any, /) -> str | None:
+        """See :func:`difference`."""
+
+
+COPIER: Copier = types.SimpleNamespace(copied=copied, difference=difference)
 
 
 def _field_difference(layout: Layout, one: Any, other: Any) -> str | None:

@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* Whatever is not known here is ``Unsupported``. That only affects the messages that contain such a value.
+* Whatever is not known here is ``Unsupported``. The Python codec converts such values; see ``split.py``.
 * The native codec may decline a message at any point, after which the Python codec starts again. So no plan runs code
   of the application: validators, converters, constructors, factories, properties or finalizers.
 """
@@ -16,12 +16,13 @@ import functools
 import inspect
 import types
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal
 
 import attrs
 import cbor2
 
+from rpcnet._core.bulky import checkpoint
 from rpcnet._services.annotations import (
     LEAF_TYPES,
     PLAIN_TYPES,
@@ -37,7 +38,9 @@ from rpcnet._services.annotations import (
     union_tags,
     wire_types,
 )
+from rpcnet._services.arrays import TypedArray
 from rpcnet._services.constraints import Constraint, constraints_of
+from rpcnet._services.custom_types import CUSTOM_TYPES
 from rpcnet._services.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._services.flags import has_own_missing
 from rpcnet._services.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
@@ -46,13 +49,15 @@ from rpcnet._services.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of
 
 from . import plans
+from .array_plans import array_plan
 from .conversion import Conversions, members_by_class, members_by_wire
-from .copies import IMMUTABLE
+from .copies import IMMUTABLE, copied, difference, layout_of
 from .plans import Plan
 from .rebuilding import Rebuilder
+from .scalars import array_conversion
 
 _TEXT_LIBRARIES = ("pathlib", "ipaddress", "fractions", "zoneinfo", "pydantic")
-_WIRE_TYPES = (*PLAIN_TYPES, list, dict)
+_WIRE_TYPES = (*PLAIN_TYPES, list, dict, TypedArray)
 _EMPTY = (list, dict, set, frozenset, tuple, bytearray)
 """Factories that have no effect."""
 _SLOTS = (types.MemberDescriptorType, type(collections.namedtuple("Pair", "first").first))  # type: ignore[attr-defined]  # noqa: PYI024
@@ -68,14 +73,21 @@ class Planner:
     def __init__(self, conversions: Conversions) -> None:
         self._conversions = conversions
         self._made: dict[Description, Plan] = {}
+        self.cannot_decode = plans.Search(plans.stops_decoding)
+        """Returns whether the codec declines to receive some part of a plan."""
+        self.may_not_encode = plans.Search(lambda part: plans.stops_encoding(part) or isinstance(part, plans.Array))
+        """Returns whether it declines to send some part, or may do so because that is a long array."""
 
     def of(self, annotation: Any) -> Plan:
         """Return the plan for an annotation that :func:`check_annotation` has accepted."""
-        described = describe(annotation)
+        return functools.reduce(_checked, constraints_of(annotation), self.without_constraints(describe(annotation)))
+
+    def without_constraints(self, described: Description) -> Plan:
+        """Return the plan for an annotation, apart from the constraints on its outermost level."""
         if described not in self._made:
             self._made[described] = forward = plans.Forward()
             self._made[described] = forward.target = self._make(described)
-        return functools.reduce(_checked, constraints_of(annotation), self._made[described])
+        return self._made[described]
 
     def _hashable(self, annotation: Any) -> Plan:
         """Return the plan for a dict's keys or a set's elements."""
@@ -97,6 +109,8 @@ class Planner:
                 return plans.Datetime(self._leaf(kind), key_of, read_zoned)
             case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
                 return self._leaf(kind)
+            case Form.ARRAY:
+                return array_plan(described, array_conversion(described))
             case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
                 return self._leaf(kind)
             case Form.ENUM:
@@ -119,7 +133,7 @@ class Planner:
             case Form.DICT if kind in (dict, collections.abc.Mapping):
                 return plans.Dict(self._hashable(arguments[0]), self.of(arguments[1]))
             case Form.UNION:
-                return self._union(described)
+                return union_plan(described, lambda member, _: self.of(member))
             case Form.CLASS if not is_root_model(kind):
                 return self._class(described)
         return plans.Unsupported()
@@ -128,16 +142,6 @@ class Planner:
         conversion = self._conversions.of(kind)
         unpack = conversion.unpack
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
-
-    def _union(self, described: Description) -> Plan:
-        members = {strip(member): self.of(member) for member in union_members(described.type)}
-        tags, by_class, by_wire = union_tags(described.arguments), members_by_class(members), members_by_wire(members)
-        found = []
-        for member, plan in members.items():
-            classes = [kind for kind, chosen in by_class.items() if chosen == member]
-            wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
-            found.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
-        return plans.Union(found)
 
     def _class(self, described: Description) -> Plan:
         cls, fields = described.type, fields_of(described)
@@ -154,9 +158,9 @@ class Planner:
                 field.may_be_absent,
                 _if_missing(field, copies_defaults=model.knows_unset),
             )
-            for field in sorted(fields.values(), key=lambda field: field.argument is None)  # as in classes.py
+            for field in in_sent_order(fields)
         ]
-        return plans.Class((dict,) if is_typed_dict(cls) else (cls, *same_classes(cls)), planned, storage)
+        return plans.Class(_classes_of(described), planned, storage)
 
     def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
         if is_typed_dict(cls):
@@ -180,6 +184,58 @@ class Planner:
         if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
             return None  # the library may create the objects inside again
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
+
+
+def union_plan(described: Description, of: Callable[[Any, str | None], Plan]) -> Plan:
+    """Return the plan for a union, given a function that takes a member and its tag."""
+    tags = union_tags(described.arguments)
+    members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
+    by_class, by_wire = members_by_class(members), members_by_wire(members)
+    found = []
+    for member, plan in members.items():
+        classes = [kind for kind, chosen in by_class.items() if chosen == member]
+        wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
+        found.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
+    return plans.Union(found)
+
+
+def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:
+    """Return the fields of a class in the order in which ``classes.py`` sends them."""
+    return sorted(fields.values(), key=lambda field: field.argument is None)
+
+
+def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
+    """Return the plan with which the native copier goes through the values of some annotations."""
+    inside = dict.fromkeys(part for annotation in annotations for part in parts(annotation))
+    classes = dict.fromkeys(cls for part in inside if part.form is Form.CLASS for cls in _classes_of(part))
+    enums = dict.fromkeys(part.type for part in inside if part.form is Form.ENUM and _is_plain_enum(part.type))
+    layouts = [layout for layout in map(_layout, classes) if layout is not None]
+    return plans.Copying([*PLAIN_TYPES, *LEAF_TYPES, *enums], layouts, copied, difference, checkpoint)
+
+
+def _classes_of(described: Description) -> tuple[type, ...]:
+    return (dict,) if is_typed_dict(described.type) else (described.type, *same_classes(described.type))
+
+
+def _is_plain_enum(cls: Any) -> bool:
+    """Return whether ``copies.py`` keeps the members of an enum as they are."""
+    is_registered = any(base in CUSTOM_TYPES for base in cls.__mro__)
+    return cls._member_type_ in (object, *PLAIN_TYPES) and not is_registered and layout_of(cls) is None
+
+
+@functools.lru_cache(maxsize=1024)
+def _layout(cls: Any) -> plans.Layout | None:
+    """Return the layout of a class; None if reading or setting its attributes may run code."""
+    layout = layout_of(cls)
+    if layout is None or caches_hash(cls) or _has_properties(cls, layout.names):
+        return None
+    is_pydantics = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main") == "pydantic.main"
+    are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
+    if not is_pydantics or not are_visible or _is_python(cls, "__getattribute__"):
+        return None
+    has_dict = cls.__dictoffset__ != 0
+    is_in_dict = has_dict and all(type(inspect.getattr_static(cls, name, None)) in IMMUTABLE for name in layout.names)
+    return plans.Layout(cls, list(layout.names), list(layout.slots), has_dict, is_in_dict, layout.new)
 
 
 def _checked(inner: Plan, constraint: Constraint) -> Plan:
@@ -231,9 +287,12 @@ def _runs_code(part: Description) -> bool:
 
 def _has_plain_attributes(cls: type, fields: Mapping[str, Field]) -> bool:
     """Return whether reading the fields of an object runs no code."""
-    found = (inspect.getattr_static(cls, name, None) for name in fields)
-    has_properties = any(hasattr(type(one), "__get__") and not isinstance(one, _SLOTS) for one in found)
-    return not (has_properties or _is_python(cls, "__getattribute__") or _is_python(cls, "__getattr__"))
+    return not (_has_properties(cls, fields) or _is_python(cls, "__getattribute__") or _is_python(cls, "__getattr__"))
+
+
+def _has_properties(cls: type, names: Iterable[str]) -> bool:
+    found = (inspect.getattr_static(cls, name, None) for name in names)
+    return any(hasattr(type(one), "__get__") and not isinstance(one, _SLOTS) for one in found)
 
 
 def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:

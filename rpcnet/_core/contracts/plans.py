@@ -6,7 +6,7 @@ The rules of this file:
 * No function in a plan runs code of the application, or has a lasting effect. If one raises, the codec declines.
 * ``blank`` is a class whose objects the codec creates with ``object.__new__`` and ``object.__setattr__``. The codec
   ignores it if the class has another ``__new__``.
-* ``wire`` is the Python type that stands for a type of CBOR: one of the plain types, ``list`` or ``dict``.
+* ``wire`` is the Python type that stands for a type of CBOR: a plain type, ``list``, ``dict`` or ``TypedArray``.
 """
 
 from __future__ import annotations
@@ -94,8 +94,18 @@ class Uuid(Plan):
 
 
 @attrs.frozen
+class Array(Plan):
+    """A short array of numbers; see ``array_plans.py``."""
+
+    cls: type
+    write: Callable[[Any], tuple[bytes, bytes]]
+    """Returns the head and the elements."""
+    read: Callable[[bytes, bytes], Any]
+
+
+@attrs.frozen
 class Checked(Plan):
-    """A value with a constraint, which only the receiver checks."""
+    """A value that the receiver passes through a function, such as the check of a constraint."""
 
     inner: Plan
     check: Function | None
@@ -227,3 +237,71 @@ class Class(Plan):
     fields: list[Field]
     """In the order in which they are sent."""
     storage: Attributes | Items | Model
+
+
+class Search:
+    """Finds out whether a plan has a part of some kind, at any depth. The plans must be complete."""
+
+    def __init__(self, is_wanted: Callable[[Any], bool]) -> None:
+        self._is_wanted = is_wanted
+        self._without: dict[int, object] = {}
+        """The parts that are known to have none, by their ids."""
+
+    def __call__(self, plan: Plan) -> bool:
+        """Return whether a plan has such a part."""
+        waiting: list[Any] = [plan]
+        seen = {}
+        while waiting:
+            part = waiting.pop()
+            if type(part) is list:
+                waiting += part
+            elif isinstance(part, _PARTS) and id(part) not in seen and id(part) not in self._without:
+                if self._is_wanted(part):
+                    return True
+                seen[id(part)] = part
+                waiting += attrs.astuple(part, recurse=False)  # type: ignore[arg-type]
+        self._without |= seen
+        return False
+
+
+_PARTS = (Plan, Member, Field, Attributes)
+
+
+def stops_encoding(part: object) -> bool:
+    """Return whether the codec cannot send the values of a part of a plan."""
+    return isinstance(part, Unsupported) or (isinstance(part, Attributes) and not part.can_read)
+
+
+def stops_decoding(part: object) -> bool:
+    """Return whether the codec cannot receive the values of a part of a plan."""
+    if isinstance(part, Checked):
+        return part.check is None
+    return isinstance(part, Unsupported) or (isinstance(part, Attributes) and part.build is None)
+
+
+@attrs.frozen
+class Layout:
+    """Where the objects of a class keep their data. Reading and setting these attributes runs no code."""
+
+    cls: type
+    names: list[str]
+    """The fields that are sent."""
+    slots: list[str]
+    has_dict: bool
+    is_in_dict: bool
+    """Whether each field is in the ``__dict__`` of an object, unless it is missing or has an immutable default."""
+    new: Function
+    """Takes an object, and returns another one of its class; not called if the codec can create it as ``blank``."""
+
+
+@attrs.frozen
+class Copying:
+    """Leads the native copier, which ``engine/src/codec/copies.rs`` describes. Its functions may run any code."""
+
+    immutable: list[type]
+    layouts: list[Layout]
+    copied: Function
+    """Copies the values of other classes."""
+    difference: Function
+    """Compares them."""
+    checkpoint: Callable[[], None]

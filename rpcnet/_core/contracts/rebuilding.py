@@ -22,7 +22,7 @@ from typing import Any
 
 from rpcnet._services.fields import UNSET_KEY, Model
 
-from .copies import IMMUTABLE, MISSING, copied, difference, restored
+from .copies import COPIER, IMMUTABLE, MISSING, Copier, restored
 from .scalars import Mismatch
 
 _CHANGES = "would change it, so it cannot arrive as it was sent; its validators must leave a finished value alone"
@@ -31,7 +31,8 @@ _CHANGES = "would change it, so it cannot arrive as it was sent; its validators 
 class Rebuilder:
     """Creates the objects of one class."""
 
-    def __init__(self, cls: type, model: Model) -> None:
+    def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
+        self._copied, self._difference = copier.copied, copier.difference
         self._name = cls.__name__
         self._model = model
         self._build = model.build
@@ -50,18 +51,18 @@ class Rebuilder:
         """
         model = self._model
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
-        made = self.make(copied(sent, {}) if model.has_code else sent)
+        made = self.make(self._copied(sent, {}) if model.has_code else sent)
         arrived = self._content(made)
         if model.has_code or sent != arrived:  # without code, the objects inside the fields are the same ones
             added = {name: MISSING for name in arrived if name not in content}  # unset before the validators ran
-            changes = _changes(added | sent, arrived)
+            changes = self._changes(added | sent, arrived)
             if changes:
                 self._reject(self._repeated(changes, arrived), _CHANGES)
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
         if model.private is not None:
             own, other = model.private(value), model.private(made)
-            lost = _changes(dict.fromkeys(other, MISSING) | own, other)
+            lost = self._changes(dict.fromkeys(other, MISSING) | own, other)
             self._reject(lost, "does not send private attributes, and this one would be lost; make it a field")
 
     def _is_correction(self, name: str, sent: dict[str, Any], arrived: dict[str, Any]) -> bool:
@@ -74,17 +75,17 @@ class Rebuilder:
         if isinstance(new, Sized) and len(new) == 0:
             return False
         try:  # the code computes the field from the others if it gets the same value without it
-            computed = self._content(self.make(copied({key: sent[key] for key in sent if key != name}, {})))
+            computed = self._content(self.make(self._copied({key: sent[key] for key in sent if key != name}, {})))
         except Exception:  # noqa: BLE001 - the field is required
             return False
-        return difference(new, computed.get(name, MISSING)) is None
+        return self._difference(new, computed.get(name, MISSING)) is None
 
     def _rebuild(self, found: dict[str, Any]) -> Any:
         originals: dict[int, Any] = {}
-        sent = found if IMMUTABLE.issuperset(map(type, found.values())) else copied(found, originals)
+        sent = found if IMMUTABLE.issuperset(map(type, found.values())) else self._copied(found, originals)
         made = self._build(found)
         now = self._content(made)
-        changes = _changes(sent, now)
+        changes = self._changes(sent, now)
         repeated = changes and self._repeated(changes, now)
         if not repeated:
             return made
@@ -92,19 +93,30 @@ class Rebuilder:
             repeated = changes
         for name in repeated:
             object.__setattr__(made, name, restored(sent[name], originals))
-        self._reject(_changes({name: sent[name] for name in repeated}, self._content(made)), _CHANGES)  # by a property
+        self._reject(
+            self._changes({name: sent[name] for name in repeated}, self._content(made)), _CHANGES
+        )  # by a property
         return made
 
     def _repeated(self, changes: dict[str, str], now: dict[str, Any]) -> dict[str, str]:
         """Return the changes that the code makes again if it runs on its own result."""
         try:
-            again = self._content(self._build(copied(now, {})))
+            again = self._content(self._build(self._copied(now, {})))
         except Exception:
             if not self._has_arguments(changes):
                 raise
             return changes  # it accepted the arguments, but not what it made of them
-        further = _changes(now, again)
+        further = self._changes(now, again)
         return {name: path for name, path in changes.items() if name in further}
+
+    def _changes(self, before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, str]:
+        """Return the fields that have other values afterwards, each with the path of its first difference."""
+        changes = {}
+        for name, value in before.items():
+            other = after.get(name, MISSING)
+            if value is not other and name != UNSET_KEY and (path := self._difference(value, other)) is not None:
+                changes[name] = path
+        return changes
 
     def _has_arguments(self, changes: dict[str, str]) -> bool:
         """Return whether the constructor takes one of the changed fields."""
@@ -120,13 +132,3 @@ def _is_same_text(one: Any, other: Any) -> bool:
     if type(one) is type(other) is list:
         return len(one) == len(other) and all(map(_is_same_text, one, other))
     return type(one) is type(other) is str and one.strip().casefold() == other.strip().casefold()
-
-
-def _changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, str]:
-    """Return the fields that have other values afterwards, each with the path of its first difference."""
-    changes = {}
-    for name, value in before.items():
-        other = after.get(name, MISSING)
-        if value is not other and name != UNSET_KEY and (path := difference(value, other)) is not None:
-            changes[name] = path
-    return changes

@@ -6,7 +6,7 @@ The rules of this file:
 * A message is one CBOR item. The zones of datetimes follow as another one; see ``zones.py``.
 * Limits are checked first: the length of the body before decoding, then those of ``cbor.py`` during decoding.
 * The native codec gets each message first, except declared errors; see ``native.py``. What it declines is converted by
-  ``conversion.py`` and cbor2.
+  ``conversion.py`` and cbor2, or by both codecs together; see ``split.py``.
 * Encoding stops early at a bulky value, and starts again with a second codec, whose conversions suit a thread. With
   ``may_block=False`` it raises ``Bulky`` instead, and the caller tries again in a thread. See ``bulky.py``.
 * Decoding hashes and compares objects of the application, so it can raise anything. That means invalid data.
@@ -27,7 +27,7 @@ from rpcnet._core.typed_arrays import Parts
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition
 
-from .native import DECLINING, Codec, decode_long
+from .native import DECLINING, Native, decode_long
 from .scalars import Conversion, Mismatch
 from .zones import latest_zoned, with_zones
 
@@ -69,7 +69,7 @@ class ValueCodec(ABC):
     """
 
     def __init__(
-        self, method: Method, native: Codec, conversion: Conversion, for_bulky: Callable[[], ValueCodec]
+        self, method: Method, native: Native, conversion: Conversion, for_bulky: Callable[[], ValueCodec]
     ) -> None:
         self._method, self._native, self._conversion, self._for_bulky = method, native, conversion, for_bulky
         self._name, self._sizer, self._max_bytes = method.definition.full_name, method.sizer, method.max_bytes
@@ -82,13 +82,15 @@ class ValueCodec(ABC):
             may_block: whether to encode a bulky value, which takes long. Otherwise it raises ``Bulky``.
             may_change: whether its arrays may be modified before it has been sent. They are copied then.
         """
-        body: bytes = self._native.encode(value, may_block)
+        body: bytes = self._native.writer.encode(value, may_block)
         if body is not NotImplemented:
             return body
-        self._sizer.tally.count, zoned, packed = 0, latest_zoned(), value
+        self._sizer.tally.count = self._sizer.encoded_bytes.count = 0
+        zoned, packed = latest_zoned(), value
         try:
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
-            body = self._write(packed, may_change=may_change)
+            written = self._native.packed.encode_piece(packed)
+            body = self._write(packed, may_change=may_change) if written is NotImplemented else written[0]
             if latest_zoned() is not zoned:
                 body = with_zones(body, packed)
         except Bulky:
@@ -108,10 +110,13 @@ class ValueCodec(ABC):
         size = len(body)
         if size > self._max_bytes:
             raise self._too_large(size)
-        value = self._native.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
-        if value is not NotImplemented:
+        native = self._native
+        value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
+        if value is not NotImplemented and not native.finishing:
             return value
         try:
+            if value is not NotImplemented:
+                return self._finish(value)
             value = self._method.read(body)
             return value if type(value) in self._conversion.exact else self._conversion.unpack(value, None)
         except Exception as error:  # noqa: BLE001 - see the rules of this file
@@ -120,7 +125,12 @@ class ValueCodec(ABC):
 
     def _decode_long(self, body: bytes) -> Any:
         """Try the native codec on a body that is long or in parts, unless arrays or buffers could keep its memory."""
-        return decode_long(DECLINING if self._method.has_buffers else self._native, body, self._method.max_values)
+        reader = DECLINING if self._method.has_buffers else self._native.reader
+        return decode_long(reader, body, self._method.max_values)
+
+    def _finish(self, packed: Any) -> Any:
+        """Convert packed data with pieces."""
+        return self._native.finishing[0].unpack(packed, None)
 
     def _write(self, packed: Any, *, may_change: bool) -> bytes:
         return self._sizer.encode(packed, may_change=may_change)
@@ -164,14 +174,14 @@ class ResultCodec(ValueCodec):
     def _too_large(self, size: int | None) -> Exception:
         return self._over_limit("result has", size)
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:  # noqa: ARG002 - inherited
+    def _unsent(self, error: BaseException, packed: Any) -> Exception:
         if isinstance(error, Mismatch):
             problem = f"the wrong type: result{error.path}: {error.problem}"
         else:
             problem = f"a value that cannot be sent: {reason(error)}"
         return self._exhausted("result", error) or TypeError(f"{self._name}: returned {problem}")
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:  # noqa: ARG002 - inherited
+    def _unread(self, error: Exception, body: bytes) -> Exception:
         if isinstance(error, Mismatch):
             problem = f"result{error.path}: {error.problem}"
         else:
@@ -185,12 +195,12 @@ class RequestCodec(ValueCodec):
     def _too_large(self, size: int | None) -> Exception:
         return self._over_limit(f"item of {self._method.definition.requests_name!r} has", size)
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:  # noqa: ARG002 - inherited
+    def _unsent(self, error: BaseException, packed: Any) -> Exception:
         invalid = self._invalid(_problem(error, "sent"))
         invalid.is_local = True
         return self._exhausted("item", error) or invalid
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:  # noqa: ARG002 - inherited
+    def _unread(self, error: Exception, body: bytes) -> Exception:
         return self._exhausted("item", error) or self._invalid(_problem(error, "read"))
 
     def _invalid(self, problem: str) -> InvalidArgument:
@@ -208,7 +218,7 @@ class ErrorCodec(ValueCodec):
         for_bulky: Callable[[], ValueCodec],
     ) -> None:
         as_declared = attrs.evolve(conversion, pack=lambda error: conversion.pack(_as(declared, error)))
-        super().__init__(method, DECLINING, as_declared, for_bulky)
+        super().__init__(method, Native(), as_declared, for_bulky)
         self._blame = f"{self._name}: raised an error that cannot be sent: {declared.__name__}"
 
     def _too_large(self, size: int | None) -> Exception:
@@ -216,10 +226,10 @@ class ErrorCodec(ValueCodec):
             return TypeError(f"{self._blame} has more than {self._max_bytes} bytes, the limit of max_message_bytes")
         return TypeError(f"{self._blame} has {size} bytes, at most {self._max_bytes} are allowed (max_message_bytes)")
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:  # noqa: ARG002 - inherited
+    def _unsent(self, error: BaseException, packed: Any) -> Exception:
         return TypeError(self._blame + _problem(error, "sent"))
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:  # noqa: ARG002 - inherited
+    def _unread(self, error: Exception, body: bytes) -> Exception:
         return TypeError(f"{self._name}: the fields of an error do not match")
 
 
@@ -236,9 +246,10 @@ class ArgumentsCodec(ValueCodec):
     """For the arguments, which are sent from a tuple and arrive as a list. Its errors name the parameter."""
 
     def __init__(
-        self, method: Method, native: Codec, parameters: Sequence[Conversion], for_bulky: Callable[[], ValueCodec]
+        self, method: Method, native: Native, parameters: Sequence[Conversion], for_bulky: Callable[[], ValueCodec]
     ) -> None:
-        super().__init__(method, native, Conversion(frozenset(), self._pack, self._unpack), for_bulky)
+        conversion = Conversion(frozenset(), self._pack, lambda values, _: self._unpack(values, parameters))
+        super().__init__(method, native, conversion, for_bulky)
         self._conversions = parameters
         self._names = [parameter.name for parameter in method.definition.parameters]
         self._required = method.definition.least_arguments
@@ -253,19 +264,22 @@ class ArgumentsCodec(ValueCodec):
             for index, (value, conversion) in enumerate(zip(bound, self._conversions, strict=False))
         ]
 
-    def _write(self, packed: Any, *, may_change: bool) -> bytes:  # noqa: ARG002 - arguments are always captured
+    def _write(self, packed: Any, *, may_change: bool) -> bytes:
         found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
         if isinstance(found, Parts):
             found = found.captured() if len(found) <= self._max_bytes else found
             return cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
         return _ONE + found if len(packed) == 1 else found
 
-    def _unpack(self, values: Any, _: Any) -> list[object]:
-        if type(values) is not list or not self._required <= len(values) <= len(self._conversions):
+    def _finish(self, packed: Any) -> Any:
+        return self._unpack(packed, self._native.finishing)
+
+    def _unpack(self, values: Any, conversions: Sequence[Conversion]) -> list[object]:
+        if type(values) is not list or not self._required <= len(values) <= len(conversions):
             raise self._wrong_count(values)
         return [
             value if type(value) in conversion.exact else self._convert(index, conversion.unpack, value, None)
-            for index, (value, conversion) in enumerate(zip(values, self._conversions, strict=False))
+            for index, (value, conversion) in enumerate(zip(values, conversions, strict=False))
         ]
 
     def _convert(self, index: int, function: Callable[..., Any], *arguments: Any) -> Any:

@@ -31,7 +31,7 @@ from rpcnet.errors import ApplicationError, InvalidArgument
 from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
 
 from .conversion import Conversions
-from .native import Engine, NativeCodecs
+from .native import Engine, Native, NativeCodecs
 from .scalars import Conversion, Mismatch
 from .value_codecs import ArgumentsCodec, ErrorCodec, Method, RequestCodec, ResultCodec
 from .zones import ZONES
@@ -45,7 +45,7 @@ def _refuse(*_: object) -> NoReturn:
     raise Mismatch("the method takes no stream")
 
 
-_NO_STREAM = Conversion(frozenset(), _refuse, _refuse)
+_NO_STREAM = Native(), Conversion(frozenset(), _refuse, _refuse)
 
 
 def _has_other_keys(annotations: Iterable[Any]) -> bool:
@@ -108,13 +108,12 @@ class MethodCodec:
             max_values=max_values,
             has_buffers=_has(annotations, Form.ARRAY, Form.BUFFER),
         )
-        natives, bulky = native.of(definition, has_zones=has_zones), self._for_bulky
-        parameters = [conversions.of(parameter.annotation) for parameter in definition.parameters]
-        result = conversions.of(definition.result)
-        request = _NO_STREAM if definition.requests is None else conversions.of(definition.requests)
-        self.arguments: ArgumentsCodec = ArgumentsCodec(method, natives[0], parameters, lambda: bulky().arguments)
-        self.request: RequestCodec = RequestCodec(method, natives[1], request, lambda: bulky().request)
-        self.result: ResultCodec = ResultCodec(method, natives[2], result, lambda: bulky().result)
+        arguments, bulky = native.of_arguments(definition, has_zones=has_zones), self._for_bulky
+        result = native.of(definition.result, has_zones=has_zones)
+        request = _NO_STREAM if definition.requests is None else native.of(definition.requests, has_zones=has_zones)
+        self.arguments: ArgumentsCodec = ArgumentsCodec(method, *arguments, lambda: bulky().arguments)
+        self.request: RequestCodec = RequestCodec(method, *request, lambda: bulky().request)
+        self.result: ResultCodec = ResultCodec(method, *result, lambda: bulky().result)
         self.errors: Mapping[type[ApplicationError], ErrorCodec] = {
             error: ErrorCodec(method, error, conversions.of(error), functools.partial(self._for_bulky_error, error))
             for error in definition.raises
@@ -122,7 +121,7 @@ class MethodCodec:
         if type(self) is MethodCodec:  # this saves a call for each value; subclasses override these methods
             self.decode_arguments = self.arguments.decode  # type: ignore[method-assign]
             self.encode_request, self.decode_request = self.request.encode, self.request.decode  # type: ignore[method-assign, assignment]
-            self.encode_result, self.decode_result = self.result.encode, self.result.decode  # type: ignore[method-assign, assignment]
+            self.encode_result, self.decode_result = self.result.encode, self.result.decode  # type: ignore[method-assign]
 
     def _for_bulky(self) -> MethodCodec:
         """Return the codec that encodes bulky values."""

@@ -22,7 +22,7 @@ from typing import Any
 import cbor2
 
 from rpcnet._core.bulky import paced
-from rpcnet._core.cbor import Trailer
+from rpcnet._core.cbor import Encoded, Trailer
 from rpcnet._services.time_zones import Zone, key_of
 
 _NAME = "$rpcnet.zones"
@@ -83,6 +83,8 @@ def with_zones(body: bytes, packed: Any) -> bytes:
                 skipped = add(value, skipped) if type(value) is ZonedText else skipped + 1
             elif isinstance(value, (list, dict, tuple)):
                 skipped = search(value, skipped)
+            elif type(value) is Encoded:
+                skipped = search([cbor2.loads(value.data)], skipped)
         return skipped
 
     search([packed], 0)

@@ -49,7 +49,7 @@ from .link import EarlyLinkHandler, EndpointIdentity, LinkHandler, QuicLink
 
 _VARIABLE = "RPCNET_ENGINE"
 _MODULE = "rpcnet._net.quic._native"
-_VERSION = "0.4"
+_VERSION = "0.5"
 """The version of the native engine that rpcnet needs; the last part may be any number."""
 _NOT_BUILT = "was not built"
 _REASON = Path(__file__).with_name("_native_missing.txt")

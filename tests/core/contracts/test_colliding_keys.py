@@ -160,4 +160,4 @@ def test_regular_numbers_do_not_count_as_colliding(step: float) -> None:
     check_elements(list(map(hash, numbers)))
     if NATIVE is not None:
         for annotation, value in ((set[type(step)], numbers), (dict[type(step), int], dict.fromkeys(numbers, 0))):
-            assert len(codec(result=annotation, engine=NATIVE).result._native.decode(cbor2.dumps(value))) == 5000
+            assert len(codec(result=annotation, engine=NATIVE).result._native.writer.decode(cbor2.dumps(value))) == 5000

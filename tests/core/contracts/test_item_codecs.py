@@ -9,6 +9,8 @@ import pytest
 import trio
 from _contracts import LIMIT, Page, codec
 
+from rpcnet._core.contracts.conversion import Conversions
+from rpcnet._core.contracts.native import NativeCodecs
 from rpcnet._core.contracts.values import MethodCodec, compile_service
 from rpcnet.errors import InvalidArgument, ResourceExhausted
 from rpcnet.service import definition_of, rpc, service
@@ -148,3 +150,15 @@ def test_a_method_without_a_stream_accepts_no_items() -> None:
         CODECS["none"].encode_request(1)
     with pytest.raises(InvalidArgument, match=r"^Printing.none: items: the method takes no stream$"):
         CODECS["none"].decode_request(b"\x01")
+
+
+def test_a_subclass_can_build_on_the_methods_of_the_codec() -> None:
+    class Doubling(MethodCodec):
+        def decode_result(self, body: bytes) -> object:
+            return 2 * super().decode_result(body)
+
+    conversions, definition = Conversions(9), codec(int, result=int, requests=int).definition
+    one = Doubling(definition, conversions, NativeCodecs(None, conversions, 9), max_depth=9, max_bytes=99)
+    assert one.decode_result(one.encode_result(3)) == 6
+    assert one.decode_request(one.encode_request(3)) == 3
+    assert one.decode_arguments(one.encode_arguments((3,), {})) == [3]

@@ -50,11 +50,13 @@ def test_both_codecs_agree_on_generated_types_values_and_mutated_messages(seeds:
             value = draw_value(rng, kind, odd_share)
             body = pair.encode(value)
             counts["refused" if body is None else "native" if pair.encodes_natively(value) else "python"] += 1
+            counts["pieces"] += bool(body and not pair.encodes_natively(value) and pair.packs_pieces(value))
             for message in [body, *(mutated(rng, body) for _ in range(6))] if body else []:
                 pair.decode(message)
-                counts["read natively" if pair.decodes_natively(message) else "read in python"] += 1
+                is_native, is_split = pair.decodes_natively(message), pair.reads_pieces(message)
+                counts["read natively" if is_native else "read by both" if is_split else "read in python"] += 1
     assert min(counts["native"], counts["read natively"], counts["read in python"]) > len(seeds), counts
-    assert min(counts["refused"], counts["python"]) > len(seeds) // 10, counts
+    assert min(counts["refused"], counts["python"], counts["pieces"], counts["read by both"]) > len(seeds) // 10, counts
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
@@ -66,6 +68,8 @@ def test_usual_values_need_no_python_codec(seeds: range) -> None:
         pair, value = Pair(kind.annotation), draw_value(rng, kind)
         body = pair.encode(value)
         if kind.is_native and body and not (pair.encodes_natively(value) and pair.decodes_natively(body)):
+            declined.append((seed, value))
+        if body and not pair.reads_pieces(body) and not body.endswith(b"$rpcnet.zones"):
             declined.append((seed, value))
     assert len(declined) <= len(seeds) // 50, declined  # such as NaN in a model, which is not equal to itself
 
@@ -371,7 +375,7 @@ def test_no_object_is_left_behind() -> None:
             assert native.decode(body) == value
             assert native.decode(body[:-1]) is NotImplemented
 
-    native = Pair(tuple[Settings, Tree, uuid.UUID, list[dict[str, set[int]]]]).native.result._native
+    native = Pair(tuple[Settings, Tree, uuid.UUID, list[dict[str, set[int]]]]).native.result._native.writer
     value = (Settings(Name="name"), Tree("tree"), uuid.UUID(int=2**99), [{"key": {1000, 2000}}] * 2)
     convert()
     gc.collect()
@@ -470,7 +474,7 @@ def native_codec(annotation: Any, max_bytes: int = 1 << 27) -> Any:
     ids=["elements", "nested", "bytes"],
 )
 def test_a_bulky_value_is_encoded_only_where_that_may_block(annotation: Any, value: Any) -> None:
-    one = native_codec(annotation).result._native
+    one = native_codec(annotation).result._native.writer
     with pytest.raises(Bulky):
         one.encode(value, False)
     assert one.decode(one.encode(value, True)) == value
@@ -484,7 +488,7 @@ class Fork:
 
 
 def test_a_tree_without_containers_may_be_bulky() -> None:
-    one, tree = native_codec(Fork).result._native, Fork(None, None)
+    one, tree = native_codec(Fork).result._native.writer, Fork(None, None)
     for _ in range(BULKY_ELEMENTS.bit_length() - 1):
         tree = Fork(tree, tree)
     with pytest.raises(Bulky):
@@ -547,7 +551,7 @@ def at_checkpoints() -> Any:
 
 
 def test_a_long_conversion_ends_when_nobody_waits_for_it(at_checkpoints: Any) -> None:
-    one, body = native_codec(list[float]).result._native, cbor2.dumps(NUMBERS)
+    one, body = native_codec(list[float]).result._native.writer, cbor2.dumps(NUMBERS)
     at_checkpoints(lambda: True)
     with pytest.raises(Abandoned):
         one.encode(NUMBERS, True)
@@ -563,7 +567,7 @@ def test_a_container_is_sent_as_it_was_although_another_thread_changes_it(kind: 
         thread.join()
 
     before = kind(dict.fromkeys(range(70_000), 0))
-    one, value = native_codec(dict[int, int] if kind is dict else kind[int]).result._native, before.copy()
+    one, value = native_codec(dict[int, int] if kind is dict else kind[int]).result._native.writer, before.copy()
     at_checkpoints(change)
     assert one.decode(one.encode(value, True)) == before
     assert not value
