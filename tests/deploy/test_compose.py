@@ -22,7 +22,7 @@ def states(machine):
     return [each["State"] for each in json.loads(machine.run("docker inspect $(docker ps -aq)"))]
 
 
-def test_containers_form_a_cluster_serve_through_the_gateway_and_stop_in_order(machine):
+def test_containers_form_a_cluster_serve_through_the_gateway_and_stop_cleanly(machine):
     machine.run("cat > /mnt/deploy/application.yml", stdin=APPLICATION)
     machine.run("sed -i 's/--expose, Shop/--expose, Jobs/' /mnt/deploy/compose.yml")
     machine.run("systemctl start docker")
