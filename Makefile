@@ -38,7 +38,8 @@ test: prepare ## Run all tests except the slow ones
 # Without the native engine, the file that uses it does not count.
 NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
-ALL := -m pytest -n 2 --dist worksteal --native-simulations
+# Many slow tests wait for processes and timers, so three at a time keep two cores busy.
+ALL := -m pytest -n 3 --dist worksteal --native-simulations
 test-all: prepare $(VENV)/.installed-interop $(VENV)/.installed-generators ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase

@@ -8,7 +8,7 @@
 * all but the first ``SHORT_EXAMPLES`` examples of each Hypothesis test.
 
 Tests marked ``release`` take too long for every commit, or download much. They run only with ``--release``, which
-``.ci/release`` passes.
+``.ci/release`` passes. Outside ``tests/core``, so do all but the first ``USUAL_SEEDS`` seeds.
 
 ``make test-all`` and CI run all the others. They pass ``--native-simulations``, so that ``tests/sim`` runs on the
 engine that most users have; otherwise simulations use aioquic. ``RPCNET_ENGINE`` overrides both.
@@ -55,8 +55,10 @@ settings.register_profile("explore", deadline=None)  # make test ARGS=--hypothes
 settings.load_profile("suite")
 
 SHORT_SEEDS = 1
+USUAL_SEEDS = 3
 SHORT_EXAMPLES = 10
 WHOLE_RUNS = {"docs", "e2e", "examples", "sim"}
+CORE = Path(__file__).with_name("core")
 SIMULATIONS = Path(__file__).with_name("sim")
 
 
@@ -83,6 +85,19 @@ def is_slow(item: pytest.Item) -> bool:
     return call is not None and isinstance(call.params.get("seed"), int) and call.indices["seed"] >= SHORT_SEEDS
 
 
+def mark_further_seeds(items: list[pytest.Item]) -> None:
+    """Leave all but the first seeds of each test to releases."""
+    usual: dict[str, set[int]] = {}
+    for item in items:
+        seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
+        if isinstance(seed, int) and not item.path.is_relative_to(CORE):
+            seeds = usual.setdefault(item.nodeid.partition("[")[0], set())
+            if len(seeds) < USUAL_SEEDS:
+                seeds.add(seed)
+            elif seed not in seeds:
+                item.add_marker("release")
+
+
 def draw_fewer_examples(test: object) -> None:
     drawn = getattr(test, "_hypothesis_internal_use_settings", None)
     if drawn is not None and drawn.max_examples > SHORT_EXAMPLES:
@@ -94,6 +109,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.path.parent.name in WHOLE_RUNS and item.get_closest_marker("traced") is None:
             item.add_marker("untraced")
+    mark_further_seeds(items)
     if not config.getoption("--release"):
         leave_out(config, items, lambda item: item.get_closest_marker("release") is not None)
     if config.getoption("--short"):

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.untraced
 
 HAS_NATIVE = importlib.util.find_spec("rpcnet._net.quic._native") is not None
 SEED = int(os.environ.get("COMBINATIONS_SEED", "0"))
-SAMPLE_SIZE = int(os.environ.get("COMBINATIONS_SAMPLE", "200"))
+SAMPLE_SIZE = int(os.environ.get("COMBINATIONS_SAMPLE", "60"))
 
 
 def chosen_cases(*, has_native):

@@ -156,7 +156,7 @@ async def test_an_invalid_job_is_rejected() -> None:
             await Director().submit(job)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_no_job_fails_while_real_processes_are_killed_and_restarted() -> None:
     directors = free_addresses(2)
     options = ("--workers", "2", "--clients", "1", "--directors", *directors)

@@ -153,7 +153,7 @@ def test_an_excessively_large_picture_is_rejected() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_real_processes_finish_their_pictures_although_one_is_killed() -> None:
     (address,) = free_addresses(1)
     async with launched("examples.gpu_pool", "--bind", address, "--orders", "1") as example:

@@ -25,7 +25,7 @@ def free_ports(count: int) -> int:
     raise AssertionError("there are no free ports")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_a_call_between_regions_survives_the_death_of_a_leader() -> None:
     port = str(free_ports(2 * len(REGIONS) * len(NODES)))
     async with launched("examples.hierarchy", "--port", port) as example:

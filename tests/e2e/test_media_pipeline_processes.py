@@ -9,7 +9,7 @@ import trio
 from _launched import launched
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_the_farm_loses_no_preview(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("PIL", reason="needs Pillow, from the extra 'media'")
     monkeypatch.setenv("TMPDIR", str(tmp_path))
