@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, cast
 import attrs
 import trio
 
-from ._core.bulky import is_bulky
 from ._core.calls.bodies import decode_metadata
-from ._core.typed_arrays import for_reading
+from ._core.codec.bulky import is_bulky
+from ._core.codec.typed_arrays import for_reading
 from ._handlers.capture import Copying, unwrapped
 from ._handlers.handlers import Handler
 from ._handlers.periodic_calls import is_own_call

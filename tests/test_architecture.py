@@ -39,7 +39,7 @@ MAX_FUNCTION_LINES = 60
 LAYERS: tuple[tuple[str, ...], ...] = tuple(
     tuple(f"rpcnet.{name}".removesuffix(".__init__") for name in layer.split())
     for layer in (
-        "events errors files config service selectors quorum processes _version _util _services",
+        "events errors files config service selectors quorum processes _version _util _types _services",
         "_core",
         "_json",
         "_net",
@@ -90,13 +90,13 @@ INSPECTING_FILES = {
     "rpcnet/testing/_conformance/balancing.py": "reports what a strategy keeps",
     "rpcnet/_clients/stubs.py": "copies a function of rpcnet itself",
     "rpcnet/_handlers/processes/logs.py": "makes frames for the traceback of a worker process",
-    "rpcnet/_core/ownership.py": "finds the owners of a buffer",
+    "rpcnet/_core/codec/ownership.py": "finds the owners of a buffer",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
     # These choose behaviour, and released programs rely on it. Do not add to them.
     "rpcnet/_services/plain_lifetime.py": "whether the node enters a service, without `enter=`",
     "rpcnet/_services/thread_streams.py": "whether the iterable of `scatter` runs in a thread",
     "rpcnet/_services/decorators.py": "the mark of `@rpc` below a decorator without functools.wraps",
-    "rpcnet/_services/validation.py": "whether pydantic runs code of the application",
+    "rpcnet/_types/validation.py": "whether pydantic runs code of the application",
     "rpcnet/errors.py": "the fields of an error with its own __init__",
 }
 """The files that may read bytecode, frames, closures or the references of an object, and what for."""
@@ -395,7 +395,7 @@ REFUSED = {
     "a machine that imports a port": ("rpcnet/_core/membership/swim.py", "import rpcnet._net.udp.udp"),
     "a machine that imports the facade": ("rpcnet/_core/membership/swim.py", "from rpcnet import Node"),
     "vocabulary that imports a machine": ("rpcnet/events.py", "from ._core.membership.members import Member"),
-    "vocabulary that imports it in a function": ("rpcnet/config.py", "def f():\n    import rpcnet._core.cbor"),
+    "vocabulary that imports it in a function": ("rpcnet/config.py", "def f():\n    import rpcnet._core.codec.cbor"),
     "a port that imports a task": ("rpcnet/_net/udp/udp.py", "import rpcnet._tasks.bus"),
     "a task that imports the node": ("rpcnet/_tasks/bus.py", "from ..node import Node"),
     "a node that imports the test harness": ("rpcnet/node.py", "from .testing import SimulatedCluster"),
@@ -434,7 +434,7 @@ REFUSED = {
     "a log in a machine": ("rpcnet/_core/membership/swim.py", "import logging"),
     "secrets in a machine": ("rpcnet/_core/membership/swim.py", "import secrets"),
     "a random id in a machine": ("rpcnet/_core/calls/calls.py", "import uuid\nuuid.uuid4()"),
-    "a file in a machine": ("rpcnet/_core/contracts/values.py", "open('x')"),
+    "a file in a machine": ("rpcnet/_core/codec/method_codec.py", "open('x')"),
     "the order of a set in a machine": ("rpcnet/_core/membership/gossip.py", "for x in set(names):\n    send(x)"),
     "the order of a set in a comprehension": ("rpcnet/_core/membership/gossip.py", "y = [x for x in {a, b}]"),
     "a long function": ("tests/test_x.py", "def f():\n" + "    x = 1\n" * 60),

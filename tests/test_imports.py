@@ -157,8 +157,8 @@ def imported_by(program: str) -> set[str]:
     return set(done.stdout.split())
 
 
-PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - {"_services", "_util"}
-"""The folders of the implementation; the other two are in the lowest layer, with the public types."""
+PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - {"_services", "_types", "_util"}
+"""The folders of the implementation; the other three are in the lowest layer, with the public types."""
 
 
 def test_the_public_types_do_not_import_the_implementation() -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 import trio
 
-from rpcnet._core.bulky import Bulky
+from rpcnet._core.codec.bulky import Bulky
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, check_complete, send_values

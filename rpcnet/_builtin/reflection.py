@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
-from rpcnet._core.contracts.contracts import contract_of
+from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.styles import Style
 from rpcnet._util.threads import run_in_thread
 from rpcnet.errors import NotFound

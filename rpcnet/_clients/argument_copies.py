@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias, TypeVar
 
-from rpcnet._core.contracts.copies import are_immutable
-from rpcnet._core.contracts.private_copies import copy_of_arguments
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.copies import are_immutable
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.codec.private_copies import copy_of_arguments
 from rpcnet._util.context import COPY_ARGUMENTS
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 
 from rpcnet._core.calls.bodies import encode_metadata
-from rpcnet._core.contracts.values import MethodCodec, compile_method
+from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._net.quic.engines import native_codec
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError

@@ -30,9 +30,9 @@ import trio
 
 from rpcnet._core.balancing.affinity import slot_of
 from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
-from rpcnet._core.bulky import Bulky, is_bulky
 from rpcnet._core.calls.bodies import MethodEntry, join_key, join_metadata
 from rpcnet._core.calls.framing import FrameKind, timeout_to_wire
+from rpcnet._core.codec.bulky import Bulky, is_bulky
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.pump import PortPump
 from rpcnet._net.rpc.client_session import ClientSession

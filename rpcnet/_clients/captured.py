@@ -23,9 +23,9 @@ from typing import Any
 
 import attrs
 
-from rpcnet._core.bulky import Bulky
-from rpcnet._core.contracts.private_copies import OuterCopy
-from rpcnet._core.typed_arrays import Parts
+from rpcnet._core.codec.bulky import Bulky
+from rpcnet._core.codec.private_copies import OuterCopy
+from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
 from .argument_copies import Arguments

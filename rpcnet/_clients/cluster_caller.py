@@ -9,7 +9,7 @@ The rules of this file:
 * A node that was unreachable a moment ago is called only if there is no other. So is one that is not ready.
 * A handler also reaches the services of its own node while that drains, if no other node is left to try.
 * A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
-  ``_core/contracts/compatibility.py``.
+  ``_core/balancing/versions.py``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, verdict_on
 from rpcnet._core.balancing.hedging import HedgePolicy
 from rpcnet._core.balancing.in_flight_limiter import InFlightLimiter, LoadLimit, WaitingCall
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
-from rpcnet._core.contracts.compatibility import Compatibility, count_arguments, explain
+from rpcnet._core.balancing.versions import Compatibility, count_arguments, explain
 from rpcnet._core.registry.readiness import ready_first
 from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
 from rpcnet._net.endpoint import Endpoint

@@ -17,13 +17,13 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from rpcnet._core.balancing.versions import ANY_NUMBER, Limit, count_arguments
 from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._core.calls.bodies import MethodEntry
 from rpcnet._core.calls.framing import FrameKind
-from rpcnet._core.contracts.compatibility import ANY_NUMBER, Limit, count_arguments
-from rpcnet._core.contracts.contracts import Contract, contract_of
-from rpcnet._core.contracts.fitting import changes
-from rpcnet._core.contracts.schema import read_description
+from rpcnet._core.schemas.compatibility import changes
+from rpcnet._core.schemas.contracts import Contract, contract_of
+from rpcnet._core.schemas.schema import read_description
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._services.keys import KeyRule
 from rpcnet.errors import InvalidArgument, NoWorkers, Status, StatusError, Unavailable, Unimplemented

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
-from rpcnet._core.contracts.values import MethodCodec
-from rpcnet._core.typed_arrays import Parts
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._net.rpc.codec_threads import decoded
 from rpcnet._services.keys import DEFAULT_SPILL_OVER, KeyRule
 from rpcnet.errors import StatusError

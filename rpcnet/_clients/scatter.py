@@ -36,7 +36,7 @@ import attrs
 import trio
 from trio.lowlevel import ParkingLot
 
-from rpcnet._core.bulky import Bulky, is_bulky
+from rpcnet._core.codec.bulky import Bulky, is_bulky
 from rpcnet._net.rpc.codec_threads import encode_in_thread
 from rpcnet._net.rpc.stream_values import CHUNK, converting_at_source, each_of, iterating
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast
 import attrs
 import trio
 
-from rpcnet._core.contracts.contracts import Contract, contract_of
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.schemas.contracts import Contract, contract_of
 from rpcnet._net.quic.engines import native_codec
 from rpcnet._net.rpc.codec_threads import encoded
 from rpcnet._net.rpc.stream_values import ReceivedValues

@@ -9,10 +9,10 @@ import attrs
 import trio
 
 from rpcnet._core.balancing.resilience import RetryState
+from rpcnet._core.balancing.versions import Contracted
 from rpcnet._core.calls.framing import timeout_to_wire
-from rpcnet._core.contracts.compatibility import Contracted
-from rpcnet._core.contracts.contracts import Contract
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.schemas.contracts import Contract
 from rpcnet.errors import CallCancelled, DeadlineExceeded, RpcNetError, StatusError, Unavailable
 from rpcnet.selectors import Selector
 from rpcnet.service import BUILTIN_PREFIX, Shape

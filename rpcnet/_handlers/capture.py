@@ -18,9 +18,9 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 import attrs
 
-from rpcnet._core.bulky import Bulky
-from rpcnet._core.contracts.private_copies import copy_of_result
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.bulky import Bulky
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.codec.private_copies import copy_of_result
 from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.around import Around

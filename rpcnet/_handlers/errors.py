@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._util.middleware import sole_error
 from rpcnet.errors import (
     ApplicationError,

@@ -14,8 +14,8 @@ import trio
 
 from rpcnet._core.calls.bodies import MethodEntry, ServiceEntry
 from rpcnet._core.calls.call_meter import CallMeter, MethodCalls
-from rpcnet._core.contracts.contracts import contract_of
-from rpcnet._core.contracts.values import MethodCodec, compile_service
+from rpcnet._core.codec.method_codec import MethodCodec, compile_service
+from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.bodies import read_head
 from rpcnet._json.styles import Style
 from rpcnet._net.quic.engines import native_codec

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 import attrs
 
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import Encode, ReceivedValues, send_values

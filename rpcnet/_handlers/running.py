@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from rpcnet._core.bulky import BULKY_BYTES, is_bulky
+from rpcnet._core.codec.bulky import BULKY_BYTES, is_bulky
 from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import served_call

@@ -15,9 +15,9 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet._core.contracts.contracts import described_service
-from rpcnet._core.contracts.schema import describe_method, read_description
-from rpcnet._core.contracts.values import compile_method
+from rpcnet._core.codec.method_codec import compile_method
+from rpcnet._core.schemas.contracts import described_service
+from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._services.application import ApplicationConfigError, ArgumentText, parameter_for
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, StatusError

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
-from rpcnet._core.contracts.wire_forms import show
+from rpcnet._core.schemas.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
+from rpcnet._core.schemas.wire_forms import show
 
 from .descriptions import signature
 from .invalid import InvalidInput

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rpcnet._core.bulky import BULKY_ELEMENTS
-from rpcnet._core.contracts.conversion import Conversions
-from rpcnet._core.contracts.native import Engine, NativeCodecs
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.bulky import BULKY_ELEMENTS
+from rpcnet._core.codec.conversion import Conversions
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.codec.native import Engine, NativeCodecs
 from rpcnet.service import MethodDefinition
 
 

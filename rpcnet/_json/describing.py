@@ -23,9 +23,9 @@ from typing import Any
 
 import attrs
 
-from rpcnet._core.contracts.schema import class_names, describe_type
-from rpcnet._services.aliases import is_alias
-from rpcnet._services.annotations import (
+from rpcnet._core.schemas.schema import class_names, describe_type
+from rpcnet._types.aliases import is_alias
+from rpcnet._types.annotations import (
     Description,
     Form,
     describe,
@@ -37,7 +37,7 @@ from rpcnet._services.annotations import (
     union_members,
     union_tags,
 )
-from rpcnet._services.models import is_root_model
+from rpcnet._types.models import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
 from .keywords import constrained, notes_of

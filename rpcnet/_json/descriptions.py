@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from rpcnet._core.contracts.schema import (
+from rpcnet._core.schemas.schema import (
     ABSENT,
     FieldDescription,
     MethodDescription,
@@ -23,7 +23,7 @@ from rpcnet._core.contracts.schema import (
     TypeDescription,
     read_description,
 )
-from rpcnet._core.contracts.wire_forms import show
+from rpcnet._core.schemas.wire_forms import show
 from rpcnet.service import Shape
 
 

@@ -10,13 +10,13 @@ from typing import Any, cast
 
 import attrs
 
-from rpcnet._core.contracts.contracts import Contract, contract_of, described_service, use_contract
-from rpcnet._core.contracts.native import Engine
-from rpcnet._core.contracts.schema import MethodDescription, read_description
-from rpcnet._core.contracts.values import MethodCodec, compile_method
-from rpcnet._core.typed_arrays import Parts
-from rpcnet._services.annotations import class_fields
+from rpcnet._core.codec.method_codec import MethodCodec, compile_method
+from rpcnet._core.codec.native import Engine
+from rpcnet._core.codec.typed_arrays import Parts
+from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_contract
+from rpcnet._core.schemas.schema import MethodDescription, read_description
 from rpcnet._services.keys import KeyRule
+from rpcnet._types.annotations import class_fields
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, Status
 from rpcnet.service import MethodDefinition, Parameter, definition_of
 

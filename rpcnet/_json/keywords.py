@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from rpcnet._services.constraints import Constraint, is_field_info
+from rpcnet._types.constraints import Constraint, is_field_info
 
 from .libraries import comes_from
 from .schemas import Schema

@@ -9,9 +9,9 @@ from typing import Any
 
 import attrs
 
-from rpcnet._services.annotations import Description, Form, fields_of, is_secret, parts
-from rpcnet._services.constraints import is_field_info
-from rpcnet._services.fields import Field
+from rpcnet._types.annotations import Description, Form, fields_of, is_secret, parts
+from rpcnet._types.constraints import is_field_info
+from rpcnet._types.fields import Field
 
 from .libraries import (
     CoreSchema,

@@ -18,11 +18,11 @@ from typing import Annotated, Any
 
 import attrs
 
-from rpcnet._services.aliases import QUALIFIERS, alias_value, filled, is_alias
-from rpcnet._services.annotations import Description, Form, parts, written_hints
-from rpcnet._services.arrays import is_array
-from rpcnet._services.constraints import is_field_info
-from rpcnet._services.custom_types import custom_type_of
+from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
+from rpcnet._types.annotations import Description, Form, parts, written_hints
+from rpcnet._types.arrays import is_array
+from rpcnet._types.constraints import is_field_info
+from rpcnet._types.custom_types import custom_type_of
 
 MASK = "**********"
 """What stands for a secret, as in pydantic."""

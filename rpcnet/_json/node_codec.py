@@ -20,13 +20,13 @@ from typing import Any, cast
 
 import attrs
 
-from rpcnet._core.bulky import Bulky
-from rpcnet._core.contracts.native import Engine
-from rpcnet._core.contracts.scalars import Mismatch
-from rpcnet._core.contracts.schema import describe_type
-from rpcnet._core.contracts.values import MethodCodec, compile_method
-from rpcnet._core.typed_arrays import Parts
-from rpcnet._services.annotations import Forwarded, class_fields, describe
+from rpcnet._core.codec.bulky import Bulky
+from rpcnet._core.codec.method_codec import MethodCodec, compile_method
+from rpcnet._core.codec.native import Engine
+from rpcnet._core.codec.scalars import Mismatch
+from rpcnet._core.codec.typed_arrays import Parts
+from rpcnet._core.schemas.schema import describe_type
+from rpcnet._types.annotations import Forwarded, class_fields, describe
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription, literal_value
+from rpcnet._core.schemas.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription, literal_value
 
 from .schemas import (
     INPUT,

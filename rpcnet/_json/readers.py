@@ -15,10 +15,10 @@ import types
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from rpcnet._core.collisions import MAX_COLLISIONS, check_elements, check_keys
-from rpcnet._core.contracts.scalars import Mismatch
-from rpcnet._services.annotations import Description, Form, describe, parts, root_of, union_tags
-from rpcnet._services.models import explain, is_root_model
+from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
+from rpcnet._core.codec.scalars import Mismatch
+from rpcnet._types.annotations import Description, Form, describe, parts, root_of, union_tags
+from rpcnet._types.models import explain, is_root_model
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic

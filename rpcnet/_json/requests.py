@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl
 
 import attrs
 
-from rpcnet._core.contracts.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
+from rpcnet._core.schemas.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
 
 from .arguments import convert_argument, in_order
 from .descriptions import signature

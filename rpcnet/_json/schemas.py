@@ -13,8 +13,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
-from rpcnet._core.contracts.scalar_types import SCALARS
-from rpcnet._core.contracts.schema import TypeDescription
+from rpcnet._core.schemas.scalar_types import SCALARS
+from rpcnet._core.schemas.schema import TypeDescription
 
 from .styles import Style
 from .values import plain

@@ -8,8 +8,8 @@ from typing import Any
 
 import attrs
 
-from rpcnet._core.contracts.conversion import Conversions
-from rpcnet._core.contracts.scalars import Conversion, Mismatch
+from rpcnet._core.codec.conversion import Conversions
+from rpcnet._core.codec.scalars import Conversion, Mismatch
 
 from .descriptions import Unreadable
 

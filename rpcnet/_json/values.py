@@ -36,12 +36,12 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from rpcnet._core.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
-from rpcnet._core.contracts.durations import duration_text, read_duration
-from rpcnet._core.contracts.schema import ABSENT, MethodDescription, TypeDescription, every_type
-from rpcnet._core.contracts.wire_forms import Side, show
-from rpcnet._services.arrays import ELEMENTS, is_array
-from rpcnet._services.fields import UNSET_KEY
+from rpcnet._core.codec.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
+from rpcnet._core.codec.durations import duration_text, read_duration
+from rpcnet._core.schemas.schema import ABSENT, MethodDescription, TypeDescription, every_type
+from rpcnet._core.schemas.wire_forms import Side, show
+from rpcnet._types.arrays import ELEMENTS, is_array
+from rpcnet._types.fields import UNSET_KEY
 
 from .invalid import InvalidInput
 from .services import JsonClass

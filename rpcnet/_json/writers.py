@@ -22,13 +22,13 @@ from typing import Any
 
 import attrs
 
-from rpcnet._core.contracts.conversion import members_by_class
-from rpcnet._core.contracts.durations import duration_text
-from rpcnet._services.annotations import Description, Form, describe, is_secret, parts, sent_literal, union_tags
-from rpcnet._services.custom_types import CUSTOM_TYPES
-from rpcnet._services.fields import is_default
-from rpcnet._services.models import is_root_model, is_typed_dict
-from rpcnet._services.text_types import text_type
+from rpcnet._core.codec.conversion import members_by_class
+from rpcnet._core.codec.durations import duration_text
+from rpcnet._types.annotations import Description, Form, describe, is_secret, parts, sent_literal, union_tags
+from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.fields import is_default
+from rpcnet._types.models import is_root_model, is_typed_dict
+from rpcnet._types.text_types import text_type
 
 from .layouts import JsonField, Layout, layout_of
 from .libraries import MASK, comes_from, customising_adapter, dumping

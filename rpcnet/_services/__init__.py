@@ -1,1 +1,1 @@
-"""Reads a service class: annotations, signatures and local calls."""
+"""Reads a service class: its methods, their signatures, and local calls."""

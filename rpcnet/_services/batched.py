@@ -21,15 +21,14 @@ from typing import Any, Protocol, TypeAlias, TypeVar, overload
 
 import attrs
 
+from rpcnet._types.annotations import Form, describe, is_stream, show, strip, union_members
+from rpcnet._types.arrays import read_array_type
+from rpcnet._types.constraints import is_field_info
+from rpcnet._types.custom_types import sent_as
+from rpcnet._types.fields import Unsupported
 from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal
-
-from .annotations import Form, describe, is_stream, show, strip, union_members
-from .arrays import read_array_type
-from .constraints import is_field_info
-from .custom_types import sent_as
-from .fields import Unsupported
 
 S = TypeVar("S")
 A = TypeVar("A")

@@ -18,9 +18,8 @@ from typing import Any
 import attrs
 
 from rpcnet._services.definitions import MethodDefinition, Parameter, Requirement
+from rpcnet._types.constraints import is_field_info
 from rpcnet._util.introspection import signature_of
-
-from .constraints import is_field_info
 
 
 def default_of(parameter: inspect.Parameter) -> Any:

@@ -30,12 +30,12 @@ from typing import Any
 
 import trio
 
+from rpcnet._types.annotations import is_plain_stream, is_stream
 from rpcnet._util.blocks import Block
 from rpcnet._util.introspection import own_annotations
 from rpcnet._util.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal
 from rpcnet._util.trio_internals import runs_inline
 
-from .annotations import is_plain_stream, is_stream
 from .thread_streams import ValuesForThread, one_by_one, values_from_thread
 
 CLOSE_TIMEOUT = 5.0

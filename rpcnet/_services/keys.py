@@ -19,12 +19,20 @@ from typing import Any
 
 import attrs
 
+from rpcnet._types.annotations import (
+    Form,
+    class_fields,
+    describe,
+    fields_of,
+    show,
+    union_members,
+    union_tags,
+    wire_types,
+)
+from rpcnet._types.fields import Unsupported
+from rpcnet._types.models import is_root_model
 from rpcnet._util.checks import is_whole_number
 from rpcnet.errors import ConfigError
-
-from .annotations import Form, class_fields, describe, fields_of, show, union_members, union_tags, wire_types
-from .fields import Unsupported
-from .models import is_root_model
 
 DEFAULT_SPILL_OVER = 8
 """With this margin, the chance differences between workers with many keys move fewer than one call in a hundred."""

@@ -22,17 +22,25 @@ from typing import Any
 
 import attrs
 
+from rpcnet._types.annotations import (
+    Unsupported,
+    check_annotation,
+    class_fields,
+    is_plain_stream,
+    is_stream,
+    show,
+    stream_item,
+)
+from rpcnet._types.constraints import is_dependency, is_field_info, with_constraints
+from rpcnet._types.fields import read_fields
 from rpcnet._util.introspection import own_annotations, signature_of
 from rpcnet.errors import ApplicationError, ConfigError
 from rpcnet.selectors import Selector
 
-from .annotations import Unsupported, check_annotation, class_fields, is_plain_stream, is_stream, show, stream_item
 from .batched import batching_of, item_annotations
 from .binding import default_of, misplaced
-from .constraints import is_dependency, is_field_info, with_constraints
 from .definitions import Kind, MethodDefinition, Parameter, Requirement, Shape
 from .direct import answers_with_stream, is_covered, streams_from_thread, written
-from .fields import read_fields
 from .keys import DEFAULT_SPILL_OVER, MAX_SPILL_OVER, KeyRule, key_rule, threshold_of
 
 logger = logging.getLogger("rpcnet.rpc")

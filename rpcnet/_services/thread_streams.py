@@ -34,11 +34,11 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
+from rpcnet._types.arrays import is_array
 from rpcnet._util.threads import Portal, has_real_threads, run_abandonable, run_with_portal
 from rpcnet.files import blocks_of, opened_file
 
 from .around import Around
-from .arrays import is_array
 
 T = TypeVar("T")
 _T_co = TypeVar("_T_co", covariant=True)

@@ -16,8 +16,8 @@ import trio
 
 import rpcnet
 from rpcnet._clients.remote_methods import remote_method
-from rpcnet._core.contracts.contracts import described_service
-from rpcnet._core.contracts.schema import MethodDescription, TypeDescription
+from rpcnet._core.schemas.contracts import described_service
+from rpcnet._core.schemas.schema import MethodDescription, TypeDescription
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
 from rpcnet._json.values import InvalidInput, Values, read_json

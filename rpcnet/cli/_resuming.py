@@ -26,8 +26,8 @@ import trio
 import typer
 
 import rpcnet
-from rpcnet._core.contracts.schema import MethodDescription
-from rpcnet._core.contracts.wire_forms import show
+from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.arguments import in_order
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.files import partial_path

@@ -9,8 +9,8 @@ from typing import TypeAlias
 
 import attrs
 
-from rpcnet._core.contracts.schema import MethodDescription
-from rpcnet._core.contracts.wire_forms import show
+from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import DataLoss
 from rpcnet.service import Shape

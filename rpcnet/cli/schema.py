@@ -9,8 +9,8 @@ from typing import Annotated, Any
 import typer
 
 import rpcnet
-from rpcnet._core.contracts.cddl import to_cddl
-from rpcnet._core.contracts.fitting import changes
+from rpcnet._core.schemas.cddl import to_cddl
+from rpcnet._core.schemas.compatibility import changes
 from rpcnet._json.descriptions import Unreadable, read_service, service_text
 from rpcnet._net.addresses import is_relay
 

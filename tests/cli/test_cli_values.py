@@ -14,15 +14,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import rpcnet
-from rpcnet._core.contracts.durations import duration_text
-from rpcnet._core.contracts.schema import (
+from rpcnet._core.codec.durations import duration_text
+from rpcnet._core.schemas.schema import (
     ErrorDescription,
     FieldDescription,
     MethodDescription,
     NamedDescription,
     TypeDescription,
 )
-from rpcnet._core.contracts.wire_forms import show
+from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import (
     ServiceDescription,

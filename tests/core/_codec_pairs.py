@@ -30,8 +30,8 @@ from _contracts import NATIVE, Color, Film, Level, Rights, Tree, codec
 from typing_extensions import TypedDict
 
 import rpcnet
-from rpcnet._services.annotations import check_annotation
-from rpcnet._services.constraints import with_constraints
+from rpcnet._types.annotations import check_annotation
+from rpcnet._types.constraints import with_constraints
 from rpcnet.errors import ConfigError, RpcNetError
 
 RUNS: list[str] = []

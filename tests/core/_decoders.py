@@ -43,7 +43,7 @@ from rpcnet._core.calls.bodies import (
     split_metadata,
 )
 from rpcnet._core.calls.framing import HEADER_BYTES, FrameKind, FrameReader, encode_frame
-from rpcnet._core.contracts.values import MethodCodec, compile_method
+from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import AskerExchange, answer, decode_bodies, encode_fetch
 from rpcnet._core.membership.members import MAX_INLINE_BYTES, MemberRecord, Vitals

@@ -15,7 +15,7 @@ import attrs
 import trio
 
 import rpcnet
-from rpcnet._core.contracts.values import compile_service
+from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._net.pump import PortPump, Writer
 from rpcnet._net.quic.endpoint import CloseKind, LinkClosed, QuicLink, StreamsExhausted

@@ -13,11 +13,11 @@ from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 import attrs
 from _contracts import Color, Film, Level, Options, Page, Person, Point, Rights, Tree, codec
 
-from rpcnet._core.contracts.contracts import schema_hash
-from rpcnet._core.contracts.fitting import differences
-from rpcnet._core.contracts.schema import describe_method
-from rpcnet._core.contracts.values import MethodCodec
-from rpcnet._services.annotations import show
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.schemas.compatibility import differences
+from rpcnet._core.schemas.contracts import schema_hash
+from rpcnet._core.schemas.schema import describe_method
+from rpcnet._types.annotations import show
 from rpcnet.errors import Internal, InvalidArgument
 
 

@@ -32,8 +32,8 @@ import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet._core.calls.bodies import Hello, encode_hello
 from rpcnet._core.calls.framing import FrameKind, StreamKind
-from rpcnet._core.contracts.fitting import differences
-from rpcnet._core.contracts.schema import describe_method
+from rpcnet._core.schemas.compatibility import differences
+from rpcnet._core.schemas.schema import describe_method
 from rpcnet._net.quic import endpoint as quic
 from rpcnet._net.rpc import session
 from rpcnet.errors import error_for_status

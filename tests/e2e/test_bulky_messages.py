@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import rpcnet
-from rpcnet._core.bulky import BULKY_ELEMENTS
+from rpcnet._core.codec.bulky import BULKY_ELEMENTS
 from rpcnet._net.rpc.codec_threads import decode_in_thread
 from rpcnet.ext import asyncio as aio
 

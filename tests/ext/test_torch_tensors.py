@@ -8,7 +8,7 @@ import pytest
 import trio.testing
 
 import rpcnet
-from rpcnet._core.contracts.contracts import contract_of
+from rpcnet._core.schemas.contracts import contract_of
 from rpcnet.service import definition_of
 
 torch = pytest.importorskip("torch", reason="torch is not installed; `make test-torch` runs these tests")

@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 import rpcnet
-from rpcnet._core.contracts.values import compile_method
+from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._handlers.capture import Encoding
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable

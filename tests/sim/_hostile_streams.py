@@ -11,7 +11,7 @@ from _raw_peer import Connection, RawPeer, open_raw_peer
 
 import rpcnet
 from rpcnet._core.calls.framing import FrameKind, StreamKind, encode_frame
-from rpcnet._core.contracts.values import compile_service
+from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet.service import definition_of

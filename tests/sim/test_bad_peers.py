@@ -15,7 +15,7 @@ import rpcnet
 from rpcnet._assembly.node import NodeAssembly
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.calls.framing import FrameKind, FrameReader, StreamKind, encode_frame
-from rpcnet._core.contracts.values import compile_service
+from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._core.membership.exchanges import AskerExchange, EmptyView
 from rpcnet._core.membership.members import node_id_of
 from rpcnet._net.rpc.session import CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH

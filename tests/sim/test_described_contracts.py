@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 import rpcnet
-from rpcnet._core.contracts.contracts import described_service
+from rpcnet._core.schemas.contracts import described_service
 from rpcnet.testing import SimulatedCluster, run
 
 

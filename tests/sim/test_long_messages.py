@@ -13,7 +13,7 @@ import trio
 from numpy.typing import NDArray
 
 import rpcnet
-from rpcnet._core.typed_arrays import LongBody
+from rpcnet._core.codec.typed_arrays import LongBody
 from rpcnet._net.rpc.session import Session
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 

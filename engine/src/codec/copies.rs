@@ -1,4 +1,4 @@
-//! Copies and compares the values that the code of a class gets, faster than `rpcnet/_core/contracts/copies.py`.
+//! Copies and compares the values that the code of a class gets, faster than `rpcnet/_core/codec/copies.py`.
 //!
 //! It only knows lists, tuples, dicts and objects with plain attributes, and passes every other value to the functions
 //! of that file. It never repeats their work, so they run the code of the application as often as without it.

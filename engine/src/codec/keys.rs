@@ -27,7 +27,7 @@ impl<'py> SentKeys<'py> {
     }
 }
 
-/// Notices keys that a peer has chosen to collide. `rpcnet/_core/collisions.py` describes how the steps are counted.
+/// Notices keys that a peer has chosen to collide. `rpcnet/_core/codec/collisions.py` describes how steps are counted.
 pub struct Collisions {
     /// How many keys have each hash; None for keys that are compared quickly.
     counts: Option<HashMap<isize, usize>>,

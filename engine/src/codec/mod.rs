@@ -2,7 +2,7 @@
 //!
 //! The rules of this module:
 //!
-//! * The Python codec in `rpcnet/_core/contracts` is the reference. This one gives the same bytes and values, or
+//! * The Python codec in `rpcnet/_core/codec` is the reference. This one gives the same bytes and values, or
 //!   declines. It reports no errors of its own: the Python codec then converts the same value.
 //! * It runs no code of the application, so it may decline at any point without a visible effect.
 //!   Around such code, the Python codec leads, and passes the rest to this one; see `split.py`.
@@ -64,7 +64,7 @@ fn require(condition: bool) -> Outcome<()> {
     }
 }
 
-/// The limits of a conversion; `rpcnet/_core/contracts/native.py` describes them.
+/// The limits of a conversion; `rpcnet/_core/codec/native.py` describes them.
 #[derive(FromPyObject)]
 struct Limits {
     max_depth: usize,

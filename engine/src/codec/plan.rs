@@ -1,4 +1,4 @@
-//! The plan of a conversion. Each type here mirrors a class in `rpcnet/_core/contracts/plans.py`, which describes it.
+//! The plan of a conversion. Each type here mirrors a class in `rpcnet/_core/codec/plans.py`, which describes it.
 
 use std::collections::HashMap;
 use std::ops::Index;

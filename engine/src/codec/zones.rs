@@ -1,4 +1,4 @@
-//! The time zones that follow a message; `rpcnet/_core/contracts/zones.py` describes their form.
+//! The time zones that follow a message; `rpcnet/_core/codec/zones.py` describes their form.
 //!
 //! The codec knows where a datetime is in the bytes. A pass of its own converts between these places and the counts of
 //! text strings that are sent, so messages without zones pay nothing for counting.

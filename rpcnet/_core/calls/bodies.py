@@ -21,8 +21,8 @@ from typing import TypeAlias, cast
 import attrs
 import cbor2
 
-from rpcnet._core.cbor import reader
-from rpcnet._core.typed_arrays import Parts, ReceivedParts
+from rpcnet._core.codec.cbor import reader
+from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts
 from rpcnet._services.keys import KeyRule
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status
 from rpcnet.service import Shape

@@ -18,7 +18,7 @@ import enum
 import struct
 from typing import NamedTuple
 
-from rpcnet._core.typed_arrays import LongBody, ReceivedParts, fill, own_body
+from rpcnet._core.codec.typed_arrays import LongBody, ReceivedParts, fill, own_body
 from rpcnet.errors import ProtocolError
 
 LONG_BYTES = 64 << 10

@@ -45,7 +45,7 @@ from typing import NoReturn
 
 import cbor2
 
-from rpcnet._core.cbor import reason
+from rpcnet._core.codec.cbor import reason
 from rpcnet._core.signals import Coordinates
 from rpcnet.events import NodeState
 

@@ -23,7 +23,7 @@ from typing import cast
 import trio
 from trio.lowlevel import enable_ki_protection
 
-from rpcnet._core.bulky import BULKY_BYTES, is_bulky
+from rpcnet._core.codec.bulky import BULKY_BYTES, is_bulky
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.active_calls import ActiveCalls
 from rpcnet._handlers.handler_table import HandlerTable

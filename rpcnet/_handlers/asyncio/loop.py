@@ -24,7 +24,7 @@ from rpcnet._asyncio.host import run_in_host
 from rpcnet._asyncio.nested import open_nested_loop
 from rpcnet._asyncio.serving import send_results
 from rpcnet._asyncio.views import View
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._handlers.capture import Capture, Encoding
 from rpcnet._handlers.handlers import Handler, Invoke, in_task
 from rpcnet._handlers.loop_watch import LoopWatch

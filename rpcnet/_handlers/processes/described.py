@@ -8,13 +8,13 @@ from typing import Any
 
 import attrs
 
-from rpcnet._core.contracts.contracts import contract_of, described_service, use_description
-from rpcnet._core.contracts.schema import describe_service
+from rpcnet._core.schemas.contracts import contract_of, described_service, use_description
+from rpcnet._core.schemas.schema import describe_service
 from rpcnet._json.describing import describe_json
 from rpcnet._json.styles import Style
-from rpcnet._services.annotations import Forwarded
 from rpcnet._services.definitions import Schedule
 from rpcnet._services.periodic import periodic_definition
+from rpcnet._types.annotations import Forwarded
 from rpcnet.selectors import Selector
 from rpcnet.service import ServiceDefinition, definition_of
 

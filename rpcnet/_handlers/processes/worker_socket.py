@@ -23,7 +23,7 @@ import trio
 
 from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
-from rpcnet._core.typed_arrays import strings_of
+from rpcnet._core.codec.typed_arrays import strings_of
 from rpcnet._net.rpc.call_stream import CallStream
 
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._handlers.capture import Capture, Captured, Encoding
 from rpcnet._handlers.handlers import Invoke, Offload
 from rpcnet._net.rpc.server_session import IncomingCall

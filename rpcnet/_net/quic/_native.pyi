@@ -186,7 +186,7 @@ class Connection:
     @property
     def open_streams(self) -> int: ...
 
-# The native codec; see rpcnet/_core/contracts/native.py.
+# The native codec; see rpcnet/_core/codec/native.py.
 @final
 class Codec:
     def __new__(cls, plan: object, limits: object) -> Self: ...

@@ -37,7 +37,7 @@ from typing import cast
 
 import trio
 
-from rpcnet._core.contracts.native import Engine
+from rpcnet._core.codec.native import Engine
 from rpcnet._net.ports import DatagramPort
 from rpcnet._net.security.identity import Security
 from rpcnet._net.variables import read_variable

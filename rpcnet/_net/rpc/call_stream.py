@@ -21,7 +21,7 @@ from trio.lowlevel import Abort, RaiseCancelT, Task, current_task, reschedule, w
 from rpcnet._core.calls.bodies import encode_error, size_error
 from rpcnet._core.calls.flow import GrowthBudget, ReceiveWindow, SendCredit
 from rpcnet._core.calls.framing import ITEM, Frame, FrameKind, encode_frame, encode_head
-from rpcnet._core.typed_arrays import strings_of
+from rpcnet._core.codec.typed_arrays import strings_of
 from rpcnet.errors import CallCancelled, RpcNetError, StatusError
 
 LARGE_BYTES = 4096

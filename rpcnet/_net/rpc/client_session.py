@@ -24,6 +24,7 @@ from itertools import cycle
 import trio
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
+from rpcnet._core.balancing.versions import Limit
 from rpcnet._core.calls.bodies import Hello, MethodEntry, check_request, methods_of
 from rpcnet._core.calls.calls import OutgoingCalls, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
@@ -37,7 +38,6 @@ from rpcnet._core.calls.framing import (
     pack_head,
     unpack_head,
 )
-from rpcnet._core.contracts.compatibility import Limit
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import (
     CLOSE_HANDSHAKE_TIMEOUT,

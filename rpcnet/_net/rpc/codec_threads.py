@@ -5,7 +5,7 @@ The rules of this file:
 * One run of Trio has three threads for this: for encoding, for decoding long messages, and for decoding shorter ones.
   More would only compete for the interpreter lock, and each holds the intermediate data of its message.
 * Other tasks may change a value while it waits for its thread, so its outer parts are copied first.
-* Cancelling returns at once. The thread stops at its next checkpoint; see ``_core/bulky.py``.
+* Cancelling returns at once. The thread stops at its next checkpoint; see ``_core/codec/bulky.py``.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from rpcnet._core.bulky import Bulky, is_abandoned, is_bulky
-from rpcnet._core.contracts.private_copies import OuterCopy
+from rpcnet._core.codec.bulky import Bulky, is_abandoned, is_bulky
+from rpcnet._core.codec.private_copies import OuterCopy
 
 T = TypeVar("T")
 

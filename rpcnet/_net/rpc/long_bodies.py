@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rpcnet._core.typed_arrays import Parts
+from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._net.quic.endpoint import QuicLink
 from rpcnet.errors import ProtocolError
 

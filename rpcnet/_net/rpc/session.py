@@ -31,7 +31,7 @@ from rpcnet._core.calls.framing import (
     StreamKind,
     encode_frame,
 )
-from rpcnet._core.typed_arrays import strings_of
+from rpcnet._core.codec.typed_arrays import strings_of
 from rpcnet._net.addresses import Address
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink, StreamsExhausted

@@ -31,8 +31,8 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import trio
 
-from rpcnet._core.bulky import BULKY_BYTES, Bulky, is_bulky
-from rpcnet._core.contracts.private_copies import OuterCopy
+from rpcnet._core.codec.bulky import BULKY_BYTES, Bulky, is_bulky
+from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread

@@ -22,7 +22,7 @@ import attrs
 import cbor2
 import trio
 
-from rpcnet._core.cbor import CBOR_ERRORS, reader, reason
+from rpcnet._core.codec.cbor import CBOR_ERRORS, reader, reason
 from rpcnet._core.membership.members import MAX_BOOT_ID, MAX_INCARNATION, MAX_NAME_CHARS, is_address
 from rpcnet._net.ports import Environment
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import rpcnet
-from rpcnet._core.contracts.contracts import described_service
-from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._core.schemas.contracts import described_service
+from rpcnet._core.schemas.schema import MethodDescription
 from rpcnet._json.gateway_codec import JSON_FIELDS, JsonText, json_contract
 from rpcnet._json.older_nodes import json_service_of
 from rpcnet._json.requests import RequestReader

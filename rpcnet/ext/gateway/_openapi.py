@@ -18,7 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from rpcnet._core.contracts.schema import ABSENT, FieldDescription
+from rpcnet._core.schemas.schema import ABSENT, FieldDescription
 from rpcnet._json.requests import is_json_in_query
 from rpcnet._json.schemas import Schema, adopt, choice_schema, key_of, object_schema, reference
 from rpcnet._json.styles import Style

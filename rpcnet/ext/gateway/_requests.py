@@ -24,7 +24,7 @@ from starlette.types import Message, Receive, Scope
 from rpcnet._asyncio.guest import bridge_here
 from rpcnet._asyncio.host import HostIterator
 from rpcnet._asyncio.views import View
-from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodDescription
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import Status
 

@@ -23,7 +23,7 @@ from typing import Any
 from starlette.responses import Response
 from starlette.types import Scope, Send
 
-from rpcnet._core.contracts.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodDescription
 from rpcnet.errors import Internal
 from rpcnet.service import Shape
 

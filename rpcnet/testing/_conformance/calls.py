@@ -19,8 +19,8 @@ import attrs
 import trio
 
 from rpcnet._core.builtin_contracts import Reflection
-from rpcnet._core.contracts.schema import describe_service
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.schemas.schema import describe_service
 from rpcnet._services.binding import by_position
 from rpcnet._services.plain_lifetime import lifetime_of
 from rpcnet.errors import ApplicationError, ConfigError, Internal, StatusError

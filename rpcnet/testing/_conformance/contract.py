@@ -3,7 +3,7 @@
 The rules of this file:
 
 * Values go through the codec that clients and servers use; no network is needed.
-* Two contracts are compatible if ``_core/contracts/fitting.py`` reports no difference; nodes use the same test.
+* Two contracts are compatible if ``_core/schemas/compatibility.py`` reports no difference; nodes use the same test.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from rpcnet._core.contracts.contracts import contract_of, described_service, schema_hash
-from rpcnet._core.contracts.fitting import differences
-from rpcnet._core.contracts.schema import describe_method, describe_service
-from rpcnet._core.contracts.values import MethodCodec
+from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.schemas.compatibility import differences
+from rpcnet._core.schemas.contracts import contract_of, described_service, schema_hash
+from rpcnet._core.schemas.schema import describe_method, describe_service
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ApplicationError, ConfigError
 from rpcnet.service import MethodDefinition, ServiceDefinition, definition_of

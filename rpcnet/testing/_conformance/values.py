@@ -23,8 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from rpcnet._core.contracts.copies import copied
-from rpcnet._services.annotations import (
+from rpcnet._core.codec.copies import copied
+from rpcnet._types.annotations import (
     COLLECTIONS,
     Description,
     Form,
@@ -34,11 +34,11 @@ from rpcnet._services.annotations import (
     runtime_types,
     union_members,
 )
-from rpcnet._services.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
-from rpcnet._services.constraints import Constraint, constraints_of
-from rpcnet._services.custom_types import CUSTOM_TYPES
-from rpcnet._services.models import read_model
-from rpcnet._services.text_types import TextType, text_type
+from rpcnet._types.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
+from rpcnet._types.constraints import Constraint, constraints_of
+from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.models import read_model
+from rpcnet._types.text_types import TextType, text_type
 from rpcnet.errors import ConfigError
 
 from .common import broken, shown

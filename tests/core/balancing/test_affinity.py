@@ -18,10 +18,10 @@ import rpcnet
 from rpcnet._clients.keys import Keys
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order, slot_of, threshold_in
 from rpcnet._core.calls import bodies
-from rpcnet._core.contracts.contracts import contract_of, described_service
-from rpcnet._core.contracts.fitting import changes
-from rpcnet._core.contracts.schema import read_description
-from rpcnet._core.typed_arrays import Parts
+from rpcnet._core.codec.typed_arrays import Parts
+from rpcnet._core.schemas.compatibility import changes
+from rpcnet._core.schemas.contracts import contract_of, described_service
+from rpcnet._core.schemas.schema import read_description
 from rpcnet._json.descriptions import read_service, service_text
 from rpcnet._services.keys import NEVER, KeyRule
 from rpcnet.errors import ConfigError, ProtocolError

@@ -26,7 +26,7 @@ from rpcnet._core.calls.bodies import (
     size_error,
     split_metadata,
 )
-from rpcnet._core.typed_arrays import Parts, ReceivedParts, strings_of
+from rpcnet._core.codec.typed_arrays import Parts, ReceivedParts, strings_of
 from rpcnet.errors import Hop, InvalidArgument, NotFound, ProtocolError, ResourceExhausted
 from rpcnet.service import Shape
 

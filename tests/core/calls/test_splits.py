@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from rpcnet._core.calls.bodies import join_metadata, split_metadata
 from rpcnet._core.calls.framing import HEADER_BYTES, LONG_BYTES, FrameKind, FrameReader, encode_frame
-from rpcnet._core.cbor import reader
+from rpcnet._core.codec.cbor import reader
 
 METADATA = cbor2.dumps({"tenant": "shop"})
 COPIED_BYTES = 4 << 20

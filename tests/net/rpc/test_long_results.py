@@ -12,7 +12,7 @@ import trio
 from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
 
 import rpcnet
-from rpcnet._core import typed_arrays
+from rpcnet._core.codec import typed_arrays
 from rpcnet._handlers.capture import Encoding
 
 COUNT = 200_000

@@ -1,0 +1,85 @@
+"""Copies of arrays and buffers, for calls that send them later.
+
+The rules of this file:
+
+* Any number of calls may wait to send the same long array. They share one copy for as long as its content is the same,
+  so copies take no more memory than the different values that were passed.
+* A shared copy is read-only. Memory that is read-only already, such as a file that is mapped so, is not copied.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+import weakref
+from typing import Any
+
+from rpcnet._types.arrays import pack_array
+
+LONG_BUFFER = 1 << 20
+"""Above this size, avoiding a copy takes less time than making it."""
+_SAMPLES = 64
+
+
+class _SharedCopy(bytearray):
+    """A copy that nothing writes to; unlike ``bytes``, it can have a weak reference."""
+
+    __slots__ = ("__weakref__",)
+
+
+_copies: weakref.WeakValueDictionary[tuple[int, bytes], _SharedCopy] = weakref.WeakValueDictionary()
+"""The copies that are in use, by their size and a sample of their bytes."""
+
+
+def unchanging(memory: memoryview) -> memoryview:
+    """Return the present content of contiguous bytes, in memory that cannot change."""
+    if _is_read_only(memory):
+        return memory
+    if len(memory) <= LONG_BUFFER:
+        return memoryview(memory.tobytes())
+    key = len(memory), memory[:: len(memory) // _SAMPLES].tobytes()
+    found = _copies.get(key)
+    if found is None or not found.startswith(memory):  # as ==, but as fast as the memory
+        found = _copies[key] = _SharedCopy(memory)
+    return memoryview(found).toreadonly()
+
+
+def _is_read_only(memory: memoryview) -> bool:
+    owner: Any = memory
+    while (inner := owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)) is not None:
+        owner = inner
+    if hasattr(owner, "flags"):  # an ndarray
+        return not owner.flags.writeable
+    try:
+        return isinstance(owner, _SharedCopy) or memoryview(owner).readonly
+    except TypeError:  # such as a tensor
+        return False
+
+
+def own_copy(buffer: Any) -> Any:
+    """Return a copy of an array or a buffer that can be modified."""
+    if not isinstance(buffer, memoryview):
+        return copy.copy(buffer)
+    return _shaped(memoryview(bytearray(buffer)), buffer) if buffer.nbytes else buffer
+
+
+def _shaped(memory: memoryview, original: memoryview) -> Any:
+    """Return bytes with the format and shape of their original. ctypes names a byte order, which ``cast`` refuses."""
+    form = original.format.lstrip("<>=!") if original.itemsize == 1 else original.format
+    return memory.cast(form, original.shape)  # type: ignore[call-overload]
+
+
+def shared_copy(buffer: Any) -> Any:
+    """Return a copy of an array or a buffer; that of a long ndarray or ``memoryview`` is shared, and read-only.
+
+    Raises:
+        ValueError: it is an array that cannot be sent.
+    """
+    if getattr(buffer, "nbytes", 0) <= LONG_BUFFER:
+        return own_copy(buffer)
+    if isinstance(buffer, memoryview):
+        memory = buffer.cast("B") if buffer.c_contiguous else memoryview(buffer.tobytes())
+        return _shaped(unchanging(memory), buffer)
+    packed = pack_array(buffer)
+    flat = sys.modules["numpy"].frombuffer(unchanging(memoryview(packed.data)).toreadonly(), buffer.dtype)
+    return flat.reshape(buffer.shape, order="F" if packed.by_column else "C")

@@ -1,0 +1,500 @@
+"""Conversion of values between annotated Python types and the types that CBOR supports.
+
+The rules of this file:
+
+* Packed data consists of None, bool, int, float, str, bytes, list and dict, without CBOR tags, and of arrays. Classes
+  are maps keyed by field name, and sets are lists; for single values see ``scalars.py``.
+* Union members are sent as they are if their CBOR types differ, otherwise as ``[name, value]``.
+* Packing raises ``Bulky`` before it goes through more elements than its room allows. Loops over huge containers are
+  paced, because they run in a thread; see ``bulky.py``.
+* The conversion stops at the first error, to whose path each container adds its step. Nothing is converted twice.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+from rpcnet._types.annotations import (
+    COLLECTIONS,
+    Description,
+    Form,
+    Forwarded,
+    collection_maker,
+    describe,
+    fields_of,
+    is_secret,
+    parts,
+    runtime_types,
+    show,
+    strip,
+    union_members,
+    union_tags,
+    wire_types,
+)
+from rpcnet._types.constraints import constraints_of
+from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.models import same_classes
+
+from .bulky import Bulky, checkpoint, paced
+from .cbor import MessageSizer
+from .classes import class_conversion
+from .collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
+from .copies import COPIER, Copier
+from .custom import concealed, custom_conversion
+from .scalars import (
+    ANY_SCALAR,
+    NONE,
+    SCALARS,
+    Conversion,
+    Mismatch,
+    Pack,
+    Unpack,
+    any_conversion,
+    array_conversion,
+    constrained,
+    drop_unset_key,
+    enum_conversion,
+    literal_conversion,
+    text_conversion,
+    without_state,
+)
+from .zones import ZonedText
+
+
+class Conversions:
+    """Creates conversions, and caches them by annotation.
+
+    Args:
+        max_depth: how deep the values of an ``Any`` may nest.
+        max_bytes: the size limit of a message; packing stops when it is exceeded.
+        lists_unset: whether models are sent with the list of their unset fields.
+    """
+
+    def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
+        self.lists_unset = lists_unset
+        self.max_depth = max_depth
+        self.sizer = MessageSizer(max_bytes)
+        """Measures the packed data."""
+        self._copier: Copier = COPIER
+        self._made: dict[Any, Conversion] = {}
+
+    def of(self, annotation: Any) -> Conversion:
+        """Return the conversion of an annotation that :func:`check_annotation` has accepted."""
+        return functools.reduce(constrained, constraints_of(annotation), self.without_constraints(describe(annotation)))
+
+    def without_constraints(self, described: Description) -> Conversion:
+        """Return the conversion of an annotation, apart from the constraints on its outermost level."""
+        key = (described.form, described.type, described.arguments)
+        if key not in self._made:
+            self._made[key] = self._forward(key)  # used by classes and aliases that contain themselves
+            made = self._make(described)
+            self._made[key] = _collection(described, made) if described.type in COLLECTIONS else made
+        return self._made[key]
+
+    def hashable(self, annotation: Any) -> Conversion:
+        """Return the conversion of a dict's keys or a set's elements."""
+        if describe(annotation).form is not Form.ANY:
+            return self.of(annotation)
+        return functools.reduce(constrained, constraints_of(annotation), ANY_SCALAR)
+
+    def _forward(self, key: Any) -> Conversion:
+        sizer = self.sizer
+
+        def pack(value: Any) -> Any:
+            sizer.tally.count += 1  # a tree can have any number of objects without a container
+            if sizer.tally.count > sizer.max_count:
+                raise Bulky
+            if sizer.is_for_bulky and sizer.tally.count % MEASURED == 0:
+                checkpoint()
+            return self._made[key].pack(value)
+
+        def unpack(value: Any, kind: Any) -> Any:
+            return self._made[key].unpack(value, kind)
+
+        return Conversion(frozenset(), pack, unpack)
+
+    def _make(self, described: Description) -> Conversion:  # noqa: PLR0912 - a table
+        match described.form:
+            case Form.ANY:
+                return any_conversion(self.max_depth, self.sizer, is_forwarded=described.type is Forwarded)
+            case Form.PLAIN | Form.LEAF | Form.BUFFER:
+                return SCALARS.get(described.type) or text_conversion(described.type)
+            case Form.ARRAY:
+                return array_conversion(described)
+            case Form.ENUM:
+                return enum_conversion(described.type)
+            case Form.LITERAL:
+                return literal_conversion(described)
+            case Form.CLASS:
+                fields = fields_of(described)
+                return class_conversion(described.type, fields, self.of, self._copier, lists_unset=self.lists_unset)
+            case Form.CUSTOM:
+                return custom_conversion(described.type, self.of(described.arguments[0]))
+            case Form.LIST:
+                accepted = list if described.type is list else (list, tuple)
+                return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)
+            case Form.SET:
+                return _set(described.type, self.hashable(described.arguments[0]), self.sizer)
+            case Form.RUN:
+                return _variadic_tuple(self.of(described.arguments[0]), self.sizer)
+            case Form.TUPLE:
+                return _tuple([self.of(argument) for argument in described.arguments])
+            case Form.DICT:
+                key, value = described.arguments
+                made = _dict(described.type, self.hashable(key), self.of(value), self.sizer)
+                return concealed(made, "a dict with secret keys") if any(map(is_secret, parts(key))) else made
+            case Form.UNION:  # pragma: no branch: mypy knows that no other form is left
+                return _union(described, {strip(member): self.of(member) for member in union_members(described.type)})
+
+
+# --- containers
+
+
+_LONG = 100
+"""Containers with more elements than this are measured while they are packed."""
+MEASURED = 5000
+"""How many values of a container are packed before it is first measured."""
+HUGE = 1_000_000
+"""A loop in C over more elements than this would keep other threads waiting."""
+_STRINGS = frozenset({str, bytes})
+
+
+def _elements(values: Collection[Any]) -> Iterable[Any]:
+    return values if len(values) <= HUGE else paced(values)
+
+
+def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer) -> list[Any]:
+    packed: list[Any] = []
+    pack = element.pack
+    if sizer.tally.count + len(values) > sizer.max_count:
+        raise Bulky
+    if sizer.is_for_bulky:
+        values = list(values)
+    try:
+        if len(values) > _LONG:
+            _pack_long(values, packed, pack, sizer)
+        else:
+            for value in values:
+                packed.append(pack(value))  # noqa: PERF401 - in case of an error, the length is the index
+            sizer.tally.count += len(packed)
+    except Mismatch as mismatch:
+        raise mismatch.inside(f"[{len(packed)}]") from None
+    return packed
+
+
+def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: MessageSizer) -> None:
+    start = sizer.tally.count
+    due = start + MEASURED
+    for value in paced(values) if sizer.is_for_bulky else values:
+        packed.append(pack(value))
+        sizer.tally.count += 1
+        if sizer.tally.count > due:
+            due = sizer.check(packed, start)
+
+
+def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
+    if len(values) > MEASURED:
+        return _unpack_long(values, element)
+    if element.exact.issuperset(map(type, values)):
+        return values
+    unpacked: list[Any] = []
+    unpack = element.unpack
+    try:
+        for value in values:
+            unpacked.append(unpack(value, None))  # noqa: PERF401 - in case of an error, the length is the index
+    except Mismatch as mismatch:
+        raise mismatch.inside(f"[{len(unpacked)}]") from None
+    return unpacked
+
+
+def _unpack_long(values: list[Any], element: Conversion) -> list[Any]:
+    """Replace each element in its place, which frees the plain data while the objects are made."""
+    if element.exact.issuperset(map(type, _elements(values))):
+        return values
+    unpack, index = element.unpack, 0
+    try:
+        for index, value in enumerate(paced(values)):
+            values[index] = unpack(value, None)
+    except Mismatch as mismatch:
+        raise mismatch.inside(f"[{index}]") from None
+    return values
+
+
+def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
+    def pack(value: Any) -> Any:
+        if type(value) is not list:
+            if not isinstance(value, accepted):
+                raise Mismatch.of(name, value)
+            without_state(list if isinstance(value, list) else tuple, value)
+        count = sizer.tally.count + len(value)
+        if count > sizer.max_count:
+            raise Bulky
+        if sizer.is_for_bulky:
+            value = list(value)
+        if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
+            sizer.tally.count = count
+            return value
+        return _pack_each(value, element, sizer)
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) is not list:
+            raise Mismatch.of(name, value)
+        return _unpack_each(value, element)
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]], None]) -> list[Any]:
+    """Return keys or elements, unless they collide too often, as numbers and objects that hash like them can."""
+    if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
+        return keys
+    hashes = list(map(hash, _elements(keys)))
+    if not key.exact.issuperset(map(type, _elements(keys))) and _most_alike(hashes) > MAX_COLLISIONS:
+        raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
+    try:
+        check(hashes)
+    except Colliding as error:
+        raise Mismatch(str(error)) from None
+    return keys
+
+
+def _most_alike(hashes: list[int]) -> int:
+    """Return how often the most common hash occurs. They are counted as text, whose own hashes cannot be chosen."""
+    return max(collections.Counter(map(hex, _elements(hashes))).values())
+
+
+def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
+    def pack(value: Any) -> Any:
+        if not isinstance(value, kind):
+            raise Mismatch.of(kind.__name__, value)
+        packed = _pack_each(without_state(kind, value), element, sizer)
+        if len(packed) > HUGE:
+            return packed
+        try:
+            packed.sort()  # if the elements are ordered, equal sets give equal bytes in every process
+        except TypeError:
+            return packed
+        return packed
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) is not list:
+            raise Mismatch.of(kind.__name__, value)
+        try:
+            found = kind(_elements(_check_hashes(_unpack_each(value, element), element, check_elements)))
+        except TypeError:
+            raise Mismatch(f"expected {kind.__name__}, got an element that is not hashable") from None
+        if len(found) != len(value):
+            raise Mismatch(f"expected {kind.__name__}, got a duplicate element")
+        return found
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _variadic_tuple(element: Conversion, sizer: MessageSizer) -> Conversion:
+    def pack(value: Any) -> Any:
+        if not isinstance(value, tuple):
+            raise Mismatch.of("tuple", value)
+        return _pack_each(without_state(tuple, value), element, sizer)
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) is not list:
+            raise Mismatch.of("tuple", value)
+        return tuple(_unpack_each(value, element))
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _tuple(elements: list[Conversion]) -> Conversion:
+    def check(value: Any, kind: Any) -> None:
+        if not isinstance(value, kind):
+            raise Mismatch.of("tuple", value)
+        if len(value) != len(elements):
+            raise Mismatch(f"expected {len(elements)} elements, got {len(value)}")
+
+    def pack(value: Any) -> Any:
+        check(value, tuple)
+        if type(value) is not tuple:
+            without_state(tuple, value)
+        return [_at(index, elements[index].pack, inner) for index, inner in enumerate(value)]
+
+    def unpack(value: Any, _: Any) -> Any:
+        check(value, list)
+        return tuple([_at(index, elements[index].unpack, inner, None) for index, inner in enumerate(value)])
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _at(step: object, function: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return function(*arguments)
+    except Mismatch as mismatch:
+        raise mismatch.inside(f"[{step!r:.40}]") from None
+
+
+def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) -> bool:
+    """Return whether the keys and values of a mapping need no conversion."""
+    if len(mapping) > HUGE:
+        return all(type(name) in key.exact and type(inner) in value.exact for name, inner in mapping.items())
+    return key.exact.issuperset(map(type, mapping)) and value.exact.issuperset(map(type, mapping.values()))
+
+
+def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -> dict[Any, Any]:
+    if len(mapping) <= MAX_COLLISIONS:
+        return {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
+    keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key, check_keys)
+    items = zip(keys, mapping.items(), strict=True)
+    return {new: _at(name, value.unpack, inner, None) for new, (name, inner) in items}
+
+
+def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) -> Conversion:
+    def pack(mapping: Any) -> Any:
+        if not isinstance(mapping, kind):
+            raise Mismatch.of(kind.__name__, mapping)
+        if type(mapping) is not dict and isinstance(mapping, dict):
+            without_state(dict, mapping)
+        start = sizer.tally.count
+        if start + len(mapping) > sizer.max_count:
+            raise Bulky
+        mapping = dict(mapping) if sizer.is_for_bulky else mapping
+        if _is_exact(mapping, key, value):
+            sizer.tally.count += len(mapping)
+            return dict(mapping)
+        packed: dict[Any, Any] = {}
+        due = start + MEASURED
+        for name, inner in mapping.items():
+            packed[_key(key.pack, name)] = _at(name, value.pack, inner)
+            sizer.tally.count += 1
+            if sizer.tally.count > due:
+                due = sizer.check(packed, start)
+        if len(packed) != len(mapping):
+            raise Mismatch(f"expected {kind.__name__}, got two keys with the same encoding")
+        return packed
+
+    def unpack(mapping: Any, _: Any) -> Any:
+        if type(mapping) is not dict:
+            raise Mismatch.of(kind.__name__, mapping)
+        if UNSET_KEY in mapping:
+            drop_unset_key(mapping)
+        if _is_exact(mapping, key, value):
+            return mapping
+        found = _unpack_items(mapping, key, value)
+        if len(found) != len(mapping):
+            raise Mismatch(f"expected {kind.__name__}, got a duplicate key")
+        return found
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _collection(described: Description, plain: Conversion) -> Conversion:
+    """Return the conversion of a class from ``collections``, given that of the list or dict that it is sent as."""
+    kind, make = described.type, collection_maker(described)
+    setting = "maxlen" if kind is collections.deque else "default_factory"
+    expected = getattr(make(()), setting, None)
+
+    def pack(value: Any) -> Any:
+        if not isinstance(value, kind):
+            raise Mismatch.of(kind.__name__, value)
+        if getattr(value, setting, None) != expected:
+            raise Mismatch(f"its {setting} would be lost; only {getattr(expected, '__name__', None)} can be sent")
+        return plain.pack(list(without_state(kind, value)) if kind is collections.deque else value)
+
+    return Conversion(frozenset(), pack, lambda value, _: make(plain.unpack(value, None)))
+
+
+def _key(function: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        return function(*arguments)
+    except Mismatch as mismatch:
+        raise Mismatch(f"a key: {mismatch.problem}") from None
+
+
+# --- unions
+
+
+def _union(described: Description, members: Mapping[Any, Conversion]) -> Conversion:
+    tags = union_tags(described.arguments)
+    name = show(described.type)
+    exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
+    if tags:
+        return Conversion(exact, _tagged_pack(name, members, tags), _tagged_unpack(name, members, tags))
+
+    by_wire = {kind: members[annotation] for kind, annotation in members_by_wire(members).items()}
+
+    def unpack(value: Any, _: Any) -> Any:
+        member = by_wire.get(type(value))
+        if member is None:
+            raise Mismatch.of(name, value)
+        return member.unpack(value, None)
+
+    choose = _chooser(name, members)
+    return Conversion(exact, lambda value: members[choose(value)].pack(value), unpack)
+
+
+def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
+    """Return the member of a union without tags that reads each type of packed data."""
+    by_wire = {kind: annotation for annotation in members for kind in wire_types(annotation)}
+    if float in members and int not in by_wire:
+        by_wire[int] = float
+    if bytes in by_wire:
+        by_wire[memoryview] = by_wire[bytes]
+    if str in by_wire:
+        by_wire[ZonedText] = by_wire[str]
+    return by_wire
+
+
+def members_by_class(members: Collection[Any]) -> dict[type, Any]:
+    """Return the member of a union that sends the values of exactly each class."""
+    exactly = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
+    if float in members and int not in exactly:
+        exactly[int] = float
+    others = [(other, annotation) for kind, annotation in exactly.items() for other in same_classes(kind)]
+    classes = [other for other, _ in others]
+    return exactly | {other: annotation for other, annotation in others if classes.count(other) == 1}
+
+
+def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], Any]:
+    """Return a function that finds the union member to which a value belongs."""
+    exactly = members_by_class(members)
+
+    def choose(value: Any) -> Any:
+        annotation = exactly.get(type(value))
+        if annotation is not None:
+            return annotation
+        if type(value) is not bool:
+            for base in type(value).__mro__:
+                if base in exactly:
+                    return exactly[base]
+        raise Mismatch.of(name, value)
+
+    return choose
+
+
+def _tagged_pack(name: str, members: Mapping[Any, Conversion], tags: Mapping[Any, str]) -> Pack:
+    choose = _chooser(name, members)
+
+    def pack(value: Any) -> Any:
+        annotation = choose(value)
+        if annotation is NONE:
+            return None
+        return [tags[annotation], members[annotation].pack(value)]
+
+    return pack
+
+
+def _tagged_unpack(name: str, members: Mapping[Any, Conversion], tags: Mapping[Any, str]) -> Unpack:
+    by_tag = {tags[annotation]: member for annotation, member in members.items() if annotation in tags}
+
+    def unpack(value: Any, _: Any) -> Any:
+        if value is None and NONE in members:
+            return None
+        if type(value) is not list or len(value) != 2 or type(value[0]) is not str:
+            raise Mismatch.of(f"{name} as a pair of name and value", value)
+        member = by_tag.get(value[0])
+        if member is None:
+            raise Mismatch(f"expected {name}, got {value[0]!r:.60}")
+        return member.unpack(value[1], None)
+
+    return unpack

@@ -1,0 +1,263 @@
+"""Copies, compares and restores values at every depth, without running the code of their classes.
+
+The rules of this file:
+
+* An object consists of the fields that are sent. Its own ``__eq__``, ``__copy__`` and ``__setattr__`` are not used:
+  they may skip fields or change them.
+* Containers that are sent alike count as equal if their elements are, such as a list and a tuple.
+* An object of a registered class consists of the value that it is sent as, so its conversion does run.
+* Keys and the elements of sets are hashable, and count as immutable.
+* Values are restored in place, so references between the objects inside them stay valid.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import enum
+import functools
+import operator
+import types
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Protocol
+
+import attrs
+
+from rpcnet._types.annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, class_fields
+from rpcnet._types.arrays import is_array, pack_array
+from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
+from rpcnet._types.fields import Unsupported, empty_object
+from rpcnet._types.models import is_model
+
+IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
+MISSING = object()
+"""Stands for a field or a key that is not there."""
+
+_CONTAINERS = frozenset({list, dict, set})
+_SEQUENCES = (list, tuple, deque)
+_CHUNK = 1 << 20
+"""How many bytes of two arrays are compared at a time."""
+
+
+@attrs.frozen
+class Layout:
+    """Where the objects of a class keep their data."""
+
+    names: tuple[str, ...]
+    """The fields that are sent."""
+    slots: Mapping[str, Any]
+    """The descriptors of all slots, by name."""
+    new: Callable[[Any], Any]
+    """Takes an object, and returns another one of its class."""
+    get: Callable[[Any], tuple[Any, ...]]
+    """Returns the values of the fields, and perhaps more; raises AttributeError if one is not set."""
+
+    def values(self, value: Any) -> tuple[Any, ...]:
+        try:
+            return self.get(value)
+        except AttributeError:
+            return tuple([getattr(value, name, MISSING) for name in self.names])
+
+    def store(self, target: Any, name: str, value: Any) -> None:
+        if name in self.slots:
+            self.slots[name].__set__(target, value)
+        else:
+            object.__setattr__(target, name, value)
+
+    def copy(self, value: Any, copy_field: Callable[[Any], Any], made: Any = None) -> Any:
+        """Copy an object, into an empty one if that is given."""
+        made = self.new(value) if made is None else made
+        for slot in self.slots.values():
+            try:
+                inner = slot.__get__(value)
+            except AttributeError:  # the slot is empty
+                continue
+            slot.__set__(made, inner.copy() if type(inner) in _CONTAINERS else inner)
+        if attributes := getattr(value, "__dict__", None):
+            own = made.__dict__
+            for name, inner in attributes.items():
+                own[name] = inner.copy() if type(inner) in _CONTAINERS else inner
+        values = self.values(value)
+        if not IMMUTABLE.issuperset(map(type, values)):
+            for name, inner in zip(self.names, values, strict=False):
+                if type(inner) not in IMMUTABLE and inner is not MISSING:
+                    self.store(made, name, copy_field(inner))
+        return made
+
+
+@functools.lru_cache(maxsize=1024)
+def layout_of(cls: type) -> Layout | None:
+    """Return the layout of a class; None if its objects are not sent as their fields."""
+    if (
+        cls in CUSTOM_TYPES
+        or issubclass(cls, tuple)
+        or not (attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls))
+    ):
+        return None
+    try:
+        names = tuple(class_fields(cls))
+    except Unsupported:
+        return None
+    members = (each for base in reversed(cls.__mro__) for each in vars(base).items())
+    slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
+    get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
+    if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
+        return Layout(names, slots, copy.copy, get)
+    new = empty_object(cls)
+    return Layout(names, slots, lambda _: new(), get)
+
+
+def copied(value: Any, originals: dict[int, Any]) -> Any:
+    """Return a copy that shares nothing mutable that is sent with the value.
+
+    Args:
+        value: the value.
+        originals: receives the original of each list, dict and object by the id of its copy, for :func:`restored`.
+    """
+    if type(value) in IMMUTABLE:
+        return value
+    made: Any
+    if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
+        made = layout.copy(value, lambda inner: copied(inner, originals))
+    elif (custom := custom_type_of(value)) is not None:
+        return custom.decode(copied(custom.encode(value), {}))
+    elif isinstance(value, _SEQUENCES):
+        made = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
+        if isinstance(value, tuple):
+            return tuple.__new__(type(value), made)
+        if isinstance(value, deque):
+            made = deque(made, value.maxlen)
+    elif isinstance(value, (dict, Mapping)):
+        made = value.copy() if type(value) in COLLECTIONS else dict(value)  # type: ignore[attr-defined]
+        if not are_immutable(made.values()):
+            for key, inner in value.items():
+                made[key] = copied(inner, originals)
+    elif isinstance(value, memoryview):
+        return memoryview(bytearray(value))
+    else:
+        return copy.copy(value) if isinstance(value, (set, bytearray)) or is_array(value) else value
+    originals[id(made)] = value
+    return made
+
+
+def are_immutable(values: Iterable[Any]) -> bool:
+    """Return whether none of some values needs a copy."""
+    return IMMUTABLE.issuperset(map(type, values))
+
+
+def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
+    """Undo all changes to a value that has arrived, and return it.
+
+    Args:
+        saved: the result of :func:`copied`.
+        originals: the dict that it filled.
+    """
+    if isinstance(saved, tuple) and custom_type_of(saved) is None:
+        return tuple.__new__(type(saved), [restored(inner, originals) for inner in saved])
+    value = originals.get(id(saved), saved)
+    if value is saved:
+        return saved
+    layout = layout_of(type(saved))  # type: ignore[arg-type]
+    if layout is not None:
+        for name in layout.names:
+            if hasattr(saved, name):
+                layout.store(value, name, restored(getattr(saved, name), originals))
+    elif isinstance(saved, _SEQUENCES):
+        value.clear()
+        value.extend([restored(inner, originals) for inner in saved])
+    else:
+        value.clear()
+        value.update({key: restored(inner, originals) for key, inner in saved.items()})
+    return value
+
+
+def difference(one: Any, other: Any) -> str | None:
+    """Return the path of the first difference between two values, such as ``[0].price``; None if they are equal."""
+    if one is other:
+        return None
+    if type(one) not in IMMUTABLE:
+        layout = layout_of(type(one))  # type: ignore[arg-type]
+        if layout is not None and type(one) is type(other):
+            return _field_difference(layout, one, other)
+        if (custom := custom_type_of(one)) is not None and custom is custom_type_of(other):
+            return None if difference(custom.encode(one), custom.encode(other)) is None else ""
+        if isinstance(one, _SEQUENCES) and isinstance(other, _SEQUENCES):
+            return _sequence_difference(one, other)
+        if isinstance(one, Mapping) and isinstance(other, Mapping):
+            return _mapping_difference(one, other)
+    return None if _are_equal(one, other) else ""
+
+
+class Copier(Protocol):
+    """The two functions that go through all fields of an object. The native codec has faster ones."""
+
+    def copied(self, value: Any, originals: dict[int, Any], /) -> Any:
+        """See :func:`copied`."""
+
+    def difference(self, one: Any, other: Any, /) -> str | None:
+        """See :func:`difference`."""
+
+
+COPIER: Copier = types.SimpleNamespace(copied=copied, difference=difference)
+
+
+def _field_difference(layout: Layout, one: Any, other: Any) -> str | None:
+    first, second = layout.values(one), layout.values(other)
+    if not all(map(operator.is_, first, second)):
+        for name, found in zip(layout.names, map(difference, first, second), strict=False):
+            if found is not None:
+                return f".{name}{found}"
+    return None
+
+
+def _sequence_difference(one: Any, other: Any) -> str | None:
+    if len(one) != len(other):
+        return ""
+    if not all(map(operator.is_, one, other)):
+        for index, found in enumerate(map(difference, one, other)):
+            if found is not None:
+                return f"[{index}]{found}"
+    return None
+
+
+def _mapping_difference(one: Mapping[Any, Any], other: Mapping[Any, Any]) -> str | None:
+    if one.keys() != other.keys() or (type(one) is OrderedDict and list(one) != list(other)):
+        return ""
+    for key, inner in one.items():
+        found = difference(inner, other[key])
+        if found is not None:
+            return f"[{key!r:.40}]{found}"
+    return None
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    try:
+        if is_array(one) or is_array(other):
+            return is_array(one) and is_array(other) and _are_equal_arrays(one, other)
+        if type(one) is type(other) and _has_no_value(one):
+            return difference(_state(one), _state(other)) is None
+        return bool(one == other or (one != one and other != other))  # noqa: PLR0124 - NaN
+    except (ValueError, ArithmeticError):  # an array that cannot be sent, or a signalling NaN
+        return False
+
+
+def _has_no_value(value: Any) -> bool:
+    """Return whether an object is only equal to itself, although another can take its place, like a lock."""
+    kind: Any = type(value)
+    return kind.__eq__ is object.__eq__ and not isinstance(value, enum.Enum) and not callable(value)
+
+
+def _state(value: Any) -> Any:
+    """Return the data from which ``copy`` would create an object; None if it has none, like a lock."""
+    try:
+        return value.__reduce_ex__(4)[1:3]
+    except TypeError:
+        return None
+
+
+def _are_equal_arrays(one: Any, other: Any) -> bool:
+    """Compare element type, shape, order and content."""
+    first, second = pack_array(one), pack_array(other)
+    chunks = (slice(start, start + _CHUNK) for start in range(0, len(first.data), _CHUNK))
+    return first == second and all(bytes(first.data[chunk]) == bytes(second.data[chunk]) for chunk in chunks)

@@ -1,0 +1,54 @@
+"""Conversion of the classes that the application has registered, by way of the type that they are sent as."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.models import explain
+
+from .scalars import Conversion, Mismatch
+
+
+def custom_conversion(cls: type, sent_as: Conversion) -> Conversion:
+    """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
+    custom, name = CUSTOM_TYPES[cls], cls.__name__
+    if custom.is_secret:
+        sent_as = concealed(sent_as, f"the content of a {name}")
+
+    def pack(value: Any) -> Any:
+        if not isinstance(value, cls):
+            raise Mismatch.of(name, value)
+        try:
+            encoded = custom.encode(value)
+        except Exception as error:  # noqa: BLE001 - code of the application
+            raise Mismatch(f"the {name} cannot be sent: {explain(error)[1]}") from None
+        return sent_as.pack(encoded)
+
+    def unpack(value: Any, _: Any) -> Any:
+        encoded = sent_as.unpack(value, None)
+        try:
+            decoded = custom.decode(encoded)
+        except Exception as error:  # noqa: BLE001 - as above
+            raise Mismatch(f"not a valid {name}: {explain(error)[1]}") from None
+        if not isinstance(decoded, cls):
+            raise Mismatch(f"the decode function of {name} has returned {type(decoded).__name__}")
+        return decoded
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def concealed(conversion: Conversion, name: str) -> Conversion:
+    """Return a conversion whose errors do not say what is wrong, because that may quote keys and values."""
+
+    def conceal(convert: Callable[..., Any]) -> Callable[..., Any]:
+        def run(*arguments: Any) -> Any:
+            try:
+                return convert(*arguments)
+            except Mismatch:
+                raise Mismatch(f"{name} does not match its annotation") from None
+
+        return run
+
+    return Conversion(frozenset(), conceal(conversion.pack), conceal(conversion.unpack))

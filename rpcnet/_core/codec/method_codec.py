@@ -1,0 +1,348 @@
+"""Codecs for arguments, results, stream items and declared errors: one per method, compiled once.
+
+The rules of this file:
+
+* Arguments are sent as one CBOR array in the order of the parameters, without names; streams are not part of it. A
+  result, or an item of a stream, is one CBOR item. ``value_codecs.py`` converts each of them.
+* Trailing parameters that the caller omits are not sent, so the server's own defaults apply. A parameter with a default
+  can therefore be added at the end: old clients work with new servers, and new clients with old servers unless they use
+  it.
+* A declared error is sent as its name and one CBOR map of its fields. It is sent as the class that the method declares,
+  or as the nearest declared base class, as in an ``except`` clause. The message and all fields are those of the
+  original error. If the reader does not declare the name, or the fields do not match, it uses the status and the
+  message, which are sent separately.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import functools
+from collections.abc import AsyncIterable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NoReturn, cast
+
+from rpcnet._services.keys import KeyRule, key_text
+from rpcnet._types.annotations import Form, class_fields, describe, parts
+from rpcnet._types.models import read_model
+from rpcnet.errors import ApplicationError, InvalidArgument
+from rpcnet.service import MethodDefinition, Requirement, ServiceDefinition
+
+from .bulky import BULKY_ELEMENTS, MAX_VALUES
+from .cbor import MAX_INTEGER_BYTES, reader
+from .conversion import Conversions
+from .native import Engine, Native, NativeCodecs
+from .scalars import Conversion, Mismatch
+from .typed_arrays import Parts
+from .value_codecs import ArgumentsCodec, ErrorCodec, Method, RequestCodec, ResultCodec
+from .zones import ZONES
+
+__all__ = ["MAX_INTEGER_BYTES", "MethodCodec", "compile_method", "compile_service"]
+
+_NO_STREAMS = (str, bytes, bytearray, memoryview, Mapping)
+
+
+def _refuse(*_: object) -> NoReturn:
+    raise Mismatch("the method takes no stream")
+
+
+_NO_STREAM = Native(), Conversion(frozenset(), _refuse, _refuse)
+
+
+def _has_other_keys(annotations: Iterable[Any]) -> bool:
+    """Return whether values of these annotations may have map keys other than text and bytes."""
+    for annotation in annotations:
+        for part in parts(annotation):
+            if part.form is Form.ANY:
+                return True
+            if part.form is Form.DICT and describe(part.arguments[0]).type not in (str, bytes):
+                return True
+    return False
+
+
+def _has(annotations: Iterable[Any], *forms: Form) -> bool:
+    return any(part.form in forms for annotation in annotations for part in parts(annotation))
+
+
+class MethodCodec:
+    """Converts the arguments, stream items, results and errors of one method to bytes and back.
+
+    Args:
+        native: creates the native codecs.
+        max_depth: how deep values may nest.
+        max_bytes: the size limit of a body.
+    """
+
+    def __init__(
+        self,
+        definition: MethodDefinition,
+        conversions: Conversions,
+        native: NativeCodecs,
+        *,
+        max_depth: int,
+        max_bytes: int,
+    ) -> None:
+        self.definition: MethodDefinition = definition
+        self._engine, self._lists_unset = native.engine, conversions.lists_unset
+        self._max_bytes, self._max_depth = max_bytes, max_depth
+        self._signature = [(parameter.name, parameter) for parameter in definition.parameters]
+        self._required = definition.least_arguments
+        self._bulky: MethodCodec | None = None
+        self.returns_buffers: bool = _has([definition.result], Form.ANY, Form.ARRAY, Form.BUFFER)
+        """Whether results may contain memory that can change after they were returned."""
+        annotations = [parameter.annotation for parameter in definition.parameters]
+        annotations += [definition.result, definition.requests, *definition.raises]
+        has_zones = any(part.type is dt.datetime for annotation in annotations for part in parts(annotation))
+        max_values = max(MAX_VALUES, max_bytes // 4)
+        method = Method(
+            definition=definition,
+            sizer=conversions.sizer,
+            read=reader(
+                max_depth=max_depth,
+                other_keys=_has_other_keys(annotations),
+                arrays=_has(annotations, Form.ANY, Form.ARRAY),
+                buffers=_has(annotations, Form.BUFFER),
+                max_values=max_values,
+                trailer=ZONES if has_zones else None,
+            ),
+            max_bytes=max_bytes,
+            max_values=max_values,
+            has_buffers=_has(annotations, Form.ARRAY, Form.BUFFER),
+        )
+        arguments, bulky = native.of_arguments(definition, has_zones=has_zones), self._for_bulky
+        result = native.of(definition.result, has_zones=has_zones)
+        request = _NO_STREAM if definition.requests is None else native.of(definition.requests, has_zones=has_zones)
+        self.arguments: ArgumentsCodec = ArgumentsCodec(method, *arguments, lambda: bulky().arguments)
+        self.request: RequestCodec = RequestCodec(method, *request, lambda: bulky().request)
+        self.result: ResultCodec = ResultCodec(method, *result, lambda: bulky().result)
+        self.errors: Mapping[type[ApplicationError], ErrorCodec] = {
+            error: ErrorCodec(method, error, conversions.of(error), functools.partial(self._for_bulky_error, error))
+            for error in definition.raises
+        }
+        if type(self) is MethodCodec:  # this saves a call for each value; subclasses override these methods
+            self.decode_arguments = self.arguments.decode  # type: ignore[method-assign]
+            self.encode_request, self.decode_request = self.request.encode, self.request.decode  # type: ignore[method-assign, assignment]
+            self.encode_result, self.decode_result = self.result.encode, self.result.decode  # type: ignore[method-assign]
+
+    def _for_bulky(self) -> MethodCodec:
+        """Return the codec that encodes bulky values."""
+        if self._bulky is None:
+            self._bulky = self._variant(lists_unset=self._lists_unset, is_for_bulky=True)
+        return self._bulky
+
+    def _for_bulky_error(self, declared: type[ApplicationError]) -> ErrorCodec:
+        return self._for_bulky().errors[declared]
+
+    def without_unset(self) -> MethodCodec | None:
+        """Return a codec that does not list the unset fields of models; None if results and errors have no models."""
+        sent = (part for annotation in (self.definition.result, *self.definition.raises) for part in parts(annotation))
+        models = (read_model(part.type) for part in sent if part.form is Form.CLASS)
+        return self._variant(lists_unset=False) if any(model and model.knows_unset for model in models) else None
+
+    def _variant(self, *, lists_unset: bool, is_for_bulky: bool = False) -> MethodCodec:
+        conversions = Conversions(self._max_depth, self._max_bytes, lists_unset=lists_unset)
+        conversions.sizer.is_for_bulky = is_for_bulky
+        native = NativeCodecs(None if is_for_bulky else self._engine, conversions, self._max_depth)
+        return MethodCodec(self.definition, conversions, native, max_depth=self._max_depth, max_bytes=self._max_bytes)
+
+    def encode_arguments(
+        self,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        may_block: bool = True,  # noqa: FBT001, FBT002 - a keyword-only parameter makes every call slower
+    ) -> bytes:
+        """Bind the arguments as Python would, and encode the body of the request.
+
+        Raises:
+            Bulky: the arguments are bulky, and ``may_block`` is False.
+            InvalidArgument: the arguments do not match the parameters; the message names method and parameter.
+            ResourceExhausted: the body is larger than ``max_bytes``.
+        """
+        if kwargs or not self._required <= len(args) <= len(self._signature):
+            args = self._bind(args, kwargs)
+        return self.arguments.encode(args, may_block)
+
+    def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
+        """Return the key of a call whose arguments can be encoded, if it has one."""
+        return key_text(rule.value_in(args, kwargs))
+
+    def decode_arguments(self, body: bytes) -> list[object]:
+        """Decode the arguments in the body of a request, in order; omitted trailing ones are not in the list.
+
+        Raises:
+            InvalidArgument: the body does not match the method's parameters; the message names the parameter and the
+                type that arrived.
+            ResourceExhausted: the body is larger than ``max_bytes``.
+        """
+        values: list[object] = self.arguments.decode(body)
+        return values
+
+    def split_requests(
+        self, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> tuple[tuple[object, ...], Mapping[str, object], AsyncIterable[object] | Iterable[object] | None]:
+        """Separate the request stream from a caller's other arguments; None if the method has none.
+
+        Raises:
+            InvalidArgument: the stream is missing, or is neither an async nor a plain iterable. Text, bytes and
+                mappings are rejected too, because nobody means to send their elements.
+        """
+        index, name = self.definition.requests_index, self.definition.requests_name
+        if index is None:
+            return args, kwargs, None
+        if len(args) > index:
+            if name in kwargs:
+                raise self.arguments.invalid(f"got parameter {name!r} twice")
+            requests = args[index]
+            args = args[:index] + args[index + 1 :]
+        elif name in kwargs:
+            requests = kwargs[name]
+            kwargs = {key: value for key, value in kwargs.items() if key != name}
+        else:
+            raise self.arguments.invalid(f"parameter {name!r} is missing")
+        if not isinstance(requests, (AsyncIterable, Iterable)) or isinstance(requests, _NO_STREAMS):
+            raise self.arguments.invalid(f"{name}: {Mismatch.of('an iterable or async iterable', requests).problem}")
+        return args, kwargs, requests
+
+    def encode_request(self, item: object, *, may_block: bool = True) -> bytes:
+        """Encode one item of the request stream.
+
+        Raises:
+            Bulky: the item is bulky, and ``may_block`` is False.
+            InvalidArgument: the item does not match the annotation, or cannot be sent; the message names method and
+                parameter.
+            ResourceExhausted: the body is larger than ``max_bytes``.
+        """
+        return self.request.encode(item, may_block)
+
+    def decode_request(self, body: bytes) -> object:
+        """Decode one item of the request stream.
+
+        Raises:
+            InvalidArgument: the item does not match the annotation; the message names the parameter.
+            ResourceExhausted: the body is larger than ``max_bytes``.
+        """
+        return self.request.decode(body)
+
+    def encode_error(self, error: ApplicationError, *, may_block: bool = True) -> tuple[str, bytes] | None:
+        """Return the name and the encoded fields of a declared error; None if the method does not declare it.
+
+        Raises:
+            Bulky: its fields are bulky, and ``may_block`` is False.
+            TypeError: a field does not match its annotation, cannot be sent, or is too large.
+        """
+        declared = next((base for base in type(error).__mro__ if base in self.errors), None)
+        return None if declared is None else (declared.__name__, self.errors[declared].encode(error, may_block))
+
+    def message_of(self, error: ApplicationError) -> str:
+        """Return the message to send with a declared error."""
+        return cast(str, error.message)
+
+    def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
+        """Return the declared error with this name, fields and message; None if the fields do not match."""
+        declared = {error.__name__: error for error in self.errors}.get(name)
+        if declared is None:
+            return None
+        try:
+            error: ApplicationError = self.errors[declared].decode(fields)
+        except TypeError:
+            return None
+        if message is not None and "message" not in class_fields(declared):
+            error.message = message
+            error.args = (message,)
+        return error
+
+    def encode_own_result(self, value: list[object], *, may_block: bool = True) -> bytes:
+        """Encode the result without copying the memory to which only the result refers.
+
+        Args:
+            value: a list with the result. If nothing else refers to the result, the list must have the only reference.
+            may_block: as for :meth:`encode_result`.
+
+        Raises:
+            Bulky, TypeError, ResourceExhausted: as :meth:`encode_result`.
+        """
+        body: bytes | Parts = self.encode_result(value[0], may_change=False, may_block=may_block)
+        return cast(bytes, body.without_shared(value)) if isinstance(body, Parts) else body
+
+    def encode_result(self, value: object, *, may_change: bool = True, may_block: bool = True) -> bytes:
+        """Encode the result, or one item of a result stream.
+
+        Args:
+            value: the result.
+            may_change: whether its arrays may be modified before it has been sent. They are copied then.
+            may_block: whether to encode a bulky value, which takes long.
+
+        Raises:
+            Bulky: the value is bulky, and ``may_block`` is False.
+            TypeError: the value does not match the annotation, or cannot be sent; the message names the method.
+            ResourceExhausted: the body is larger than ``max_bytes``.
+        """
+        return self.result.encode(value, may_block, may_change)
+
+    def decode_result(self, body: bytes) -> object:
+        """Decode the result, or one item of a result stream.
+
+        Raises:
+            Internal: the body does not match the annotation, because the server has a different contract.
+            ResourceExhausted: the body is larger than ``max_bytes``.
+        """
+        return self.result.decode(body)
+
+    def _bind(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> tuple[object, ...]:
+        bound = list(args)
+        named = 0
+        for name, parameter in self._signature[len(args) :]:
+            if name in kwargs:
+                bound.append(kwargs[name])
+                named += 1
+            elif parameter.default is Requirement.REQUIRED:
+                raise self._unbound(args, kwargs, f"parameter {name!r} is missing")
+            elif named < len(kwargs):  # a later argument is sent
+                bound.append(parameter.make_default())
+        if named != len(kwargs) or len(args) > len(self._signature):
+            raise self._unbound(args, kwargs, f"takes {len(self._signature)} arguments, got {len(args)}")
+        return tuple(bound)
+
+    def _unbound(self, args: tuple[object, ...], kwargs: Mapping[str, object], otherwise: str) -> InvalidArgument:
+        names = [name for name, _ in self._signature]
+        for name in kwargs:
+            if name not in names:
+                return self.arguments.invalid(f"has no parameter {name!r}")
+            if name in names[: len(args)]:
+                return self.arguments.invalid(f"got parameter {name!r} twice")
+        return self.arguments.invalid(otherwise)
+
+
+def _quick_conversions(max_depth: int, max_bytes: int) -> Conversions:
+    """Return conversions that stop at a bulky value."""
+    conversions = Conversions(max_depth, max_bytes)
+    conversions.sizer.max_count = BULKY_ELEMENTS
+    return conversions
+
+
+def compile_method(
+    definition: MethodDefinition, *, max_depth: int, max_bytes: int, engine: Engine | None = None
+) -> MethodCodec:
+    """Compile the codec of one method.
+
+    Args:
+        definition: the method; the service decorator has checked its annotations.
+        max_depth: how deep values may nest.
+        max_bytes: the size limit of a request or a response.
+        engine: the native codec; None to do without.
+    """
+    conversions = _quick_conversions(max_depth, max_bytes)
+    native = NativeCodecs(engine, conversions, max_depth)
+    return MethodCodec(definition, conversions, native, max_depth=max_depth, max_bytes=max_bytes)
+
+
+def compile_service(
+    definition: ServiceDefinition, *, max_depth: int, max_bytes: int, engine: Engine | None = None
+) -> Mapping[str, MethodCodec]:
+    """Compile the codecs of all methods of a service, by method name."""
+    conversions = _quick_conversions(max_depth, max_bytes)
+    native = NativeCodecs(engine, conversions, max_depth)
+    codecs = {
+        name: MethodCodec(method, conversions, native, max_depth=max_depth, max_bytes=max_bytes)
+        for name, method in definition.methods.items()
+    }
+    return MappingProxyType(codecs)

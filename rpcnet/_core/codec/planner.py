@@ -1,0 +1,323 @@
+"""Makes the plans of the native codec from annotations.
+
+The rules of this file:
+
+* Whatever is not known here is ``Unsupported``. The Python codec converts such values; see ``split.py``.
+* The native codec may decline a message at any point, after which the Python codec starts again. So no plan runs code
+  of the application: validators, converters, constructors, factories, properties or finalizers.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import datetime as dt
+import enum
+import functools
+import inspect
+import types
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal
+
+import attrs
+import cbor2
+
+from rpcnet._core.codec import plans
+from rpcnet._types.annotations import (
+    LEAF_TYPES,
+    PLAIN_TYPES,
+    Description,
+    Form,
+    describe,
+    fields_of,
+    parts,
+    runtime_types,
+    sent_literal,
+    strip,
+    union_members,
+    union_tags,
+    wire_types,
+)
+from rpcnet._types.arrays import TypedArray
+from rpcnet._types.constraints import Constraint, constraints_of
+from rpcnet._types.custom_types import CUSTOM_TYPES
+from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
+from rpcnet._types.flags import has_own_missing
+from rpcnet._types.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._types.time_zones import key_of, read_zoned
+from rpcnet._types.validation import Validation, is_pure, validation_of
+from rpcnet._util.introspection import signature_of
+
+from .array_plans import array_plan
+from .bulky import checkpoint
+from .conversion import Conversions, members_by_class, members_by_wire
+from .copies import IMMUTABLE, copied, difference, layout_of
+from .plans import Plan
+from .rebuilding import Rebuilder
+from .scalars import array_conversion
+
+_TEXT_LIBRARIES = ("pathlib", "ipaddress", "fractions", "zoneinfo", "pydantic")
+_WIRE_TYPES = (*PLAIN_TYPES, list, dict, TypedArray)
+_EMPTY = (list, dict, set, frozenset, tuple, bytearray)
+"""Factories that have no effect."""
+_SLOTS = (types.MemberDescriptorType, type(collections.namedtuple("Pair", "first").first))  # type: ignore[attr-defined]  # noqa: PYI024
+
+
+class Planner:
+    """Creates plans, and caches them by annotation.
+
+    Args:
+        conversions: those of the Python codec, which the plans use for dates and the like.
+    """
+
+    def __init__(self, conversions: Conversions) -> None:
+        self._conversions = conversions
+        self._made: dict[Description, Plan] = {}
+        self.cannot_decode = plans.Search(plans.stops_decoding)
+        """Returns whether the codec declines to receive some part of a plan."""
+        self.may_not_encode = plans.Search(lambda part: plans.stops_encoding(part) or isinstance(part, plans.Array))
+        """Returns whether it declines to send some part, or may do so because that is a long array."""
+
+    def of(self, annotation: Any) -> Plan:
+        """Return the plan for an annotation that :func:`check_annotation` has accepted."""
+        return functools.reduce(_checked, constraints_of(annotation), self.without_constraints(describe(annotation)))
+
+    def without_constraints(self, described: Description) -> Plan:
+        """Return the plan for an annotation, apart from the constraints on its outermost level."""
+        if described not in self._made:
+            self._made[described] = forward = plans.Forward()
+            self._made[described] = forward.target = self._make(described)
+        return self._made[described]
+
+    def _hashable(self, annotation: Any) -> Plan:
+        """Return the plan for a dict's keys or a set's elements."""
+        if describe(annotation).form is not Form.ANY:
+            return self.of(annotation)
+        scalar: Plan = plans.AnyScalar()
+        return functools.reduce(_checked, constraints_of(annotation), scalar)
+
+    def _make(self, described: Description) -> Plan:
+        kind, arguments = described.type, described.arguments
+        match described.form:
+            case Form.ANY:
+                return plans.AnyData()
+            case Form.PLAIN:
+                return plans.Plain(kind)
+            case Form.LEAF if kind is uuid.UUID:
+                return plans.Uuid()
+            case Form.LEAF if kind is dt.datetime:
+                return plans.Datetime(self._leaf(kind), key_of, read_zoned)
+            case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
+                return self._leaf(kind)
+            case Form.ARRAY:
+                return array_plan(described, array_conversion(described))
+            case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
+                return self._leaf(kind)
+            case Form.ENUM:
+                return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
+            case Form.LITERAL:
+                return plans.Choice([(value, cbor2.dumps(sent_literal(value))) for value in arguments])
+        return self._composite(described)
+
+    def _composite(self, described: Description) -> Plan:
+        kind, arguments = described.type, described.arguments
+        match described.form:
+            case Form.LIST if kind in (list, collections.abc.Sequence):
+                return plans.List(self.of(arguments[0]), takes_list=True, takes_tuple=kind is not list)
+            case Form.RUN:
+                return plans.List(self.of(arguments[0]), takes_list=False, takes_tuple=True)
+            case Form.SET:
+                return plans.Set(self._hashable(arguments[0]), is_frozen=kind is frozenset)
+            case Form.TUPLE:
+                return plans.Tuple([self.of(argument) for argument in arguments])
+            case Form.DICT if kind in (dict, collections.abc.Mapping):
+                return plans.Dict(self._hashable(arguments[0]), self.of(arguments[1]))
+            case Form.UNION:
+                return union_plan(described, lambda member, _: self.of(member))
+            case Form.CLASS if not is_root_model(kind):
+                return self._class(described)
+        return plans.Unsupported()
+
+    def _leaf(self, kind: type) -> plans.Leaf:
+        conversion = self._conversions.of(kind)
+        unpack = conversion.unpack
+        return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
+
+    def _class(self, described: Description) -> Plan:
+        cls, fields = described.type, fields_of(described)
+        model = model_of(cls, fields)
+        storage = self._storage(cls, model)
+        if storage is None:
+            return plans.Unsupported()
+        planned = [
+            plans.Field(
+                field.name,
+                self.of(field.annotation),
+                field.default,
+                field.is_optional,
+                field.may_be_absent,
+                _if_missing(field, copies_defaults=model.knows_unset),
+            )
+            for field in in_sent_order(fields)
+        ]
+        return plans.Class(_classes_of(described), planned, storage)
+
+    def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
+        if is_typed_dict(cls):
+            return plans.Items()
+        has_code = _has_code(cls, model)
+        if not model.is_validated:
+            can_read = _has_plain_attributes(cls, model.fields)
+            if has_code:
+                return plans.Attributes(can_read)
+            return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
+        validation = Validation.CODE if has_code else validation_of(cls)
+        if validation is Validation.CODE:
+            return None
+        if model.knows_unset:
+            validate = functools.partial(cls.__pydantic_validator__.validate_python, by_name=True, by_alias=False)
+            direct = _direct(cls, model) if validation is Validation.TYPES else None
+            return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
+        can_read = _has_plain_attributes(cls, model.fields)
+        if validation is Validation.TYPES:
+            return plans.Attributes(can_read, lambda found: cls(**found), constructor=_constructor(cls, model.fields))
+        if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
+            return None  # the library may create the objects inside again
+        return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
+
+
+def union_plan(described: Description, of: Callable[[Any, str | None], Plan]) -> Plan:
+    """Return the plan for a union, given a function that takes a member and its tag."""
+    tags = union_tags(described.arguments)
+    members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
+    by_class, by_wire = members_by_class(members), members_by_wire(members)
+    found = []
+    for member, plan in members.items():
+        classes = [kind for kind, chosen in by_class.items() if chosen == member]
+        wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
+        found.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
+    return plans.Union(found)
+
+
+def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:
+    """Return the fields of a class in the order in which ``classes.py`` sends them."""
+    return sorted(fields.values(), key=lambda field: field.argument is None)
+
+
+def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
+    """Return the plan with which the native copier goes through the values of some annotations."""
+    inside = dict.fromkeys(part for annotation in annotations for part in parts(annotation))
+    classes = dict.fromkeys(cls for part in inside if part.form is Form.CLASS for cls in _classes_of(part))
+    enums = dict.fromkeys(part.type for part in inside if part.form is Form.ENUM and _is_plain_enum(part.type))
+    layouts = [layout for layout in map(_layout, classes) if layout is not None]
+    return plans.Copying([*PLAIN_TYPES, *LEAF_TYPES, *enums], layouts, copied, difference, checkpoint)
+
+
+def _classes_of(described: Description) -> tuple[type, ...]:
+    return (dict,) if is_typed_dict(described.type) else (described.type, *same_classes(described.type))
+
+
+def _is_plain_enum(cls: Any) -> bool:
+    """Return whether ``copies.py`` keeps the members of an enum as they are."""
+    is_registered = any(base in CUSTOM_TYPES for base in cls.__mro__)
+    return cls._member_type_ in (object, *PLAIN_TYPES) and not is_registered and layout_of(cls) is None
+
+
+@functools.lru_cache(maxsize=1024)
+def _layout(cls: Any) -> plans.Layout | None:
+    """Return the layout of a class; None if reading or setting its attributes may run code."""
+    layout = layout_of(cls)
+    if layout is None or caches_hash(cls) or _has_properties(cls, layout.names):
+        return None
+    is_pydantics = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main") == "pydantic.main"
+    are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
+    if not is_pydantics or not are_visible or _is_python(cls, "__getattribute__"):
+        return None
+    has_dict = cls.__dictoffset__ != 0
+    is_in_dict = has_dict and all(type(inspect.getattr_static(cls, name, None)) in IMMUTABLE for name in layout.names)
+    return plans.Layout(cls, list(layout.names), list(layout.slots), has_dict, is_in_dict, layout.new)
+
+
+def _checked(inner: Plan, constraint: Constraint) -> Plan:
+    return plans.Checked(inner, constraint.apply if is_pure(constraint.metadata) else None)
+
+
+def _has_own_factory(field: Field) -> bool:
+    default: Any = field.default
+    return isinstance(default, attrs.Factory) and default.factory not in _EMPTY  # type: ignore[arg-type]
+
+
+def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "use default", "leave out"]:
+    default: Any = field.default
+    if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
+        return "decline" if _has_own_factory(field) else "leave out"
+    if default is attrs.NOTHING:
+        return "leave out" if field.may_be_absent else "decline"
+    is_shared = not copies_defaults or type(default) in IMMUTABLE or isinstance(default, enum.Enum)
+    return "use default" if is_shared else "leave out"
+
+
+def _is_python(cls: type, name: str) -> bool:
+    """Return whether a class has a method of this name that is written in Python."""
+    return isinstance(getattr(cls, name, None), types.FunctionType)
+
+
+def _has_hooks(cls: type) -> bool:
+    """Return whether a class notices that an object is created or dropped, apart from its constructor."""
+    has_own_new = _is_python(cls, "__new__") and not issubclass(cls, tuple)  # that of a named tuple is generated
+    return has_own_new or _is_python(type(cls), "__call__") or hasattr(cls, "__del__")
+
+
+def _local_fields(cls: type, sent: Mapping[str, Field]) -> list[Field]:
+    """Return the fields of an attrs class or a dataclass that are not sent, but which its constructor may set."""
+    return [] if is_model(cls) else [field for name, field in read_fields(cls).items() if name not in sent]
+
+
+def _has_code(cls: type, model: Model) -> bool:
+    """Return whether creating an object may run code of the application."""
+    has_local_code = any(
+        field.convert or field.validate or _has_own_factory(field) for field in _local_fields(cls, model.fields)
+    )
+    return model.has_code or has_local_code or _has_hooks(cls)
+
+
+def _runs_code(part: Description) -> bool:
+    return part.form is Form.CLASS and _has_code(part.type, model_of(part.type, fields_of(part)))
+
+
+def _has_plain_attributes(cls: type, fields: Mapping[str, Field]) -> bool:
+    """Return whether reading the fields of an object runs no code."""
+    return not (_has_properties(cls, fields) or _is_python(cls, "__getattribute__") or _is_python(cls, "__getattr__"))
+
+
+def _has_properties(cls: type, names: Iterable[str]) -> bool:
+    found = (inspect.getattr_static(cls, name, None) for name in names)
+    return any(hasattr(type(one), "__get__") and not isinstance(one, _SLOTS) for one in found)
+
+
+def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:
+    """Return the class if it takes exactly its fields as positional arguments."""
+    parameters = signature_of(cls).parameters.values()
+    names = [parameter.name if parameter.kind is parameter.POSITIONAL_OR_KEYWORD else "" for parameter in parameters]
+    return cls if names == [field.argument for field in fields.values()] else None
+
+
+def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
+    """Return the class if its generated constructor takes exactly its fields, and stores nothing else."""
+    takes_fields = set(signature_of(cls).parameters) == {field.argument for field in fields.values()}
+    return cls if takes_fields and not caches_hash(cls) and not _local_fields(cls, fields) else None
+
+
+def _direct(cls: type, model: Model) -> plans.Direct:
+    defaults = {name: field.default for name, field in model.fields.items()}
+    return plans.Direct(cls, defaults, set(defaults))
+
+
+def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:
+    check_round_trip = Rebuilder(cls, model).check_round_trip
+
+    def check(value: Any) -> None:
+        content = model.content(value)
+        check_round_trip(value, content, content)
+
+    return check

@@ -1,0 +1,134 @@
+"""Creates an object from its fields so that it equals the one that was sent, for every kind of class.
+
+The rules of this file:
+
+* A class without code of its own is just called. If the code raises, the object is rejected.
+* For attrs classes and dataclasses, the receiver copies the fields, runs the code, and compares its result with the
+  copy at every depth. If the code has changed a field, it runs again, on a copy of its result. A change that it does
+  not repeat is a correction, and is kept: a peer cannot send a total that is not the sum.
+* A change that it repeats, such as converting euros to cents, was already made at the sender, and is undone. If that
+  field is an argument, the other changes may follow from it, so they are undone too.
+* The validators of a model may escape text or hash a password, so the receiver always keeps their result. That is right
+  for raw input, as from a call by name. The sender creates the model from a copy of its fields, and rejects the call if
+  that changes it. The class's code never sees the caller's own objects.
+* The sender of a model accepts a correction only if it cannot be the second application of a conversion. A second run
+  does not prove that: decoding Base64 again may leave nothing, and nothing decodes to nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sized
+from typing import Any
+
+from rpcnet._types.fields import UNSET_KEY, Model
+
+from .copies import COPIER, IMMUTABLE, MISSING, Copier, restored
+from .scalars import Mismatch
+
+_CHANGES = "would change it, so it cannot arrive as it was sent; its validators must leave a finished value alone"
+
+
+class Rebuilder:
+    """Creates the objects of one class."""
+
+    def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
+        self._copied, self._difference = copier.copied, copier.difference
+        self._name = cls.__name__
+        self._model = model
+        self._build = model.build
+        self._content = model.content
+        restores = model.has_code and model.can_restore
+        self.make: Callable[[dict[str, Any]], Any] = self._rebuild if restores else model.build
+        """Returns the object with these fields; raises Mismatch, or any exception from the class's own code."""
+
+    def check_round_trip(self, value: Any, content: dict[str, Any], packed: Mapping[str, Any]) -> None:
+        """Check at the sender that an object will arrive as it is; raises like ``make``.
+
+        Args:
+            value: the object.
+            content: its fields.
+            packed: has the names of those that are sent.
+        """
+        model = self._model
+        sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
+        made = self.make(self._copied(sent, {}) if model.has_code else sent)
+        arrived = self._content(made)
+        if model.has_code or sent != arrived:  # without code, the objects inside the fields are the same ones
+            added = {name: MISSING for name in arrived if name not in content}  # unset before the validators ran
+            changes = self._changes(added | sent, arrived)
+            if changes:
+                self._reject(self._repeated(changes, arrived), _CHANGES)
+                doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
+                self._reject(doubtful, _CHANGES)
+        if model.private is not None:
+            own, other = model.private(value), model.private(made)
+            lost = self._changes(dict.fromkeys(other, MISSING) | own, other)
+            self._reject(lost, "does not send private attributes, and this one would be lost; make it a field")
+
+    def _is_correction(self, name: str, sent: dict[str, Any], arrived: dict[str, Any]) -> bool:
+        """Return whether a change is certainly not a conversion that the object has already had."""
+        if name not in sent or name in sent.get(UNSET_KEY, ()):
+            return True  # a default, which no validator has seen
+        new = arrived.get(name, MISSING)
+        if _is_same_text(sent[name], new):
+            return True
+        if isinstance(new, Sized) and len(new) == 0:
+            return False
+        try:  # the code computes the field from the others if it gets the same value without it
+            computed = self._content(self.make(self._copied({key: sent[key] for key in sent if key != name}, {})))
+        except Exception:  # noqa: BLE001 - the field is required
+            return False
+        return self._difference(new, computed.get(name, MISSING)) is None
+
+    def _rebuild(self, found: dict[str, Any]) -> Any:
+        originals: dict[int, Any] = {}
+        sent = found if IMMUTABLE.issuperset(map(type, found.values())) else self._copied(found, originals)
+        made = self._build(found)
+        now = self._content(made)
+        changes = self._changes(sent, now)
+        repeated = changes and self._repeated(changes, now)
+        if not repeated:
+            return made
+        if self._has_arguments(repeated):
+            repeated = changes
+        for name in repeated:
+            object.__setattr__(made, name, restored(sent[name], originals))
+        self._reject(
+            self._changes({name: sent[name] for name in repeated}, self._content(made)), _CHANGES
+        )  # by a property
+        return made
+
+    def _repeated(self, changes: dict[str, str], now: dict[str, Any]) -> dict[str, str]:
+        """Return the changes that the code makes again if it runs on its own result."""
+        try:
+            again = self._content(self._build(self._copied(now, {})))
+        except Exception:
+            if not self._has_arguments(changes):
+                raise
+            return changes  # it accepted the arguments, but not what it made of them
+        further = self._changes(now, again)
+        return {name: path for name, path in changes.items() if name in further}
+
+    def _changes(self, before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, str]:
+        """Return the fields that have other values afterwards, each with the path of its first difference."""
+        changes = {}
+        for name, value in before.items():
+            other = after.get(name, MISSING)
+            if value is not other and name != UNSET_KEY and (path := self._difference(value, other)) is not None:
+                changes[name] = path
+        return changes
+
+    def _has_arguments(self, changes: dict[str, str]) -> bool:
+        """Return whether the constructor takes one of the changed fields."""
+        return any(self._model.fields[name].argument is not None for name in changes)
+
+    def _reject(self, changes: dict[str, str], problem: str) -> None:
+        for name, path in changes.items():
+            raise Mismatch(f"{self._name} {problem}", f".{name}{path}")
+
+
+def _is_same_text(one: Any, other: Any) -> bool:
+    """Return whether two strings, or two lists of them, only differ in case and in surrounding whitespace."""
+    if type(one) is type(other) is list:
+        return len(one) == len(other) and all(map(_is_same_text, one, other))
+    return type(one) is type(other) is str and one.strip().casefold() == other.strip().casefold()

@@ -1,0 +1,502 @@
+"""Conversion of single values: plain builtins, dates, numbers, enums, literals, and untyped plain data.
+
+The rules of this file:
+
+* Values are not coerced, except that an int is accepted as a float, as in the type system.
+* Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int, but
+  rejected if it has attributes of its own.
+* Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
+  enums as their values. For the zone of a datetime, see ``zones.py``.
+* A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_types/arrays.py``.
+* If a method has buffers, long strings of bytes arrive as a ``memoryview`` of the message, so that only those that must
+  be ``bytes`` are copied to become that.
+* Error messages contain the type that arrived, but no value, except where one of a list of names was expected, such as
+  the members of an enum.
+* Packing functions take ``(value)`` and unpacking functions ``(value, type)``. The second argument is ignored.
+"""
+
+from __future__ import annotations
+
+import copy
+import datetime as dt
+import decimal
+import enum
+import functools
+import operator
+import re
+import uuid
+from collections.abc import Callable
+from typing import Any, cast
+
+import attrs
+
+from rpcnet._types.annotations import PLAIN_TYPES, Description, sent_literal, show
+from rpcnet._types.arrays import EncodedArray, TypedArray, is_array, make_array, make_or_keep_array, pack_array
+from rpcnet._types.constraints import Constraint
+from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.flags import bound_combinations
+from rpcnet._types.models import explain
+from rpcnet._types.text_types import TextType, text_type
+from rpcnet._types.time_zones import read_zoned
+
+from .bulky import Bulky, paced
+from .cbor import MessageSizer
+from .durations import duration_text, read_duration
+from .typed_arrays import LONG_STRING, LongBuffer
+from .zones import ZonedText, datetime_text
+
+Pack = Callable[[Any], Any]
+Unpack = Callable[[Any, Any], Any]
+
+NONE = type(None)
+
+
+class Mismatch(Exception):
+    """A value does not match its annotation; ``path`` is its position in the converted object."""
+
+    def __init__(self, problem: str, path: str = "") -> None:
+        super().__init__(problem, path)
+        self.problem = problem
+        self.path = path
+
+    @classmethod
+    def of(cls, expected: str, value: object) -> Mismatch:
+        """Describe the expected type and the type of the value, but never the value itself."""
+        if value is None:
+            return cls(f"expected {expected}, got None")
+        kind = str if type(value) is ZonedText else type(value)
+        got = kind.__name__
+        if kind.__module__ != "builtins" and got in _WORD.findall(expected):
+            got = _full_name(kind)
+        return cls(f"expected {expected}, got {got}{_advice(expected, value)}")
+
+    @classmethod
+    def of_class(cls, expected: type, value: object) -> Mismatch:
+        """Do the same for a class, with the module names if both classes have the same name."""
+        kind = type(value)
+        if issubclass(kind, expected):
+            names = f"{expected.__name__}, got its subclass {kind.__name__}"
+            return cls(f"expected {names}, whose own fields would be lost; to send both, annotate a union of them")
+        if kind.__name__ != expected.__name__:
+            return cls.of(expected.__name__, value)
+        one, other = _full_name(expected), _full_name(kind)
+        return cls(f"expected {one}, got {other}{', from a second import of its module' if one == other else ''}")
+
+    def inside(self, step: str) -> Mismatch:
+        """Add an enclosing level to the path, and return the exception."""
+        self.path = step + self.path
+        return self
+
+
+_WORD = re.compile(r"\w+")
+
+
+def _full_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _advice(expected: str, value: object) -> str:
+    """Suggest how to convert a buffer, or a number or an array from another library, such as NumPy."""
+    if expected in ("bytes", "bytearray", "memoryview"):
+        return f"; pass {expected}(value)" if _is_buffer(value) else ""
+    kind = type(value)
+    if kind.__module__ != "builtins" and kind is not ZonedText:
+        for name, method in (("int", "__index__"), ("float", "__float__"), ("bool", "__bool__")):
+            if expected == name and hasattr(kind, method):
+                return f"; pass {name}(value)"
+        if hasattr(kind, "tolist"):
+            return "; pass value.tolist()"
+    return ""
+
+
+def _is_buffer(value: Any) -> bool:
+    try:
+        memoryview(value)
+    except (TypeError, ValueError, BufferError):  # ValueError for arrays of dates
+        return False
+    return True
+
+
+def without_state(kind: type, value: Any) -> Any:
+    """Check that an instance of a builtin's subclass can be sent as that builtin, and return it.
+
+    Raises:
+        Mismatch: it has attributes of its own, which would be lost.
+    """
+    if type(value) is not kind and not isinstance(value, enum.Enum) and value.__getstate__():
+        raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, whose own attributes would be lost")
+    return value
+
+
+@attrs.frozen
+class Conversion:
+    """Converts the values of one annotation."""
+
+    exact: frozenset[type]
+    """Values of exactly these types are sent unchanged, so no function needs to be called for them."""
+    pack: Pack
+    """Converts a value to plain data, or raises Mismatch."""
+    unpack: Unpack
+    """Converts plain data to a value, or raises Mismatch."""
+
+
+def _plain(kind: type) -> Conversion:
+    name = "None" if kind is NONE else kind.__name__
+
+    def pack(value: Any) -> Any:
+        if isinstance(value, kind):
+            return without_state(kind, value)
+        raise Mismatch.of(name, value)
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) is kind:
+            return value
+        if kind is str and type(value) is ZonedText:
+            return str(value)
+        raise Mismatch.of(name, value)
+
+    return Conversion(frozenset({kind}), pack, unpack)
+
+
+def _int() -> Conversion:
+    def pack(value: Any) -> Any:
+        if isinstance(value, int) and not isinstance(value, bool):
+            return without_state(int, value)
+        raise Mismatch.of("int", value)
+
+    return Conversion(frozenset({int}), pack, _plain(int).unpack)
+
+
+def _float() -> Conversion:
+    def convert(value: Any, _: Any = None) -> Any:
+        if isinstance(value, float):
+            return without_state(float, value)
+        if not isinstance(value, int) or isinstance(value, bool):
+            raise Mismatch.of("float", value)
+        try:
+            return float(value)
+        except OverflowError:
+            raise Mismatch("expected float, got an int that is too large for one") from None
+
+    return Conversion(frozenset({float}), convert, convert)
+
+
+def _bytes() -> Conversion:
+    conversion = _plain(bytes)
+
+    def pack(value: Any) -> Any:
+        return _read_buffer(value) if isinstance(value, (bytearray, memoryview)) else conversion.pack(value)
+
+    def unpack(value: Any, _: Any) -> Any:
+        return bytes(value) if type(value) is memoryview else conversion.unpack(value, None)
+
+    return attrs.evolve(conversion, pack=pack, unpack=unpack)
+
+
+def _read_buffer(value: bytearray | memoryview) -> bytes | LongBuffer:
+    """Return a buffer as it is sent; a long one is only copied if that turns out to be necessary."""
+    view = memoryview(value)
+    if view.itemsize != 1:
+        raise Mismatch("expected bytes, got a memoryview of larger elements; pass value.cast('B')")
+    return LongBuffer(view.cast("B")) if view.nbytes > LONG_STRING and view.c_contiguous else bytes(view)
+
+
+def _buffer(kind: type, make: Callable[[bytes | memoryview], Any]) -> Conversion:
+    def pack(value: Any) -> Any:
+        if not isinstance(value, kind):
+            raise Mismatch.of(kind.__name__, value)
+        return _read_buffer(without_state(kind, value))
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) not in (bytes, memoryview):
+            raise Mismatch.of("bytes", value)
+        return make(value)
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def array_conversion(described: Description) -> Conversion:
+    cls, (wanted,) = described.type, described.arguments
+    name = cls.__name__
+
+    def pack(value: Any) -> Any:
+        if not isinstance(value, cls):
+            advice = "; pass numpy.asarray(value)" if name == "ndarray" and value is not None else ""
+            raise Mismatch(Mismatch.of(name, value).problem.partition(";")[0] + advice)
+        try:
+            packed = pack_array(value)
+            wanted.check(packed.element, packed.shape)
+        except ValueError as error:
+            raise Mismatch(str(error)) from None
+        return packed
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) is not TypedArray:
+            raise Mismatch.of(name, value)
+        try:
+            wanted.check(value.element, value.shape)
+            return make_array(cls, value)
+        except ValueError as error:
+            raise Mismatch(str(error)) from None
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], Any]) -> Conversion:
+    def checked_pack(value: Any) -> Any:
+        if not isinstance(value, kind) or (kind is dt.date and isinstance(value, dt.datetime)):
+            raise Mismatch.of(kind.__name__, value)
+        packed = pack(value)
+        if type(value) is not kind and _comparable(read(packed), value) != value:
+            raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, which is more precise")
+        return packed
+
+    def unpack(value: Any, _: Any) -> Any:
+        try:
+            if type(value) is wire:
+                return read(value)
+            if type(value) is not ZonedText or wire is not str:
+                raise Mismatch.of(name, value)
+            return read_zoned(value, value.zone) if kind is dt.datetime else read(str(value))
+        except (ValueError, ArithmeticError):
+            raise Mismatch(f"expected {name}, got another {wire.__name__}") from None
+
+    return Conversion(frozenset(), checked_pack, unpack)
+
+
+def _comparable(read: Any, value: Any) -> Any:
+    """Give a datetime the zone of the original: in a repeated or skipped hour, it equals none in another zone."""
+    return read.replace(tzinfo=value.tzinfo, fold=value.fold) if isinstance(read, dt.datetime) else read
+
+
+def _time_text(value: dt.time) -> str:
+    if value.tzinfo is not None and value.utcoffset() is None:
+        raise Mismatch("expected time, got one whose offset depends on the date; send a datetime")
+    return value.isoformat()
+
+
+SCALARS: dict[type, Conversion] = {
+    **{kind: _plain(kind) for kind in (NONE, bool, str)},
+    int: _int(),
+    float: _float(),
+    bytes: _bytes(),
+    bytearray: _buffer(bytearray, bytearray),
+    memoryview: _buffer(memoryview, lambda value: memoryview(bytearray(value) if type(value) is bytes else value)),
+    dt.datetime: _leaf(dt.datetime, "datetime in ISO 8601", str, datetime_text, dt.datetime.fromisoformat),
+    dt.date: _leaf(dt.date, "date in ISO 8601", str, lambda value: value.isoformat(), dt.date.fromisoformat),
+    dt.time: _leaf(dt.time, "time in ISO 8601", str, _time_text, dt.time.fromisoformat),
+    dt.timedelta: _leaf(dt.timedelta, "timedelta in ISO 8601", str, duration_text, read_duration),
+    decimal.Decimal: _leaf(decimal.Decimal, "Decimal as text", str, str, decimal.Decimal),
+    uuid.UUID: _leaf(
+        uuid.UUID, "UUID as 16 bytes", bytes, lambda value: value.bytes, lambda value: uuid.UUID(bytes=value)
+    ),
+}
+"""The conversions of builtins and other types that consist of a single value."""
+
+
+def text_conversion(kind: type) -> Conversion:
+    """Return the conversion of a class whose objects are sent as text."""
+    text, name = cast(TextType, text_type(kind)), kind.__name__
+
+    def pack(value: Any) -> Any:
+        if not isinstance(value, text.classes):
+            raise Mismatch.of(name, value)
+        try:
+            packed = text.write(value)
+            if type(value) in text.classes or text.read(packed) == value:
+                return packed
+        except ValueError as error:
+            if type(value) in text.classes:
+                raise Mismatch(f"the {name} cannot be sent: {error}") from None
+        raise Mismatch(f"expected {name}, got {type(value).__name__}, which is more precise")
+
+    read = _leaf(kind, f"{name} as {'text' if text.wire is str else 'bytes'}", text.wire, pack, text.read).unpack
+    return Conversion(frozenset(), pack, lambda value, _: read(bytes(value) if type(value) is memoryview else value, _))
+
+
+def constrained(conversion: Conversion, constraint: Constraint) -> Conversion:
+    """Return a conversion that also checks a constraint on the values that arrive."""
+
+    def unpack(value: Any, _: Any) -> Any:
+        found = conversion.unpack(value, None)
+        try:
+            return constraint.apply(found)
+        except Exception as error:  # noqa: BLE001 - validators are user code
+            place, problem = explain(error)
+            raise Mismatch(problem, place) from None
+
+    return Conversion(frozenset(), conversion.pack, unpack)
+
+
+_PLAIN = frozenset(PLAIN_TYPES)
+_AS_BUILTIN: dict[type, Callable[[Any], Any]] = {
+    int: int.__int__,  # not the methods of the subclass
+    float: float.__float__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    dict: dict,
+    list: list,
+    tuple: tuple,
+}
+_BUILTINS = tuple(_AS_BUILTIN)
+
+_LONG = 5000
+"""Plain data with more elements than this is measured before they are checked."""
+
+
+def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -> Conversion:
+    other = functools.partial(_other, make_or_keep_array if is_forwarded else functools.partial(make_array, None))
+
+    def check(value: Any, depth: int, *, is_sent: bool) -> Any:
+        kind = type(value)
+        if kind in PLAIN_TYPES:
+            return value
+        if kind not in (list, tuple, dict):
+            is_subclass = isinstance(value, _BUILTINS)
+            return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else other(value, is_sent=is_sent)
+        if depth == 0:
+            raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
+        if is_sent:
+            sizer.tally.count += len(value)
+            if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
+                value = _large_plain(value, sizer)
+        if kind is dict and not _PLAIN.issuperset(map(type, value if len(value) <= _LONG else paced(value))):
+            value = _with_plain_keys(value)
+        if not is_sent and kind is dict and UNSET_KEY in value:
+            drop_unset_key(value)
+        found = value
+        for step, inner in value.items() if kind is dict else enumerate(value):
+            if type(inner) not in PLAIN_TYPES:
+                try:
+                    checked = check(inner, depth - 1, is_sent=is_sent)
+                except Mismatch as mismatch:
+                    raise mismatch.inside(f"[{step!r:.40}]") from None
+                if checked is not inner:  # an array, a buffer or a subclass of a builtin
+                    if is_sent and found is value:
+                        found = dict(value) if kind is dict else list(value)
+                    found[step] = checked
+        return found
+
+    return Conversion(
+        _PLAIN,
+        lambda value: check(value, max_depth, is_sent=True),
+        lambda value, _: check(value, max_depth, is_sent=False),
+    )
+
+
+def _large_plain(value: Any, sizer: MessageSizer) -> Any:
+    """Return the container to send for one that is long, or belongs to a bulky message."""
+    if sizer.tally.count > sizer.max_count:
+        raise Bulky
+    if sizer.is_for_bulky:
+        value = copy.copy(value)
+    if len(value) > _LONG:
+        sizer.check_plain(value)
+    return value
+
+
+def drop_unset_key(fields: dict[Any, Any]) -> None:
+    """Remove the list of unset fields from a model that has arrived as a dict; other data under its key stays."""
+    names = fields[UNSET_KEY]
+    if type(names) is list and names and all(type(name) is str and name in fields for name in names):
+        del fields[UNSET_KEY]
+
+
+def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> Any:
+    """Convert a part of plain data that is not a builtin. An array is only converted when the message is written."""
+    if type(value) is memoryview and not is_sent:
+        return bytes(value)
+    if type(value) is TypedArray:
+        try:
+            return make(value)
+        except ValueError as error:
+            raise Mismatch(str(error)) from None
+    if type(value) in (bytearray, memoryview):
+        return _read_buffer(value)
+    if not is_array(value) and type(value) is not EncodedArray:
+        raise Mismatch.of("plain data", value)
+    return value
+
+
+def _as_builtin(value: Any) -> Any:
+    """Return the builtin that an instance of its subclass is sent as."""
+    kind = next(kind for kind in _BUILTINS if isinstance(value, kind))
+    return _AS_BUILTIN[kind](without_state(kind, value))
+
+
+def _scalar(value: Any, _: Any = None, expected: str = "None, bool, int, float, str or bytes") -> Any:
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, (int, float, str, bytes)):
+        return _as_builtin(value)
+    raise Mismatch.of(expected, value)
+
+
+ANY_SCALAR = Conversion(_PLAIN, _scalar, _scalar)
+"""The conversion of ``Any`` as the key of a dict or the element of a set."""
+
+
+def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
+    found = {_scalar(key, None, "a key of plain data"): inner for key, inner in value.items()}
+    if len(found) != len(value):
+        raise Mismatch("expected plain data, got two keys with the same encoding")
+    return found
+
+
+def is_closed_flag(cls: type[enum.Enum]) -> bool:
+    """Return whether a class is a flag that rejects bits without a member.
+
+    That is the default, but the first releases of Python 3.11 drop such bits by default.
+    """
+    return issubclass(cls, enum.Flag) and cls._boundary_ in (enum.STRICT, enum.Flag._boundary_)  # type: ignore[attr-defined]
+
+
+def has_unknown_bits(value: int, mask: int) -> bool:
+    """Return whether a number has bits outside a mask; negative numbers count down from the highest bit."""
+    bits = (1 << mask.bit_length()) - 1
+    return not ~bits <= value <= bits or bool(value & (bits ^ mask))
+
+
+def enum_conversion(cls: type[enum.Enum]) -> Conversion:
+    values = [member.value for member in cls.__members__.values()]
+    wire = frozenset(map(type, values))
+    mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None
+    if issubclass(cls, enum.Flag):
+        bound_combinations(cls)
+
+    def unknown(value: object) -> Mismatch:
+        return Mismatch(f"{value!r:.60} is not a value of {cls.__name__}")
+
+    def pack(value: Any) -> Any:
+        if isinstance(value, cls):
+            return value.value
+        raise Mismatch.of_class(cls, value)
+
+    def unpack(value: Any, _: Any) -> Any:
+        if type(value) not in wire:
+            raise Mismatch.of(f"a value of {cls.__name__}", value)
+        if mask is not None and has_unknown_bits(value, mask):
+            raise unknown(value)
+        try:
+            return cls(value)
+        except Exception:  # noqa: BLE001 - _missing_ is user code
+            raise unknown(value) from None
+
+    return Conversion(frozenset(), pack, unpack)
+
+
+def literal_conversion(described: Description) -> Conversion:
+    sent = {(type(value), value): sent_literal(value) for value in described.arguments}
+    read = {(type(plain), plain): value for (_, value), plain in sent.items()}
+
+    def converter(table: dict[tuple[type, Any], Any]) -> Callable[..., Any]:
+        kinds = frozenset(kind for kind, _ in table)
+
+        def convert(value: Any, _: Any = None) -> Any:
+            if type(value) in kinds and (key := (type(value), value)) in table:
+                return table[key]
+            raise Mismatch.of(show(described.type), value)
+
+        return convert
+
+    return Conversion(frozenset(), converter(sent), converter(read))

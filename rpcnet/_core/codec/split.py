@@ -1,0 +1,188 @@
+"""Splits the work on a message between both codecs, if its type has code of the application or other unusual parts.
+
+The rules of this file:
+
+* The Python codec leads. It converts the unusual values and the containers around them, and runs all code of the
+  application, in its usual order and with its usual errors. The native codec only gets *pieces*: values without either.
+* To send a piece, the native codec turns it into ``Encoded``. If it declines, the Python codec converts that value, and
+  goes on. Nothing starts again, so no code runs twice.
+* To receive, the native codec reads the whole message first, into packed data in which each piece is ``Decoded``
+  already. If it declines, no code has run yet, and the Python codec reads the message itself.
+* Only ``Decoded`` passes without the checks of the Python codec, and no message can contain that class.
+* Keys, and the members of a union without tags, are never pieces: the Python codec must see them as they are sent.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, cast
+
+import attrs
+
+from rpcnet._core.codec import plans
+from rpcnet._types.annotations import Description, Form, describe, fields_of
+from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.models import is_root_model
+
+from .array_plans import read_packed
+from .bulky import BULKY_PART_BYTES
+from .cbor import Encoded
+from .conversion import Conversions
+from .copies import Copier
+from .planner import Planner, copying_plan, in_sent_order, union_plan
+from .plans import Plan
+from .scalars import Conversion, Pack, Unpack
+
+PIECES_BYTES = BULKY_PART_BYTES
+"""A message gets no more pieces once they take this size. They are copies, and the message may turn out too large."""
+_DECLINED_BYTES = PIECES_BYTES // 16
+"""What a declined piece counts, so that a message has few useless attempts."""
+_SCALARS = (Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL, Form.BUFFER)
+"""Their conversions take less time than a call of the native codec."""
+
+
+class Decoded:
+    """A piece of a message that the native codec has converted completely."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: object) -> None:
+        self.value = value
+
+
+class SplitConversions(Conversions):
+    """Conversions that leave the pieces to the native codec.
+
+    Args:
+        whole: the conversions without pieces.
+        planner: plans the pieces.
+        encoder: takes a plan, and returns the method ``encode_piece`` of its codec.
+        copier: takes a plan, and returns the native copier.
+    """
+
+    def __init__(
+        self,
+        whole: Conversions,
+        planner: Planner,
+        encoder: Callable[[Plan], Callable[[object], Any]],
+        copier: Callable[[plans.Copying], Copier],
+    ) -> None:
+        super().__init__(whole.max_depth, lists_unset=whole.lists_unset)
+        self.sizer = whole.sizer
+        self._whole, self._planner, self._encoder, self._native_copier = whole, planner, encoder, copier
+
+    def of_each(self, annotations: list[Any]) -> list[Conversion]:
+        """Return the conversions of some annotations. Their classes get a native copier."""
+        self._copier = self._native_copier(copying_plan(annotations))
+        return list(map(self.of, annotations))
+
+    def hashable(self, annotation: Any) -> Conversion:
+        """Return the conversion of keys and the elements of sets, which are compared and sorted as packed data."""
+        return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
+
+    def _make(self, described: Description) -> Conversion:
+        made, plan = super()._make(described), self._planner.without_constraints(described)
+        # Pieces have no arrays, whose elements do not count towards the size at which cbor.py stops writing.
+        if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
+            made = attrs.evolve(made, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan))
+        return attrs.evolve(made, unpack=_or_decoded(made.unpack)) if _is_decoded(plan, self._planner) else made
+
+    def _or_encoded(self, pack: Pack, plan: Plan) -> Pack:
+        sizer, tally, used = self.sizer, self.sizer.tally, self.sizer.encoded_bytes
+        encoder = functools.cache(lambda: self._encoder(plan))  # the pieces inside others rarely need one
+
+        def pack_piece(value: Any) -> Any:
+            if used.count < PIECES_BYTES:
+                piece = encoder()(value)
+                if piece is not NotImplemented and tally.count + piece[1] <= sizer.max_count:
+                    tally.count += piece[1]
+                    used.count += len(piece[0])
+                    return Encoded(piece[0])
+                used.count += _DECLINED_BYTES
+            return pack(value)
+
+        return pack_piece
+
+
+def _or_decoded(unpack: Unpack) -> Unpack:
+    return lambda value, _: value.value if type(value) is Decoded else unpack(value, None)
+
+
+def _is_decoded(plan: Plan, planner: Planner) -> bool:
+    """Return whether values arrive as ``Decoded``. Plain ones need no conversion anyway."""
+    members = [member.plan for member in plan.members] if isinstance(plan, plans.Union) else [plan]
+    return not all(isinstance(member, plans.Plain) for member in members) and not planner.cannot_decode(plan)
+
+
+class SplitPlanner:
+    """Creates the plans that read packed data with pieces. They only accept what cbor2 would read alike.
+
+    Args:
+        planner: plans the pieces.
+    """
+
+    def __init__(self, planner: Planner) -> None:
+        self._planner = planner
+        self._made: dict[Description, Plan] = {}
+
+    def of(self, annotation: Any, *, may_be_piece: bool = True) -> Plan:
+        """Return the plan for an annotation. The Python codec checks its outermost constraints."""
+        described = describe(annotation)
+        if may_be_piece and _is_decoded(plan := self._planner.without_constraints(described), self._planner):
+            return plans.Checked(plan, Decoded)
+        if described.form is Form.CUSTOM or (described.form is Form.CLASS and is_root_model(described.type)):
+            return self.of(_root(described), may_be_piece=may_be_piece)
+        if described not in self._made:
+            self._made[described] = forward = plans.Forward()
+            self._made[described] = forward.target = self._packed(described)
+        return self._made[described]
+
+    def _packed(self, described: Description) -> Plan:
+        arguments = described.arguments
+        match described.form:
+            case Form.ANY:
+                return plans.AnyData()
+            case Form.ARRAY:
+                return attrs.evolve(cast(plans.Array, self._planner.without_constraints(described)), read=read_packed)
+            case Form.LIST | Form.RUN:
+                return _list(self.of(arguments[0]))
+            case Form.SET:
+                return _list(plans.AnyScalar() if describe(arguments[0]).form is Form.ANY else self.of(arguments[0]))
+            case Form.TUPLE:
+                return plans.Arguments([self.of(argument) for argument in arguments], len(arguments))
+            case Form.DICT:
+                kind = describe(arguments[0]).type  # cbor2 only reads other keys if an annotation has them
+                return plans.Dict(
+                    plans.Plain(kind) if kind in (str, bytes) else plans.AnyScalar(), self.of(arguments[1])
+                )
+            case Form.UNION:
+                return self._union(described)
+            case Form.CLASS:
+                return self._class(described)
+        return plans.AnyScalar()
+
+    def _union(self, described: Description) -> Plan:
+        def plan(member: Any, tag: str | None) -> Plan:
+            if tag is None:
+                return self.of(member, may_be_piece=False)
+            return plans.Checked(self.of(member), lambda value: [tag, value])
+
+        return union_plan(described, plan)
+
+    def _class(self, described: Description) -> Plan:
+        fields = fields_of(described)
+        planned = [_field(field.name, self.of(field.annotation)) for field in in_sent_order(fields)]
+        return plans.Class((), [*planned, _field(UNSET_KEY, _list(plans.Plain(str)))], plans.Items())
+
+
+def _root(described: Description) -> Any:
+    return described.arguments[0] if described.form is Form.CUSTOM else fields_of(described)["root"].annotation
+
+
+def _list(element: Plan) -> Plan:
+    return plans.List(element, takes_list=True, takes_tuple=False)
+
+
+def _field(name: str, plan: Plan) -> plans.Field:
+    return plans.Field(name, plan, default=None, is_optional=True, may_be_absent=True, if_missing="leave out")

@@ -1,0 +1,419 @@
+"""Typed arrays in CBOR (RFC 8746).
+
+The rules of this file:
+
+* An array with one dimension is a byte string with the tag of its elements. Any other array is a pair of its dimensions
+  and such a string, with the tag for the order of rows and columns.
+* RFC 8746 has no tags for bool, complex numbers, dates and durations. They are sent as the numbers in their memory, and
+  the generic tag 27 adds the name of their type.
+* Long strings of bytes are not copied. A long message that is sent refers to them, as one of its :class:`Parts`; in one
+  that arrives they stay where they are, and only the rest is decoded.
+* That uses the message up. Code that only looks at it decodes :func:`for_reading` instead.
+* Everything is checked before memory is allocated for it.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, cast, final
+
+import attrs
+import cbor2
+
+from rpcnet._types.arrays import ELEMENTS, TypedArray, is_array, pack_array
+
+from .buffer_copies import unchanging
+from .ownership import owned_buffers
+
+LONG_MESSAGE = 1 << 20
+"""Messages with arrays or buffers may be :class:`Parts` above this size; shorter ones are always ``bytes``."""
+LONG_STRING = 64 << 10
+"""A message that consists of one string of bytes is :class:`Parts` above this size."""
+
+_TAG, _BYTES, _LIST = 6, 2, 4
+"""Major types of CBOR (RFC 8949, 3.1)."""
+_BY_ROW, _BY_COLUMN, _NAMED = 40, 1040, 27
+_HEAD_BYTES = 64
+_MAX_DIMENSIONS = 64
+"""What numpy supports."""
+_NUMBERS = {code: name for name, code in reversed(ELEMENTS.items())}
+"""The plain numbers among the types of elements, by their kind and size."""
+_UNIT = re.compile(r"(?:datetime64|timedelta64)(?:\[[1-9]?[0-9]{0,8}(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?")
+
+
+def _tag_of(code: str, *, is_little: bool) -> int:
+    """Return the tag for numbers of a kind and size (RFC 8746, 2.1)."""
+    kind, size = code[0], int(code[1])
+    exponent = size.bit_length() - (2 if kind == "f" else 1)
+    return 64 + 16 * (kind == "f") + 8 * (kind == "i") + 4 * (is_little and size > 1) + exponent
+
+
+def tags_of(element: str) -> list[int]:
+    """Return the tags for the numbers of a type of element, in both byte orders."""
+    code = ELEMENTS[element]
+    return list(dict.fromkeys(_tag_of(code, is_little=is_little) for is_little in (False, True)))
+
+
+# --- writing
+
+
+class Parts:
+    """A long encoded message in several pieces of memory, which are only joined if that is necessary.
+
+    Sessions take it for ``bytes``, of which they need no more than these methods.
+
+    Args:
+        parts: the pieces.
+        owner: an object to keep until the message has been sent.
+    """
+
+    __slots__ = ("_owner", "_parts", "_size")
+
+    def __init__(self, parts: Iterable[bytes | bytearray | memoryview], owner: object = None) -> None:
+        self._parts = tuple(parts)
+        self._size = sum(map(len, self._parts))
+        self._owner = owner
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, index: int | slice) -> int | bytes | bytearray | memoryview:
+        """Return some of the first bytes; the first part contains at least the head of the message."""
+        return self._parts[0][index]
+
+    def __add__(self, after: bytes) -> Parts:
+        return Parts((*self._parts, after), self._owner)
+
+    def __radd__(self, before: bytes) -> bytes:
+        return b"".join((before, *self._parts))
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self._parts)
+
+    @property
+    def content(self) -> tuple[tuple[bytes | bytearray | memoryview, ...], object]:
+        """The arguments for another object with the same message."""
+        return self._parts, self._owner
+
+    def captured(self) -> Parts:
+        """Return the message with copies of the memory that may still change; see ``buffer_copies.py``."""
+        return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])
+
+    def without_shared(self, value: list[object]) -> Parts:
+        """Return the message with copies of the memory that may still change.
+
+        Args:
+            value: a list with the encoded value, to which nothing else refers. It is kept until the message has been
+                sent, because code that runs when the value is deleted could use its memory again.
+        """
+        owned = owned_buffers(value, self._parts)
+        parts = zip(self._parts, owned, strict=True)
+        return Parts([part if is_owned else bytes(part) for part, is_owned in parts], value)
+
+    def after(self, head: bytes) -> Parts:
+        """Return the message with something before it."""
+        first, *others = self._parts
+        return Parts((head + first, *others) if len(first) <= _HEAD_BYTES else (head, first, *others), self._owner)
+
+    def pieces(self, size: int) -> Iterator[bytes]:
+        """Yield the message in pieces of at most this size."""
+        for part in self._parts:
+            view = memoryview(part)
+            for start in range(0, len(view), size):
+                yield bytes(view[start : start + size])
+
+    def strings(self) -> list[bytes]:
+        """Return the pieces as strings; only those whose memory may change are copied."""
+        return [bytes(part) for part in self._parts]
+
+
+def strings_of(message: bytes | Parts) -> list[bytes]:
+    """Return a message as strings that follow each other."""
+    return message.strings() if isinstance(message, Parts) else [bytes(message)]
+
+
+@attrs.frozen
+class LongBuffer:
+    """A long string of bytes in memory that may change."""
+
+    data: memoryview = attrs.field(eq=False, repr=False)
+    """The memory, as single bytes."""
+
+
+def long_bytes(value: bytes) -> Parts:
+    """Encode a long string."""
+    size = len(value)
+    head = b"\x5a" + size.to_bytes(4) if size < 1 << 32 else b"\x5b" + size.to_bytes(8)
+    return Parts((head, value))
+
+
+def write_head(encoder: cbor2.CBOREncoder, value: object) -> bytes | bytearray | memoryview:
+    """Encode an array or a long buffer up to its elements, and return their memory.
+
+    Raises:
+        CBOREncodeError: the value is neither.
+    """
+    if isinstance(value, LongBuffer):
+        encoder.encode_length(_BYTES, len(value.data))
+        return value.data
+    if not isinstance(value, TypedArray):
+        if not is_array(value):
+            raise cbor2.CBOREncodeError(f"cannot encode type {type(value)}")
+        value = pack_array(value)
+    _write_tags(encoder, value)
+    encoder.encode_length(_BYTES, len(value.data))
+    return value.data
+
+
+def head_of(value: TypedArray) -> bytes:
+    """Return what precedes the string of bytes with the elements of an array."""
+    return cbor2.dumps(value, default=_write_tags)
+
+
+def _write_tags(encoder: cbor2.CBOREncoder, value: TypedArray) -> None:
+    if len(value.shape) != 1:
+        encoder.encode_length(_TAG, _BY_COLUMN if value.by_column else _BY_ROW)
+        encoder.encode_length(_LIST, 2)
+        encoder.encode(list(value.shape))
+    code = ELEMENTS[value.element.partition("[")[0]]
+    if _NUMBERS[code] != value.element:
+        encoder.encode_length(_TAG, _NAMED)
+        encoder.encode_length(_LIST, 2)
+        encoder.encode(value.element)
+    encoder.encode_length(_TAG, _tag_of(code, is_little=value.is_little))
+
+
+# --- reading
+
+
+def _read_numbers(code: str, is_little: bool, data: object, _: bool) -> TypedArray:  # noqa: FBT001 - cbor2's signature
+    size = int(code[1])
+    if not isinstance(data, (bytes, bytearray, memoryview)) or len(data) % size:
+        raise ValueError(f"a typed array must be bytes, {size} for each element")
+    return TypedArray(_NUMBERS[code], data, (len(data) // size,), is_little=is_little)
+
+
+def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - as above
+    match pair:
+        case [str() as name, TypedArray(shape=(count,)) as numbers]:
+            code = ELEMENTS.get(name.partition("[")[0], "")
+            width = 2 if name.startswith("complex") else 1
+            is_known = name in ELEMENTS or _UNIT.fullmatch(name) is not None
+            if is_known and _NUMBERS[code] == numbers.element and count % width == 0:
+                return attrs.evolve(numbers, element=name, shape=(count // width,))
+    raise ValueError("not a typed array with the name of its elements")
+
+
+def _read_shaped(by_column: bool, pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - as above
+    match pair:
+        case [list() as shape, TypedArray(shape=(count,)) as numbers] if len(shape) <= _MAX_DIMENSIONS:
+            if all(type(size) is int and 0 <= size < 1 << 63 for size in shape) and math.prod(shape) == count:
+                return attrs.evolve(numbers, shape=tuple(shape), by_column=by_column)
+    raise ValueError("not a typed array with its dimensions")
+
+
+ARRAY_DECODERS: Mapping[int, Callable[[Any, bool], object]] = {
+    **{
+        _tag_of(code, is_little=is_little): partial(_read_numbers, code, is_little)
+        for code in _NUMBERS
+        for is_little in (False, True)
+    },
+    68: partial(_read_numbers, "u1", False),  # noqa: FBT003 - numbers that were limited to the range of a byte
+    _NAMED: _read_named,
+    _BY_ROW: partial(_read_shaped, False),  # noqa: FBT003
+    _BY_COLUMN: partial(_read_shaped, True),  # noqa: FBT003
+}
+"""Decoders for the tags of arrays; see ``semantic_decoders`` of cbor2."""
+
+_CUT = 0x5250_434E
+"""The tag that stands for a string that was cut out; it is never sent."""
+_LONG_BYTES = 64 << 10
+_MAX_HEADS = 4096
+"""How many values are searched for long strings. Later ones are decoded as usual, which copies them."""
+_ALIGNMENT = 8
+_ONE_ELEMENT = 0x81
+_LONG_HEADS = {0x5A: 5, 0x5B: 9}
+"""How many bytes come before a long string, by the first of them."""
+
+
+class LongBody(bytearray):
+    """A long message as it arrived.
+
+    The first time that it is decoded, its arrays and buffers take over their part of the memory. After that, they are
+    copies.
+    """
+
+    __slots__ = ("_cut",)
+
+    def __init__(self, data: bytes | bytearray | memoryview | int = b"") -> None:
+        super().__init__(data)
+        self._cut: tuple[bytes, list[bytes | slice]] | None = None
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether :meth:`cut_out` has been called, after which the bytes are no longer the message."""
+        return self._cut is not None
+
+    @property
+    def readable(self) -> bytes | bytearray:
+        """The message; after :meth:`cut_out`, without its long strings."""
+        return self if self._cut is None else self._cut[0]
+
+    def for_reading(self) -> LongBody:
+        """See :func:`for_reading`."""
+        return self if self.is_cut else LongBody(self)
+
+    def cut_out(self, *, buffers: bool = False) -> tuple[bytes, Mapping[int, Callable[[Any, bool], object]]]:
+        """Cut out the long strings of bytes, so that decoding the rest does not copy them.
+
+        Args:
+            buffers: whether strings are decoded as ``memoryview``, not as ``bytes``; the same each time.
+
+        Returns:
+            The rest of the message, and the decoder that puts the strings back.
+        """
+        is_first = self._cut is None
+        if self._cut is None:
+            self._cut = _cut_out(self, buffers=buffers)
+        rest, found = self._cut
+        memory = memoryview(self) if is_first else self  # a slice of the body itself is a copy
+        strings = [memoryview(memory[string]) if isinstance(string, slice) else string for string in found]
+        return rest, {_CUT: partial(_put_back, strings)}
+
+
+@final
+class ReceivedParts:
+    """A long message in the parts in which it arrived, which are joined when it is decoded.
+
+    Args:
+        parts: the parts; some may be empty, but not all.
+    """
+
+    __slots__ = ("_joined", "_parts", "_size")
+
+    def __init__(self, parts: list[bytes | memoryview]) -> None:
+        self._parts = [part for part in parts if part]
+        self._size = sum(map(len, parts))
+        self._joined: LongBody | None = None
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, index: slice) -> bytes:
+        if self._joined is None and index.start is None and 0 < (index.stop or 0) <= len(self._parts[0]):
+            return bytes(self._parts[0][index])
+        return bytes(self.joined()[index])
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self._parts) if self._joined is None else bytes(self._joined)
+
+    def joined(self) -> LongBody:
+        """Return the message in one piece, always the same."""
+        if self._joined is None:
+            self._joined = LongBody(self._size)
+            fill(self._joined, 0, self._parts)
+            self._parts = []
+        return self._joined
+
+    def for_reading(self) -> ReceivedParts | LongBody:
+        """See :func:`for_reading`."""
+        return ReceivedParts(self._parts) if self._joined is None else self._joined.for_reading()
+
+    @property
+    def is_one_string(self) -> bool:
+        """Whether :meth:`only_string` can decode the message."""
+        return self._joined is None and _string_start(self._parts[0], self._size) > 0
+
+    def only_string(self) -> bytes | list[bytes] | None:
+        """Decode a message that is one string of bytes, or a list with one; return None for any other.
+
+        This copies the string only once.
+        """
+        if self._joined is not None:
+            return None
+        first, *others = self._parts
+        start = _string_start(first, self._size)
+        if not start:
+            return None
+        is_alone = start == len(first) and len(others) == 1
+        string = bytes(others[0]) if is_alone else b"".join((memoryview(first)[start:], *others))
+        return [string] if first[0] == _ONE_ELEMENT else string
+
+
+def for_reading(body: bytes) -> bytes:
+    """Return a message that can be decoded without changing this one, and without sharing memory with it.
+
+    A long message is copied, unless it has been decoded before: then decoding copies its arrays and buffers.
+    """
+    message: object = body
+    return cast(bytes, message.for_reading()) if isinstance(message, (LongBody, ReceivedParts)) else body
+
+
+def _string_start(first: bytes | memoryview, size: int) -> int:
+    """Return where the string begins in a message that is one long string or a list with one; 0 for any other."""
+    at = int(first[0] == _ONE_ELEMENT)
+    start = at + _LONG_HEADS.get(first[at], 0) if at < len(first) else 0
+    return start if at < start <= len(first) and int.from_bytes(first[at + 1 : start]) == size - start else 0
+
+
+def own_body(data: memoryview) -> ReceivedParts | LongBody:
+    """Copy a long message that arrived together with others. Decoding it does not copy a single string again."""
+    start = _string_start(data, len(data))
+    return ReceivedParts([bytes(data[:start]), bytes(data[start:])]) if start else LongBody(data)
+
+
+def fill(body: LongBody, at: int, parts: Iterable[bytes | memoryview]) -> int:
+    """Copy parts into a body, and return where they end."""
+    with memoryview(body) as memory:
+        for part in parts:
+            memory[at : at + len(part)] = part
+            at += len(part)
+    return at
+
+
+def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | slice]]:
+    """Return a message without its long strings, and those strings; of arrays and buffers, only where they are.
+
+    Arrays are moved by a few bytes to be aligned. The body keeps the result, which must not refer to the body:
+    otherwise its memory would only be freed by the garbage collector.
+    """
+    view = memoryview(body)
+    parts: list[bytes | bytearray] = []
+    found: list[bytes | slice] = []
+    at = start = 0
+    is_array_next = False
+    for _ in range(_MAX_HEADS):
+        if at >= len(body) or body[at] & 31 > 27:  # the end, or an indefinite length, which is not accepted
+            break
+        major, length = body[at] >> 5, body[at] & 31
+        end = at + 1
+        if length > 23:
+            end += 1 << (length - 24)
+            length = int.from_bytes(body[at + 1 : end])
+        if major == _BYTES and length >= _LONG_BYTES and end + length <= len(body):
+            parts += body[start:at], _head(len(found))
+            if is_array_next:
+                aligned = end & -_ALIGNMENT  # the heads before the string make room for that
+                view[aligned : aligned + length] = view[end : end + length]
+                found.append(slice(aligned, aligned + length))
+            else:
+                found.append(slice(end, end + length) if buffers else bytes(view[end : end + length]))
+            start = end + length
+        is_array_next = major == _TAG and length in ARRAY_DECODERS
+        at = end + length if major in (_BYTES, _BYTES + 1) else end
+    parts.append(body[start:])
+    return b"".join(parts), found
+
+
+def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noqa: FBT001 - as above
+    if not isinstance(index, int) or not 0 <= index < len(strings) or strings[index] is None:
+        raise ValueError("CBOR tags are not allowed")
+    string, strings[index] = strings[index], None
+    return bytes(string) if is_key else string
+
+
+def _head(index: int) -> bytes:
+    return b"\xda" + _CUT.to_bytes(4) + b"\x1a" + index.to_bytes(4)

@@ -1,0 +1,146 @@
+"""The time zones of the datetimes in a message, which follow it as a second CBOR item.
+
+The rules of this file:
+
+* A datetime is always sent as ISO 8601 with its offset. Readers that know no zones ignore the bytes after the first
+  item, so a message is the same for every peer, and can be encoded before the peer is known.
+* The second item is ``[zones, steps, "$rpcnet.zones"]``. A zone is ``[key, fold]``. ``steps`` has two numbers for each
+  datetime with a zone: how many text strings lie between the previous one and it, and the index of its zone.
+* All text strings count, map keys too, except those inside a tag. So the reader needs no annotation to count them, and
+  finds the right ones even if its contract has other fields.
+* A second item of another form is ignored, like any other bytes there.
+* In packed data, such a datetime is a :class:`ZonedText`. Whatever reads it as text gets a plain ``str``.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Collection, Iterable, Iterator
+from contextvars import ContextVar
+from typing import Any
+
+import cbor2
+
+from rpcnet._types.time_zones import Zone, key_of
+
+from .bulky import paced
+from .cbor import Encoded, Trailer
+
+_NAME = "$rpcnet.zones"
+_LONG = 5000
+"""Loops over more values than this are paced."""
+_NO_TEXT = frozenset({type(None), bool, int, float, bytes})
+_NO_STEP = (-1, ("", 0))
+"""A count that has already passed its end."""
+
+
+class ZonedText(str):
+    """The text of a datetime, with its zone."""
+
+    __slots__ = ("zone",)
+    zone: Zone
+
+    def __getstate__(self) -> None:
+        """Report no attributes, so that ``Any`` accepts it as a ``str``."""
+
+
+_latest: ContextVar[ZonedText | None] = ContextVar("rpcnet latest datetime with a zone", default=None)
+latest_zoned = _latest.get
+"""Returns another object after this thread has packed a datetime with a zone. Only then is a message searched."""
+
+
+def datetime_text(value: dt.datetime) -> str:
+    """Pack a datetime."""
+    if (zone := value.tzinfo) is None or zone is dt.UTC or (key := key_of(zone)) is None:
+        return value.isoformat()
+    text = ZonedText(value.isoformat())
+    text.zone = (key, value.fold)
+    _latest.set(text)
+    return text
+
+
+def _each(values: Collection[Any]) -> Iterable[Any]:
+    return values if len(values) <= _LONG else paced(values)
+
+
+def with_zones(body: bytes, packed: Any) -> bytes:
+    """Append the zones in packed data to its encoding."""
+    zones: dict[Zone, int] = {}
+    steps: list[int] = []
+
+    def add(text: ZonedText, skipped: int) -> int:
+        steps.extend((skipped, zones.setdefault(text.zone, len(zones))))
+        return 0
+
+    def search(container: Any, skipped: int) -> int:
+        """Return how many text strings follow the last one with a zone."""
+        pairs = container.items() if isinstance(container, dict) else enumerate(container)
+        for key, value in pairs if len(container) <= _LONG else paced(pairs):
+            if isinstance(key, str):
+                skipped = add(key, skipped) if type(key) is ZonedText else skipped + 1
+            if type(value) in _NO_TEXT:
+                continue
+            if isinstance(value, str):
+                skipped = add(value, skipped) if type(value) is ZonedText else skipped + 1
+            elif isinstance(value, (list, dict, tuple)):
+                skipped = search(value, skipped)
+            elif type(value) is Encoded:
+                skipped = search([cbor2.loads(value.data)], skipped)
+        return skipped
+
+    search([packed], 0)
+    return body + cbor2.dumps([list(zones), steps, _NAME]) if steps else body
+
+
+class _Marker:
+    """Replaces the text strings that the steps lead to, in place."""
+
+    def __init__(self, steps: Iterator[tuple[int, Zone]]) -> None:
+        self._steps = steps
+        self._left, self._zone = next(steps, _NO_STEP)
+
+    def _zoned(self, value: str) -> ZonedText:
+        text = ZonedText(value)
+        text.zone = self._zone
+        self._left, self._zone = next(self._steps, _NO_STEP)
+        return text
+
+    def mark(self, container: Any) -> None:
+        new_keys = {}
+        pairs = container.items() if type(container) is dict else enumerate(container)
+        for key, value in pairs if len(container) <= _LONG else paced(pairs):
+            if type(key) is str:
+                self._left -= 1
+                if self._left == -1:
+                    new_keys[key] = self._zoned(key)
+            kind = type(value)
+            if kind is str:
+                self._left -= 1
+                if self._left == -1:
+                    container[key] = self._zoned(value)
+            elif kind is list or kind is dict:
+                self.mark(value)
+        if new_keys:
+            items = [(new_keys.get(key, key), value) for key, value in _each(container.items())]
+            container.clear()  # an assignment would keep the old key
+            container.update(_each(items))
+
+
+def _is_zone(zone: Any) -> bool:
+    return type(zone) is list and list(map(type, zone)) == [str, int] and zone[1] in (0, 1)
+
+
+def _marked(value: Any, trailer: Any) -> Any:
+    """Return the first item of a message with the zones from the second."""
+    match trailer:
+        case [list() as listed, list() as steps, name] if name == _NAME and len(steps) % 2 == 0:
+            are_counts = {int}.issuperset(map(type, _each(steps))) and min(_each(steps), default=0) >= 0
+            if are_counts and all(map(_is_zone, _each(listed))) and max(_each(steps[1::2]), default=0) < len(listed):
+                zones = [(key, fold) for key, fold in _each(listed)]
+                whole = [value]
+                _Marker(zip(steps[::2], map(zones.__getitem__, steps[1::2]), strict=True)).mark(whole)
+                return whole[0]
+    return value
+
+
+ZONES = Trailer(cbor2.dumps(_NAME), _marked)

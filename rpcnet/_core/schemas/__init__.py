@@ -1,0 +1,1 @@
+"""Contracts as data: their descriptions, hashes and differences."""

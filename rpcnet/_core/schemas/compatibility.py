@@ -1,0 +1,345 @@
+"""Checks whether a client and a server with different versions of a contract are compatible.
+
+The rules of this file:
+
+* Each side must be able to read everything that the other may write, by the rules of ``codec/method_codec.py`` and
+  ``codec/conversion.py``: the server reads arguments and request items; the client reads results, items and errors.
+* Arguments have positions on the wire, not names. A parameter may be renamed, but two that both sides know must not be
+  swapped.
+* A parameter that only one side knows must be optional there. A server that does not know it rejects the calls that use
+  it. A field that only the reader knows must be optional; one that only the writer knows is ignored.
+* The reader may accept more than the writer sends. Types are compared by their encoding: a date or an enum can be read
+  as ``str``, and an int as a float. A union whose members are sent with names does not match a single member.
+* An enum member is sent as its value, so one that both sides know must have the same value on both.
+* Some changes are allowed, but may change what a value means: a renamed parameter or enum member, a field that the
+  reader ignores, another default, another type with the same encoding. Each gives a warning.
+* An error that only one side declares is compatible, because its status arrives. One that both declare must be
+  readable.
+* Descriptions are untrusted: the work only grows with their length, and at most ``MAX_PROBLEMS`` are reported.
+* Some problems only show in calls: ints beyond the range of a float, and dicts with keys other than text in an ``Any``
+  that the reader ignores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import attrs
+
+from .scalar_types import SCALARS
+from .schema import ABSENT, FieldDescription, TypeDescription, read_description
+from .wire_forms import KINDS, Side, alternatives, flatten, mask_of, show, tag_of
+
+MAX_PROBLEMS = 20
+"""How many differences are reported per direction; contracts that differ more have little in common."""
+
+_MAX_SHOWN = 200
+"""How many characters of a type are shown in a message."""
+
+_MAX_WARNING = 1000
+"""How many characters a warning has at most; it is logged, and contains names from a peer."""
+
+_PLAIN_DATA = (
+    *(name for name, scalar in SCALARS.items() if scalar.parse is None),
+    *("array", "literal", "list", "set", "tuple", "dict", "union"),
+)
+"""The types whose values arrive as they were sent, whichever of these types accepts them."""
+
+
+@attrs.frozen
+class Changes:
+    """How two versions of a method differ. Each sentence names the method, the place and both sides."""
+
+    problems: list[str]
+    """The differences that prevent calls."""
+    warnings: list[str]
+    """The differences that allow calls, but may change what a value means; empty if there are problems."""
+
+
+def differences(client: Mapping[str, Any], server: Mapping[str, Any]) -> list[str]:
+    """Return the differences that prevent a client with one description of a method from calling a server with another.
+
+    Raises:
+        ValueError: one of them is not the description of a method.
+    """
+    return changes(client, server).problems
+
+
+def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
+    """Compare a client's description of a method with a server's.
+
+    Args:
+        client: the result of ``describe_method`` at the client.
+        server: the result at the server.
+
+    Raises:
+        ValueError: one of them is not the description of a method.
+    """
+    one, other = Side("client", read_description(client)), Side("server", read_description(server))
+    if one.method.shape != other.method.shape:
+        name, shape = one.method.full_name, one.method.shape
+        return Changes([f"{name}: the client calls it as {shape}, the server serves it as {other.method.shape}"], [])
+    try:
+        return _compare(one, other)
+    except RecursionError:
+        raise ValueError("not the descriptions of methods: they nest too deep") from None
+
+
+def _compare(client: Side, server: Side) -> Changes:
+    towards = _Comparison(client, server, client.method.full_name)
+    towards.parameters()
+    sent, taken = client.method.requests, server.method.requests
+    if sent is not None and taken is not None:
+        towards.compare(f"the items of {client.method.requests_name!r}", sent, taken)
+    back = _Comparison(server, client, client.method.full_name)
+    back.compare("the result", server.method.result, client.method.result)
+    for name, error in client.method.errors.items():
+        if name in server.method.errors:
+            back.fields(f"error {name}", name, server.method.errors[name].fields, error.fields)
+    problems = towards.problems + back.problems
+    return Changes(problems, [] if problems else towards.warnings + back.warnings)
+
+
+def _is_plain_data(found: TypeDescription) -> bool:
+    return all(not one.tags and one.exact_type in _PLAIN_DATA for one in flatten(found))
+
+
+def _is_single(found: TypeDescription) -> bool:
+    return found.type == "tuple" and len(found.items) <= 1
+
+
+def _is_array_compatible(written: TypeDescription, read: TypeDescription) -> bool:
+    has_elements = not read.elements or (written.elements and frozenset(read.elements).issuperset(written.elements))
+    if read.shape is None or written.shape is None:
+        return bool(has_elements) and read.shape is None
+    sizes = zip(written.shape, read.shape, strict=False)
+    return bool(has_elements) and len(written.shape) == len(read.shape) and all(to in (None, at) for at, to in sizes)
+
+
+class _Comparison:
+    """Compares what one side writes with what the other reads, and collects the differences."""
+
+    def __init__(self, writer: Side, reader: Side, name: str) -> None:
+        self.problems: list[str] = []
+        self.warnings: list[str] = []
+        self._writer = writer
+        self._reader = reader
+        self._name = name
+        self._reads_keys = reader.reads_other_keys()
+        self._classes_with_keys = writer.classes_with_other_keys()
+        self._seen: dict[tuple[str, str], None] = {}
+
+    def parameters(self) -> None:
+        """Compare the arguments that a client sends with those that a server accepts."""
+        sent, taken = self._writer.method.parameters, self._reader.method.parameters
+        positions = {parameter.name: index for index, parameter in enumerate(taken)}
+        for index, parameter in enumerate(sent):
+            path = f"parameter {parameter.name!r}"
+            if positions.get(parameter.name, index) != index:
+                there = positions[parameter.name] + 1
+                self._add_problem(f"{path} is number {index + 1} at the client and number {there} at the server")
+            elif index >= len(taken):
+                if parameter.required:
+                    self._add_problem(f"{path} is sent by the client, the server does not know it")
+            else:
+                if taken[index].required and not parameter.required:
+                    self._add_problem(f"{path} may be left out by the client, the server requires it")
+                if taken[index].name != parameter.name:
+                    self._warn(f"{path} arrives as {taken[index].name!r} at the server")
+                if not parameter.required:
+                    self._defaults(path, parameter, taken[index])
+                self.compare(path, parameter.type, taken[index].type)
+        for parameter in taken[len(sent) :]:
+            if parameter.required:
+                self._add_problem(
+                    f"parameter {parameter.name!r} is required by the server, the client does not know it"
+                )
+
+    def compare(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+        if len(self.problems) >= MAX_PROBLEMS:
+            return
+        if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
+            self._retyped(path, written, read)
+        if read.type != "any":
+            for one in alternatives(written):
+                self._alternative(path, one, read)
+
+    def _alternative(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+        values = self._writer.finite(written)
+        if values is not None:
+            self._values(path, written, read, values)
+            return
+        (kind,) = self._writer.kinds(written)
+        readers = self._reader.readers(read, kind)
+        if read.tags and kind == "list":
+            readers = [one for one in readers if tag_of(one) == tag_of(written)]
+        if not readers or not self._one(path, written, readers[0]):
+            unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
+            self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
+
+    def _values(self, path: str, written: TypeDescription, read: TypeDescription, values: tuple[Any, ...]) -> None:
+        """Compare a type whose values can be listed."""
+        if not all(self._reader.takes(read, value) for value in values):
+            self._add_problem(f"{path}: {self._sides(written, read)}{self._unknown_members(written, read)}")
+            return
+        for kind in dict.fromkeys(self._writer.kinds(written)):
+            self._meaning(path, written, self._reader.readers(read, kind)[0])
+
+    def _unknown_members(self, written: TypeDescription, read: TypeDescription) -> str:
+        """Return the end of a sentence that names the members which the reader's enum lacks."""
+        if written.type != "enum" or all(one.type != "enum" for one in alternatives(read)):
+            return ""
+        members = self._writer.named(written).values.items()
+        unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
+        return f", which does not have {', '.join(unknown)[:_MAX_SHOWN]}" if unknown else ""
+
+    def _one(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+        """Compare two types of the same kind, neither of them a union; return False if the types themselves differ."""
+        kind = KINDS.get(read.exact_type)
+        if kind == "list":
+            return self._lists(path, written, read)
+        if kind == "map":
+            return self._maps(path, written, read)
+        if kind == "array":
+            return _is_array_compatible(written, read)
+        if self._reader.is_flag(read):
+            fits = self._reader.named(read).open or (
+                self._writer.is_flag(written) and self._is_flag_compatible(written, read)
+            )
+        else:
+            written_type = "int" if self._writer.is_flag(written) else written.exact_type
+            scalar = SCALARS.get(read.exact_type)
+            fits = scalar is not None and written_type in (read.exact_type, *scalar.reads)
+        if fits:
+            self._meaning(path, written, read)
+        return fits
+
+    def _is_flag_compatible(self, written: TypeDescription, read: TypeDescription) -> bool:
+        flag = self._writer.named(written)
+        return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
+
+    def _meaning(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+        """Compare two types of single values, if the reader accepts the encoding of the writer."""
+        if written.type == read.type == "enum":
+            self._members(path, written, read)
+        elif written.exact_type != read.exact_type and not (_is_plain_data(written) and _is_plain_data(read)):
+            self._retyped(path, written, read)
+
+    def _members(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+        """Compare the members of two enums by their names."""
+        if (written.name, read.name) in self._seen:
+            return
+        self._seen[written.name, read.name] = None
+        known, writer, reader = self._reader.named(read).values, self._writer.who, self._reader.who
+        names = {value: name for name, value in reversed(known.items())}
+        for name, value in self._writer.named(written).values.items():
+            member = f"{path}: {written.name}.{name}"
+            if known.get(name, value) != value:
+                self._add_problem(f"{member} is {value!r:.60} at the {writer} and {known[name]!r:.60} at the {reader}")
+            elif name not in known:
+                arrives = f"{read.name}.{names[value]}" if value in names else f"{value!r:.60}, without a name,"
+                self._warn(f"{member} arrives as {arrives} at the {reader}")
+
+    def _lists(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+        if written.type == "tuple" and read.type == "tuple":
+            if len(written.items) != len(read.items):
+                return False
+            tag = tag_of(read)
+            for number, (one, other) in enumerate(zip(written.items, read.items, strict=True), 1):
+                step = f"as {tag}" if tag is not None and number == 2 else f"element {number}"
+                self.compare(f"{path}, {step}", one, other)
+            return True
+        if read.type == "tuple" or (read.type == "set" and written.type != "set" and not _is_single(written)):
+            return False
+        for number, one in enumerate(written.items, 1):
+            step = f"element {number}" if written.type == "tuple" else "each element"
+            self.compare(f"{path}, {step}", one, read.items[0])
+        return True
+
+    def _maps(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+        if written.type == "class" and read.type == "class":
+            pair = written.name, read.name
+            if pair not in self._seen:
+                self._seen[pair] = None
+                own = self._reader.named(read).fields
+                self.fields(path, read.name, self._writer.named(written).fields, own)
+            return True
+        if read.type == "dict":
+            names, values = read.items
+            if written.type == "dict":
+                self.compare(f"{path}, each key", written.items[0], names)
+                self.compare(f"{path}, each value", written.items[1], values)
+                return True
+            fields = self._writer.named(written).fields
+            for field in fields:
+                self.compare(f"{path}, field {written.name}.{field.name}", field.type, values)
+            self._retyped(path, written, read)
+            return all(self._reader.takes(names, field.name) for field in fields)
+        return self._dict_as_class(path, written, read)
+
+    def _dict_as_class(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+        """Compare a dict with a class: any field may be missing, and any may be present whose name is a valid key."""
+        fields = self._reader.named(read).fields
+        if any(field.required for field in fields) or (
+            not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
+        ):
+            return False
+        self._warn(f"{path}: {self._sides(written, read)}, and ignores keys that are not its fields")
+        for field in fields:
+            if self._writer.takes(written.items[0], field.name):
+                self.compare(f"{path}, field {read.name}.{field.name}", written.items[1], field.type)
+        return True
+
+    def fields(
+        self,
+        path: str,
+        name: str,
+        written: tuple[FieldDescription, ...],
+        read: tuple[FieldDescription, ...],
+    ) -> None:
+        sent = {field.name: field for field in written}
+        for field in read:
+            step = f"{path}, field {name}.{field.name}"
+            if field.name in sent:
+                other = sent.pop(field.name)
+                self.compare(step, other.type, field.type)
+                if other.may_be_absent:
+                    self._defaults(step, other, field)
+                if other.may_be_absent and field.required:
+                    self._add_problem(
+                        f"{step} may be left out by the {self._writer.who}, the {self._reader.who} requires it"
+                    )
+            elif field.required:
+                self._add_problem(
+                    f"{step} is required by the {self._reader.who}, the {self._writer.who} does not know it"
+                )
+        for left, unknown in sent.items():
+            step = f"{path}, field {name}.{left} is not known to the {self._reader.who}"
+            if not self._reads_keys and self._writer.has_other_keys(unknown.type, self._classes_with_keys):
+                self._add_problem(f"{step}, which reads no dict with such keys")
+            else:
+                self._warn(f"{step}, which ignores its value")
+
+    def _defaults(self, path: str, written: FieldDescription, read: FieldDescription) -> None:
+        """Compare the defaults of a value that the writer may leave out."""
+        if not read.required and repr(written.default) != repr(read.default):
+            ours, theirs = ("unknown" if one.default is ABSENT else f"{one.default!r:.60}" for one in (written, read))
+            sides = f"{ours} at the {self._writer.who} and {theirs} at the {self._reader.who}"
+            self._warn(f"{path}: its default is {sides}, whose default applies")
+
+    def _retyped(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+        self._warn(f"{path}: {self._sides(written, read)}")
+
+    def _sides(self, written: TypeDescription, read: TypeDescription) -> str:
+        sent, taken = (show(one, as_sent=True)[:_MAX_SHOWN] for one in (written, read))
+        return f"the {self._writer.who} sends {sent}, the {self._reader.who} reads {taken}"
+
+    def _add_problem(self, problem: str) -> None:
+        if len(self.problems) < MAX_PROBLEMS:
+            self.problems.append(f"{self._name}: {problem}")
+
+    def _warn(self, change: str) -> None:
+        text = f"{self._name}: {change}"[:_MAX_WARNING]
+        if len(self.warnings) < MAX_PROBLEMS and text not in self.warnings:
+            self.warnings.append(text)

@@ -1,0 +1,249 @@
+"""Contracts: the codecs, descriptions and hashes of a service, from its class or from a server's description.
+
+The rules of this file:
+
+* A contract is created once per class and cached as long as the class exists, so ``node.stub(Service)`` may be called
+  in a loop.
+* Hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services and
+  classes are left out. The names of parameters and enum members are not sent either, but are included, so that swapped
+  ones are noticed; so are defaults. Anything without an order on the wire is sorted. Classes are numbered in order of
+  appearance, so a class may contain itself.
+* Equal hashes only save the comparison of the descriptions. Released versions hash neither the names of members nor
+  defaults, so they compare the descriptions of such methods.
+* A contract that a server has described uses the server's descriptions unchanged, so it matches that server without
+  further checks. Its values are not converted: every annotation is Any, and the caller knows from the description what
+  they mean.
+* Declared errors of such a contract arrive as classes with their names. Code is generated for their fields, so names
+  that are not plain identifiers are not allowed: such errors arrive as their status.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import keyword
+import re
+import types
+from collections.abc import Iterable, Mapping
+from typing import Any, ClassVar
+from weakref import WeakKeyDictionary
+
+import attrs
+
+from rpcnet._core.codec.method_codec import MethodCodec, compile_service
+from rpcnet._core.codec.native import Engine
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.errors import ApplicationError, ConfigError, Status
+from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition, Shape
+
+from .schema import (
+    ABSENT,
+    ErrorDescription,
+    FieldDescription,
+    MethodDescription,
+    TypeDescription,
+    describe_method,
+    describe_service,
+    read_description,
+)
+from .wire_forms import VALUE_KINDS, Side
+
+_MAX_REPORTED = 256
+
+
+def schema_hash(description: Mapping[str, Any]) -> str:
+    """Return 16 hex digits that are the same for all descriptions with the same wire format and meaning.
+
+    Two descriptions with equal hashes are compatible; those with different hashes may be, too.
+
+    Raises:
+        ValueError: it is not the description of a method.
+    """
+    method = read_description(description)
+    try:
+        text = json.dumps(_Canonicalizer(method).method(), separators=(",", ":"), sort_keys=True)
+    except RecursionError:
+        raise ValueError("not the description of a method: it nests too deep") from None
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+class _Canonicalizer:
+    """Converts a description to its canonical form."""
+
+    def __init__(self, method: MethodDescription) -> None:
+        self._side = Side("", method)
+        self._numbers: dict[str, int] = {}
+
+    def method(self) -> Any:
+        method = self._side.method
+        return {
+            "shape": method.shape,
+            "parameters": list(map(self._field, method.parameters)),
+            "requests": None if method.requests is None else self._type(method.requests),
+            "result": self._type(method.result),
+            "errors": {name: self._fields(error.fields) for name, error in sorted(method.errors.items())},
+        }
+
+    def _fields(self, fields: Iterable[FieldDescription]) -> Any:
+        ordered = sorted(fields, key=lambda field: field.name)
+        return list(map(self._field, ordered))
+
+    def _field(self, field: FieldDescription) -> Any:
+        default = [] if field.default is ABSENT else [repr(field.default)]
+        return [field.name, field.required, self._type(field.type), *default]
+
+    def _type(self, found: TypeDescription) -> Any:
+        match found.type:
+            case "class":
+                if found.name in self._numbers:
+                    return ["class", self._numbers[found.name]]
+                self._numbers[found.name] = len(self._numbers)
+                return ["class", self._fields(self._side.named(found).fields)]
+            case "enum":
+                named = self._side.named(found)
+                return [named.kind, named.values, named.open]
+            case "literal":
+                values = self._side.finite(found) or ()
+                return ["one of", sorted({f"{VALUE_KINDS[type(value)]} {value!r}" for value in values})]
+            case "union" if found.tags:
+                members = sorted(zip(found.tags, found.items, strict=True), key=lambda pair: pair[0])
+                return ["named", [[tag, self._type(member)] for tag, member in members]]
+            case "union":
+                members_by_kind = sorted(found.items, key=lambda member: sorted(self._side.kinds(member)))
+                return ["union", list(map(self._type, members_by_kind))]
+            case "str" if found.exact_type == "array":
+                return ["array", sorted(found.elements), found.shape]
+        return [found.exact_type, *map(self._type, found.items)]
+
+
+@attrs.define(eq=False)
+class Contract:
+    """Everything that is derived from one service definition."""
+
+    definition: ServiceDefinition
+    """The service as declared by its class."""
+    reported: BoundedDict[str, None] = attrs.field(factory=lambda: BoundedDict(_MAX_REPORTED), init=False)
+    """The warnings about other versions that have been logged."""
+    json_descriptions: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
+    """The descriptions of its JSON by style, as far as they are known."""
+    _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
+    _described: Mapping[str, Mapping[str, Any]] | None = None
+    asks_for_json: ClassVar[bool] = False
+    """Whether its calls ask the server to answer with JSON, which older servers cannot; see ``_json/bodies.py``."""
+
+    def codecs(self, max_depth: int, max_bytes: int, engine: Engine | None = None) -> Mapping[str, MethodCodec]:
+        """Return the codec of each method, by name. ``engine`` is the native codec, from ``native_codec()``."""
+        key = (max_depth, max_bytes, engine)
+        found = self._codecs.get(key)
+        if found is None:
+            found = self._codecs[key] = self._compile(max_depth, max_bytes, engine)
+        return found
+
+    def _compile(self, max_depth: int, max_bytes: int, engine: Engine | None) -> Mapping[str, MethodCodec]:
+        return compile_service(self.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+
+    @functools.cached_property
+    def descriptions(self) -> Mapping[str, Mapping[str, Any]]:
+        """The description of each method, by name."""
+        if self._described is not None:
+            return self._described
+        return {name: describe_method(method) for name, method in self.definition.methods.items()}
+
+    def describe(self) -> dict[str, Any]:
+        """Return the description of the whole service."""
+        if self._described is None:
+            return describe_service(self.definition)
+        return {"name": self.definition.name, "version": self.definition.version, "methods": dict(self._described)}
+
+    @functools.cached_property
+    def hashes(self) -> Mapping[str, str]:
+        """The hash of each method's description, by name."""
+        return {name: schema_hash(description) for name, description in self.descriptions.items()}
+
+
+_contracts: WeakKeyDictionary[type, Contract] = WeakKeyDictionary()
+
+
+def contract_of(definition: ServiceDefinition) -> Contract:
+    """Return the contract of a service definition, creating it if necessary."""
+    found = _contracts.get(definition.contract)
+    if found is None or found.definition is not definition:
+        found = _contracts[definition.contract] = Contract(definition)
+    return found
+
+
+def use_description(definition: ServiceDefinition, descriptions: Mapping[str, Mapping[str, Any]]) -> None:
+    """Use a server's own descriptions for the methods of a definition."""
+    use_contract(Contract(definition, described=descriptions))
+
+
+def use_contract(contract: Contract) -> None:
+    """Use a contract for the stubs of its definition."""
+    _contracts[contract.definition.contract] = contract
+
+
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")
+
+
+def described_service(description: Mapping[str, Any]) -> type:
+    """Return a service class with the one method of a description, for use with a stub.
+
+    Args:
+        description: the result of ``describe_method`` at the server.
+
+    Raises:
+        ValueError: it is not the description of a method.
+    """
+    method = read_description(description)
+    definition = MethodDefinition(
+        name=method.name,
+        service_name=method.service,
+        shape=_shape(method),
+        parameters=tuple(map(_parameter, method.parameters)),
+        result=Any,
+        idempotent=method.idempotent,
+        raises=tuple(
+            error for name, described in method.errors.items() if (error := _error(name, described)) is not None
+        ),
+        requests=None if method.requests is None else Any,
+        requests_name=method.requests_name,
+        requests_index=method.requests_index,
+        key=method.key,
+    )
+    contract = type("Described", (), {"__doc__": f"The service {method.service}, as a server has described it."})
+    service = ServiceDefinition(method.service, 1, types.MappingProxyType({method.name: definition}), contract)
+    contract.__rpcnet_service__ = service  # type: ignore[attr-defined]
+    use_description(service, {method.name: description})
+    return contract
+
+
+def _shape(method: MethodDescription) -> Shape:
+    shape = Shape(method.shape)
+    index = method.requests_index
+    has_requests = method.requests is not None and index is not None and 0 <= index <= len(method.parameters)
+    if has_requests is not shape.streams_requests:
+        raise ValueError(f"not the description of a method: {method.shape}, with requests = {has_requests}")
+    return shape
+
+
+def _parameter(field: FieldDescription) -> Parameter:
+    default = None if field.default is ABSENT else field.default
+    return Parameter(field.name, Any, Requirement.REQUIRED if field.required else default)
+
+
+def _error(name: str, described: ErrorDescription) -> type[ApplicationError] | None:
+    names = [field.name for field in described.fields]
+    if described.status not in Status.__members__ or not all(map(_is_plain, (name, *names))):
+        return None
+    # A server omits fields that its own class would set.
+    optional = {field.name: attrs.field(default=None, kw_only=True) for field in described.fields if not field.required}
+    body = {"__annotations__": dict.fromkeys(names, Any), "status": Status[described.status], **optional}
+    try:
+        return type(name, (ApplicationError,), body)
+    except ConfigError:
+        return None
+
+
+def _is_plain(name: str) -> bool:
+    return _NAME.fullmatch(name) is not None and not keyword.iskeyword(name) and name != "self"

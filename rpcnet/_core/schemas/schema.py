@@ -1,0 +1,448 @@
+"""Schemas: the parameters and results of a method as plain data that can be printed, sent and compared.
+
+The rules of this file:
+
+* A description contains everything that affects the wire format and nothing else: no docstrings, no modules, and no
+  distinction between types with the same encoding, such as list and Sequence.
+* Classes and enums are listed by name under ``definitions``, and types refer to them, so a class may contain itself. If
+  two classes have the same name, they get different ones, consistently in all methods of a service.
+* Descriptions are self-contained: that of a service has one for each method, with its own definitions.
+* Where an alias contains itself, the repetition is described as ``any``. The conversion still checks its values.
+* Types that released versions do not know are described as ``str`` with a format, which those ignore.
+* The same classes write and read descriptions, including those from peers. Invalid ones are rejected with the place of
+  the error.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import attrs
+
+from rpcnet._core.codec.conversion import Conversions
+from rpcnet._core.codec.scalars import Conversion, Mismatch, is_closed_flag
+from rpcnet._services.keys import KeyRule
+from rpcnet._types.annotations import (
+    LEAF_TYPES,
+    Description,
+    Form,
+    class_fields,
+    describe,
+    fields_of,
+    is_secret,
+    parts,
+    root_of,
+    sent_literal,
+    union_tags,
+    wire_types,
+)
+from rpcnet._types.arrays import ELEMENTS, ArrayType
+from rpcnet._types.fields import Field
+from rpcnet._types.models import is_root_model
+from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
+
+from .scalar_types import SCALARS
+
+_MAX_DEPTH = 64
+_MAX_PLACE = 120
+"""How many characters of an invalid description an error message shows."""
+_PARTS = {"list": 1, "set": 1, "dict": 2}
+_FORMATS = (*(name for name, scalar in SCALARS.items() if scalar.is_format), "array")
+"""Types that are described as ``str`` with this format."""
+_COMPOUNDS = ("literal", "enum", "class", "list", "set", "tuple", "dict", "union")
+_TYPES = (*(name for name in SCALARS if name not in _FORMATS), *_COMPOUNDS)
+
+
+class _Absent(enum.Enum):
+    ABSENT = "absent"
+
+
+ABSENT = _Absent.ABSENT
+"""Marks a missing default, or one that plain data cannot express."""
+
+
+@attrs.frozen
+class TypeDescription:
+    """A type, described by one word and its details."""
+
+    type: str
+    """The kind of type. Sets and tuples are sent as lists."""
+    name: str = ""
+    """For enums and classes: the name in the definitions."""
+    items: tuple[TypeDescription, ...] = ()
+    """The component types.
+
+    They are the element type of a list or a set, the type of each element of a tuple, the key and value types of a
+    dict, or the members of a union.
+    """
+    tags: tuple[str, ...] = ()
+    """For unions whose members CBOR cannot distinguish: the name that is sent with each member.
+
+    It is empty for None, which is sent without a name.
+    """
+    values: tuple[Any, ...] = ()
+    """For literals: the allowed values, with bytes as ``{"bytes": "6162"}`` and floats as ``{"float": "1.5"}``."""
+    format: str = ""
+    """For ``str``: ``time`` or ``timedelta`` if the text has that format; unknown formats are ignored.
+
+    ``array`` means an array of numbers, which is not text; nodes that do not know it must not call the method.
+    """
+    elements: tuple[str, ...] = ()
+    """For arrays: the accepted types of elements, such as ``float32``; empty if all are."""
+    shape: tuple[int | None, ...] | None = None
+    """For arrays: the size of each dimension, None for any size; None if the dimensions are not specified."""
+
+    def __attrs_post_init__(self) -> None:
+        """Reject incomplete or contradictory descriptions."""
+        if self.type not in _TYPES:
+            raise ValueError(f"no type is called {self.type!r:.60}")
+        if len(self.items) != _PARTS.get(self.type, len(self.items) if self.type in ("tuple", "union") else 0):
+            raise ValueError(f"{self.type} with {len(self.items)} items")
+        if self.tags and len(self.tags) != len(self.items):
+            raise ValueError(f"{len(self.items)} items with {len(self.tags)} tags")
+        for element in self.elements:
+            if element not in ELEMENTS:
+                raise ValueError(f"no element of arrays is called {element!r:.60}")
+
+    @property
+    def exact_type(self) -> str:
+        """The format if it is known, otherwise the type."""
+        return self.format if self.type == "str" and self.format in _FORMATS else self.type
+
+
+@attrs.frozen
+class FieldDescription:
+    """A parameter of a method, or a field of a class or of an error."""
+
+    name: str
+    type: TypeDescription
+    required: bool
+    """Whether it must be present."""
+    default: Any = ABSENT
+    """The default value, as it would be sent; absent if JSON cannot express it."""
+    may_be_absent: bool = False
+    """Whether the sender may leave it out. Other optional fields are always sent."""
+
+
+@attrs.frozen
+class NamedDescription:
+    """A class or an enum."""
+
+    kind: Literal["class", "enum", "flag"]
+    """A flag is an enum whose values can be combined."""
+    fields: tuple[FieldDescription, ...] = ()
+    """For classes: the fields. The reader ignores other fields."""
+    values: dict[str, int | str] = attrs.field(factory=dict)
+    """For enums: the values by name; the values are sent."""
+    open: bool = False
+    """For flags: whether any number is accepted."""
+
+
+@attrs.frozen
+class ErrorDescription:
+    """A declared error."""
+
+    status: str
+    fields: tuple[FieldDescription, ...] = ()
+
+
+@attrs.frozen
+class MethodDescription:
+    """A method."""
+
+    name: str
+    service: str
+    """The name of its service."""
+    shape: str
+    """``unary``, ``server streaming``, ``client streaming`` or ``bidirectional``."""
+    idempotent: bool
+    """Whether a call may be repeated."""
+    parameters: tuple[FieldDescription, ...]
+    """The parameters that are sent as arguments, in order."""
+    result: TypeDescription
+    """The type of the result, or of one item if the result is a stream."""
+    requests: TypeDescription | None = None
+    """The type of one item in the request stream."""
+    requests_name: str = ""
+    """The name of the parameter for the request stream."""
+    requests_index: int | None = None
+    """Its position among the arguments."""
+    errors: dict[str, ErrorDescription] = attrs.field(factory=dict)
+    """The declared errors by name."""
+    definitions: dict[str, NamedDescription] = attrs.field(factory=dict)
+    """The classes and enums by name."""
+    key: KeyRule | None = None
+    """Where calls have their key. It is not part of the hash, because it only affects where they go."""
+
+    @property
+    def full_name(self) -> str:
+        """The name that callers use, ``"service.method"``."""
+        return f"{self.service}.{self.name}"
+
+
+def describe_method(definition: MethodDefinition) -> dict[str, Any]:
+    """Describe a method as JSON-compatible data; see :class:`MethodDescription`."""
+    described: dict[str, Any] = _plain(_Describer(_Shared()).method(definition))
+    return described
+
+
+def describe_service(definition: ServiceDefinition) -> dict[str, Any]:
+    """Describe a service as plain data: its name, its version and its methods by name."""
+    shared = _Shared()
+    methods = {name: _plain(_Describer(shared).method(method)) for name, method in definition.methods.items()}
+    return {"name": definition.name, "version": definition.version, "methods": methods}
+
+
+def class_names(definition: ServiceDefinition) -> dict[Description, str]:
+    """Return the name that the description of a service has for each class and enum."""
+    shared = _Shared()
+    for method in definition.methods.values():
+        _Describer(shared).method(method)
+    return shared.names
+
+
+def describe_type(annotation: Any) -> TypeDescription:
+    """Describe an annotation, without the definitions of its classes and enums."""
+    return _Describer(_Shared()).read(annotation)
+
+
+def read_description(description: Mapping[str, Any]) -> MethodDescription:
+    """Read the description of a method, which may be untrusted.
+
+    Raises:
+        ValueError: it is not a valid description; the message names the place.
+    """
+    try:
+        read = _description_conversion().unpack(dict(description), None)
+    except RecursionError as error:
+        raise ValueError(f"not the description of a method: {error}") from None
+    except Mismatch as mismatch:
+        place = mismatch.path[:_MAX_PLACE] or "it"
+        raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
+    _check_names(read)
+    return read  # type: ignore[no-any-return]
+
+
+def _check_names(read: MethodDescription) -> None:
+    for inner in every_type(read):
+        if inner.type in ("class", "enum"):
+            named = read.definitions.get(inner.name)
+            if named is None or (named.kind == "class") is not (inner.type == "class"):
+                raise ValueError(f"not the description of a method: no {inner.type} is called {inner.name!r:.60}")
+        for value in inner.values:
+            literal_value(value)
+
+
+@functools.cache
+def _description_conversion() -> Conversion:
+    return Conversions(_MAX_DEPTH).of(MethodDescription)  # threads may share a conversion only once it is complete
+
+
+def every_type(method: MethodDescription) -> Iterator[TypeDescription]:
+    """Yield every type in a description, including those in definitions and all component types."""
+    fields = [*method.parameters]
+    for error in method.errors.values():
+        fields += error.fields
+    for named in method.definitions.values():
+        fields += named.fields
+    waiting = [method.result, *(field.type for field in fields)]
+    if method.requests is not None:
+        waiting.append(method.requests)
+    while waiting:
+        found = waiting.pop()
+        yield found
+        waiting += found.items
+
+
+def literal_value(value: Any) -> Any:
+    """Return the value that an entry in a literal's description stands for.
+
+    Raises:
+        ValueError: the entry is not valid.
+    """
+    match value:
+        case {"bytes": str() as text, **others} if not others:
+            return bytes.fromhex(text)
+        case {"float": str() as text, **others} if not others:
+            return float(text)
+        case None | bool() | int() | str():
+            return value
+    raise ValueError(f"not the value of a literal: {value!r:.60}")
+
+
+def _literal(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return {"bytes": value.hex()}
+    return {"float": repr(value)} if isinstance(value, float) else value
+
+
+def _plain(description: Any) -> Any:
+    """Convert a description to plain data, without default values."""
+    if attrs.has(type(description)):
+        fields = ((field, getattr(description, field.name)) for field in attrs.fields(type(description)))
+        return {field.name: _plain(value) for field, value in fields if value != _omitted(field.default)}
+    if isinstance(description, dict):
+        return {name: _plain(value) for name, value in description.items()}
+    return [_plain(value) for value in description] if isinstance(description, (list, tuple)) else description
+
+
+def _omitted(default: Any) -> Any:
+    return {} if isinstance(default, attrs.Factory) else default  # type: ignore[arg-type]
+
+
+@attrs.frozen
+class _Shared:
+    """What the methods of a service have in common."""
+
+    names: dict[Description, str] = attrs.field(factory=dict)
+    conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
+    """For defaults. Compiling them again for each field would take minutes if many classes refer to each other."""
+    fields: dict[Description, tuple[FieldDescription, ...]] = attrs.field(factory=dict)
+    """The fields of the classes that have been described, whose defaults need not be converted again."""
+
+
+class _Describer:
+    """Describes one method and collects the classes and enums that it uses."""
+
+    def __init__(self, shared: _Shared) -> None:
+        self._names = shared.names
+        self._default = functools.partial(_default, shared.conversions)
+        self._known = shared.fields
+        self._definitions: dict[str, NamedDescription] = {}
+
+    def method(self, definition: MethodDefinition) -> MethodDescription:
+        parameters = tuple(map(self._parameter, definition.parameters))
+        requests = None if definition.requests is None else self.read(definition.requests)
+        result = self.read(definition.result)
+        errors = {
+            error.__name__: ErrorDescription(error.status.name, self._fields(class_fields(error)))
+            for error in definition.raises
+        }
+        return MethodDescription(
+            name=definition.name,
+            service=definition.service_name,
+            shape=definition.shape.value,
+            idempotent=definition.idempotent,
+            parameters=parameters,
+            result=result,
+            requests=requests,
+            requests_name=definition.requests_name,
+            requests_index=definition.requests_index,
+            errors=errors,
+            definitions=self._definitions,
+            key=definition.key,
+        )
+
+    def read(self, annotation: Any, above: tuple[Description, ...] = ()) -> TypeDescription:
+        """Describe an annotation, which is a part of the containers and unions in ``above``."""
+        described = describe(annotation)
+        members = map(describe, described.arguments) if described.form is Form.UNION else ()
+        if any(one in above for one in (described, *members)):
+            return TypeDescription("any")
+        inner = functools.partial(self.read, above=(*above, described))
+        match described.form:
+            case Form.ANY:
+                return TypeDescription("any")
+            case Form.LEAF if described.type not in LEAF_TYPES:
+                return TypeDescription(wire_types(annotation)[0].__name__)
+            case Form.PLAIN | Form.LEAF:
+                word = "none" if described.type is type(None) else described.type.__name__.lower()
+                return TypeDescription("str", format=word) if word in _FORMATS else TypeDescription(word)
+            case Form.BUFFER:
+                return TypeDescription("bytes")
+            case Form.ARRAY:
+                return _describe_array(described.arguments[0])
+            case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
+                return inner(root_of(described))
+            case Form.ENUM | Form.CLASS:
+                return TypeDescription(described.form.value, name=self._named(described))
+            case Form.LITERAL:
+                return TypeDescription("literal", values=tuple(map(_literal, map(sent_literal, described.arguments))))
+            case Form.UNION:
+                return _union(described, tuple(map(inner, described.arguments)))
+            case form:
+                word = "list" if form is Form.RUN else form.value
+                return TypeDescription(word, items=tuple(map(inner, described.arguments)))
+
+    def _named(self, described: Description) -> str:
+        if described not in self._names:
+            taken, number = dict.fromkeys(self._names.values()), 1
+            self._names[described] = name = described.class_name
+            while self._names[described] in taken:
+                number += 1
+                self._names[described] = f"{name}_{number}"
+        name = self._names[described]
+        if name not in self._definitions:
+            self._definitions[name] = NamedDescription("class")  # a placeholder, for a class that contains itself
+            self._definitions[name] = self._define(described)
+        return name
+
+    def _define(self, described: Description) -> NamedDescription:
+        cls = described.type
+        if described.form is Form.CLASS:
+            fields = self._known[described] = self._fields(fields_of(described), self._known.get(described, ()))
+            return NamedDescription("class", fields=fields)
+        values = {name: member.value for name, member in cls.__members__.items()}
+        if not issubclass(cls, enum.Flag):
+            return NamedDescription("enum", values=values)
+        return NamedDescription("flag", values=values, open=not is_closed_flag(cls))
+
+    def _parameter(self, parameter: Parameter) -> FieldDescription:
+        default = parameter.default
+        default_value = ABSENT if default is Requirement.REQUIRED else self._default(parameter.annotation, default)
+        return FieldDescription(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
+
+    def _fields(
+        self, fields: Mapping[str, Field], known: Sequence[FieldDescription] = ()
+    ) -> tuple[FieldDescription, ...]:
+        return tuple(
+            FieldDescription(
+                field.name,
+                self.read(field.annotation),
+                required=not field.is_optional,
+                default=known[at].default if known else self._default(field.annotation, field.default),
+                may_be_absent=field.may_be_absent,
+            )
+            for at, field in enumerate(fields.values())
+        )
+
+
+def _union(described: Description, items: tuple[TypeDescription, ...]) -> TypeDescription:
+    tags = union_tags(described.arguments)
+    names = tuple(tags.get(member, "") for member in described.arguments) if tags else ()
+    return TypeDescription("union", items=items, tags=names)
+
+
+def _describe_array(array: ArrayType) -> TypeDescription:
+    return TypeDescription("str", format="array", elements=array.elements, shape=array.shape)
+
+
+def _default(conversions: Conversions, annotation: Any, default: Any) -> Any:
+    """Return a default as it would be sent; ``ABSENT`` if there is none, it is secret, or JSON cannot express it."""
+    if default is attrs.NOTHING or isinstance(default, attrs.Factory):  # type: ignore[arg-type]
+        return ABSENT
+    if default is not None and any(map(is_secret, parts(annotation))):
+        return ABSENT
+    try:
+        packed = conversions.of(annotation).pack(default)
+    except (Mismatch, RecursionError):
+        return ABSENT
+    return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT  # without subclasses of builtins
+
+
+def _is_json(value: Any) -> bool:
+    match value:
+        case None | bool() | int() | str():
+            return True
+        case float():
+            return math.isfinite(value)
+        case list() | tuple():
+            return all(map(_is_json, value))
+        case dict():
+            return all(isinstance(key, str) and _is_json(inner) for key, inner in value.items())
+    return False

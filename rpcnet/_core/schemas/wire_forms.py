@@ -1,0 +1,203 @@
+"""The wire formats of the types in a description.
+
+The rules of this file:
+
+* Each CBOR item has a kind, as distinguished in ``codec/conversion.py``. A union reads an item with the member of that
+  kind; an int is read as a float if no member is an int.
+* A type with few values is represented by the list of its values; any other type has one kind.
+* A union member that is sent with its name is a pair of name and value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from rpcnet._core.codec.scalars import has_unknown_bits
+from rpcnet._types.arrays import show_shape
+
+from .scalar_types import SCALARS
+from .schema import MethodDescription, NamedDescription, TypeDescription, every_type, literal_value
+
+KINDS = {
+    **{name: scalar.kind for name, scalar in SCALARS.items()},
+    "array": "array",
+    **dict.fromkeys(("list", "set", "tuple"), "list"),
+    **dict.fromkeys(("dict", "class"), "map"),
+}
+VALUE_KINDS = {type(None): "none", bool: "bool", int: "int", float: "float", str: "text", bytes: "bytes"}
+
+
+@attrs.frozen(eq=False)
+class Side:
+    """The client or the server, and the wire formats of its types."""
+
+    who: str
+    """``client`` or ``server``."""
+    method: MethodDescription
+
+    def named(self, found: TypeDescription) -> NamedDescription:
+        """Return the definition of a class or an enum."""
+        return self.method.definitions[found.name]
+
+    def is_flag(self, found: TypeDescription) -> bool:
+        """Return whether a type is an enum whose values can be combined."""
+        return found.type == "enum" and self.named(found).kind == "flag"
+
+    def finite(self, found: TypeDescription) -> tuple[Any, ...] | None:
+        """Return all values of a type as they are sent; None if they cannot be listed."""
+        match found.type:
+            case "none":
+                return (None,)
+            case "bool":
+                return (False, True)
+            case "literal":
+                return tuple(map(literal_value, found.values))
+            case "enum" if not self.is_flag(found):
+                return tuple(self.named(found).values.values())
+        return None
+
+    def kinds(self, found: TypeDescription) -> list[str]:
+        """Return the kinds of CBOR items that represent values of a type."""
+        values = self.finite(found)
+        if values is not None:
+            return [VALUE_KINDS[type(value)] for value in values]
+        return ["int" if self.is_flag(found) else KINDS[found.exact_type]]
+
+    def readers(self, found: TypeDescription, kind: str) -> list[TypeDescription]:
+        """Return the alternatives of a type that can read an item of this kind."""
+        options = alternatives(found)
+        chosen = [one for one in options if kind in self.kinds(one)]
+        if not chosen and kind == "int":
+            return [one for one in options if one.type == "float"]
+        return chosen
+
+    def takes(self, found: TypeDescription, value: Any) -> bool:
+        """Return whether a type accepts a scalar value."""
+        readers = self.readers(found, VALUE_KINDS[type(value)])
+        return found.type == "any" or any(self._takes(one, value) for one in readers)
+
+    def _takes(self, found: TypeDescription, value: Any) -> bool:
+        values = self.finite(found)
+        if values is not None:
+            return any(type(value) is type(one) and value == one for one in values)
+        if self.is_flag(found):
+            return _flag_takes(self.named(found), value)
+        parse = SCALARS[found.exact_type].parse
+        if parse is None:
+            return True
+        try:
+            parse(value)
+        except (ValueError, ArithmeticError):
+            return False
+        return True
+
+    def reads_other_keys(self) -> bool:
+        """Return whether this side reads dicts with keys other than text and bytes; see ``codec/method_codec.py``."""
+        return any(
+            found.type == "any" or (found.type == "dict" and found.items[0].type not in ("str", "bytes"))
+            for found in every_type(self.method)
+        )
+
+    def has_other_keys(self, found: TypeDescription, classes: Mapping[str, None]) -> bool:
+        """Return whether values of a type may contain dicts with keys other than text and bytes.
+
+        Args:
+            found: the type.
+            classes: the classes for which this is known, from :meth:`classes_with_other_keys`.
+        """
+        return any(
+            (one.type == "class" and one.name in classes)
+            or (one.type == "dict" and not {"text", "bytes"}.issuperset(self.kinds(one.items[0])))
+            for one in flatten(found)
+        )
+
+    def classes_with_other_keys(self) -> Mapping[str, None]:
+        """Return the names of the classes whose values may contain such dicts, directly or in nested classes."""
+        holders: dict[str, list[str]] = {}
+        waiting: list[str] = []
+        for name, named in self.method.definitions.items():
+            for field in named.fields:
+                if self.has_other_keys(field.type, {}):
+                    waiting.append(name)
+                for inner in flatten(field.type):
+                    if inner.type == "class":
+                        holders.setdefault(inner.name, []).append(name)
+        found: dict[str, None] = {}
+        while waiting:
+            name = waiting.pop()
+            if name not in found:
+                found[name] = None
+                waiting += holders.get(name, ())
+        return found
+
+
+def flatten(found: TypeDescription) -> Iterator[TypeDescription]:
+    """Yield a type and all its component types, without the fields of classes."""
+    waiting = [found]
+    while waiting:
+        one = waiting.pop()
+        yield one
+        waiting += one.items
+
+
+def alternatives(found: TypeDescription) -> Sequence[TypeDescription]:
+    """Return the possible wire formats of a type; union members that are sent with a name are pairs."""
+    if found.type != "union":
+        return (found,)
+    if not found.tags:
+        return found.items
+    return [
+        TypeDescription("tuple", items=(TypeDescription("literal", values=(tag,)), member)) if tag else member
+        for tag, member in zip(found.tags, found.items, strict=True)
+    ]
+
+
+def tag_of(found: TypeDescription) -> str | None:
+    """Return the name in a pair of name and value; None if the type is not such a pair."""
+    if found.type == "tuple" and len(found.items) == 2 and len(found.items[0].values) == 1:
+        tag = found.items[0].values[0]
+        return tag if isinstance(tag, str) else None
+    return None
+
+
+def mask_of(flag: NamedDescription) -> int:
+    """Return the bits that a flag defines."""
+    mask = 0
+    for value in flag.values.values():
+        mask |= value if isinstance(value, int) else 0
+    return mask
+
+
+def _flag_takes(flag: NamedDescription, value: int) -> bool:
+    return flag.open or not has_unknown_bits(value, mask_of(flag))
+
+
+def show(found: TypeDescription, *, as_sent: bool = False) -> str:
+    """Return a type as a Python annotation; with ``as_sent``, also say which values are sent with their names."""
+    items = [show(item, as_sent=as_sent) for item in found.items]
+    match found.exact_type:
+        case "union":
+            return " | ".join(items) + (", each with its name" if as_sent and found.tags else "")
+        case "tuple" if as_sent and tag_of(found) is not None:
+            return f"{items[1]} with its name"
+        case "tuple" if not items:
+            return "tuple" if as_sent else "tuple[()]"
+        case "literal":
+            return f"Literal[{', '.join(repr(literal_value(value)) for value in found.values)}]"
+        case "class" | "enum":
+            return found.name
+        case "array":
+            return _show_array(found)
+        case word if word in SCALARS:
+            return SCALARS[word].python_name
+    return f"{found.type}[{', '.join(items)}]"
+
+
+def _show_array(found: TypeDescription) -> str:
+    details = [" | ".join(found.elements)] if found.elements else []
+    if found.shape is not None:
+        details.append(show_shape(found.shape))
+    return f"array[{', '.join(details)}]" if details else "array"

@@ -1,0 +1,1 @@
+"""What an annotation means: its form, its fields and its constraints."""

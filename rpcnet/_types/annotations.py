@@ -1,0 +1,684 @@
+"""Which annotations a service may use, and what each of them consists of.
+
+The rules of this file:
+
+* A value is sent as its annotation says, so an annotation that is too vague is rejected when the service is declared;
+  the error names the place.
+* :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
+  classes and aliases that contain themselves.
+* The members of a union must have different Python types, because the type of a value selects the member. Several
+  lists become one list of a union, with a constraint that its items fit one of them.
+* A container or generic class without the types of its content, such as ``dict``, contains ``Any``. As a key or in a
+  set, ``Any`` is one of the plain types. ``object`` means ``Any``.
+* A stream is not a value: it can only be one parameter or the result, and its items are values.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import dataclasses
+import datetime as dt
+import decimal
+import enum
+import functools
+import types
+import typing
+import uuid
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import attrs
+
+from rpcnet.errors import ConfigError
+
+from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
+from .arrays import TypedArray, read_array_type
+from .constraints import Constraint, with_constraints
+from .custom_types import CUSTOM_TYPES, sent_as
+from .fields import Field, Unsupported, read_fields, type_hints
+from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
+from .text_types import text_type
+
+__all__ = [
+    "COLLECTIONS",
+    "LEAF_TYPES",
+    "PLAIN_TYPES",
+    "Description",
+    "Form",
+    "Unsupported",
+    "check_annotation",
+    "class_fields",
+    "collection_maker",
+    "describe",
+    "fields_of",
+    "is_plain_stream",
+    "is_stream",
+    "parts",
+    "root_of",
+    "runtime_types",
+    "sent_literal",
+    "show",
+    "stream_item",
+    "strip",
+    "union_members",
+    "union_tags",
+    "wire_types",
+    "written_hints",
+]
+
+
+class Form(enum.Enum):
+    """The kinds of annotations."""
+
+    ANY = "any"
+    """Plain data: None, bool, int, float, str, bytes, and lists and dicts of these."""
+    PLAIN = "plain"
+    """One of None, bool, int, float, str, bytes."""
+    LEAF = "leaf"
+    """One of datetime, date, time, timedelta, Decimal, UUID, or a class that is sent as text."""
+    BUFFER = "buffer"
+    """One of bytearray, memoryview; sent as bytes."""
+    ARRAY = "array"
+    """An array of numbers; see ``_types/arrays.py``."""
+    ENUM = "enum"
+    LITERAL = "literal"
+    CLASS = "class"
+    """An attrs class, a dataclass, or one of the classes in ``_types/models.py``."""
+    CUSTOM = "custom"
+    """A class from ``register_type``. Its one argument is the annotation that it is sent as."""
+    LIST = "list"
+    """A list, or any sequence that is sent as one."""
+    SET = "set"
+    TUPLE = "tuple"
+    """A tuple of fixed length."""
+    RUN = "run"
+    """A tuple of any length with elements of one type."""
+    DICT = "dict"
+    """A dict, or any mapping that is sent as one."""
+    UNION = "union"
+
+
+@attrs.frozen
+class Description:
+    """One level of an annotation."""
+
+    form: Form
+    """The kind of annotation."""
+    type: Any
+    """The runtime type of its values; for LITERAL and UNION the annotation itself."""
+    arguments: tuple[Any, ...] = ()
+    """Elements, key and value, members, the values of a Literal, the ``ArrayType`` of an array, or the types that
+    replace the type variables of a generic class."""
+
+    @property
+    def class_name(self) -> str:
+        """The name of a class, with its type arguments."""
+        name: str = self.type.__name__
+        return f"{name}[{', '.join(map(show, self.arguments))}]" if self.arguments else name
+
+
+PLAIN_TYPES: tuple[type, ...] = (type(None), bool, int, float, str, bytes)
+LEAF_TYPES: tuple[type, ...] = (dt.datetime, dt.date, dt.time, dt.timedelta, decimal.Decimal, uuid.UUID)
+
+_CONTAINERS: dict[Any, tuple[Form, type, int]] = {
+    list: (Form.LIST, list, 1),
+    collections.abc.Sequence: (Form.LIST, collections.abc.Sequence, 1),
+    collections.abc.MutableSequence: (Form.LIST, list, 1),
+    set: (Form.SET, set, 1),
+    frozenset: (Form.SET, frozenset, 1),
+    dict: (Form.DICT, dict, 2),
+    collections.abc.Mapping: (Form.DICT, collections.abc.Mapping, 2),
+    collections.abc.MutableMapping: (Form.DICT, dict, 2),
+    collections.deque: (Form.LIST, collections.deque, 1),
+    collections.OrderedDict: (Form.DICT, collections.OrderedDict, 2),
+    collections.defaultdict: (Form.DICT, collections.defaultdict, 2),
+    collections.Counter: (Form.DICT, collections.Counter, 1),
+}
+COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter)
+"""The classes that are sent as a list or dict, and created from that."""
+_FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
+"""The types of values for which the factory of a ``defaultdict`` is evident."""
+
+_LITERAL_TYPES = (*PLAIN_TYPES, enum.Enum)
+
+_INSTEAD = {
+    "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
+    "torch.Tensor": "import it from rpcnet.ext.torch",
+    "pyarrow.lib.Table": "import it from rpcnet.ext.arrow",
+}
+"""What to write for classes that FastAPI accepts."""
+
+_KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
+
+
+class Forwarded:
+    """The annotation of an argument for a worker process: as ``Any``, but its arrays do not need numpy."""
+
+
+def strip(annotation: Any) -> Any:
+    """Return what is inside NewType, Annotated, ReadOnly and the like, and an alias unless it is invalid."""
+    while True:
+        if annotation is None:
+            return type(None)
+        if annotation is object:
+            return Any
+        if isinstance(annotation, typing.NewType):
+            annotation = annotation.__supertype__
+        elif typing.get_origin(annotation) is typing.Annotated:
+            annotation = annotation.__origin__
+        elif getattr(typing.get_origin(annotation), "_name", None) in QUALIFIERS:
+            (annotation,) = typing.get_args(annotation)
+        elif is_alias(annotation):
+            try:
+                annotation = without_alias(annotation)
+            except Unsupported:
+                return annotation  # describe() reports the reason
+        else:
+            return without_pydantic(annotation)
+
+
+_ASYNC_STREAMS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable, collections.abc.AsyncGenerator)
+_PLAIN_STREAMS = (collections.abc.Iterator, collections.abc.Iterable, collections.abc.Generator)
+
+
+def is_stream(annotation: Any) -> bool:
+    """Return whether an annotation is a stream, with or without an item type."""
+    return _base(annotation) in _ASYNC_STREAMS or is_plain_stream(annotation)
+
+
+def is_plain_stream(annotation: Any) -> bool:
+    """Return whether an annotation is a stream for functions that run in threads, such as ``Iterator[int]``."""
+    return _base(annotation) in _PLAIN_STREAMS
+
+
+def _base(annotation: Any) -> Any:
+    annotation = strip(annotation)
+    return typing.get_origin(annotation) or annotation
+
+
+def stream_item(annotation: Any, where: str) -> Any:
+    """Return the annotation of a stream's items.
+
+    Raises:
+        ConfigError: the item type is missing, or it is a generator that receives or returns values.
+    """
+    arguments = typing.get_args(strip(annotation))
+    usual = "Iterator" if is_plain_stream(annotation) else "AsyncIterator"
+    if not arguments:
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: specify what it contains, as in {usual}[str]")
+    if len(arguments) > 1 and strip(arguments[1]) is not type(None):
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: a stream cannot receive values; use {usual}")
+    if len(arguments) > 2 and strip(arguments[2]) is not type(None):
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: a stream has no other result; use {usual}")
+    return arguments[0]
+
+
+def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
+    """Describe one level of an annotation.
+
+    Raises:
+        Unsupported: the annotation is too vague, or is a type that cannot be sent.
+    """
+    annotation = without_alias(strip(annotation))
+    if annotation is Any or annotation is Forwarded:
+        return Description(Form.ANY, annotation)
+    origin = typing.get_origin(annotation)
+    if origin in (typing.Union, types.UnionType):
+        return _describe_union(annotation)
+    if origin is typing.Literal:
+        return _describe_literal(annotation)
+    if origin is tuple or annotation is tuple:
+        return _describe_tuple(annotation)
+    if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
+        return _describe_container(origin or annotation, typing.get_args(annotation))
+    if (sent := sent_as(annotation)) is not None:
+        return Description(Form.CUSTOM, origin or annotation, (sent,))
+    array = read_array_type(annotation)
+    if array is not None:
+        return Description(Form.ARRAY, array[0], array[1:])
+    if is_stream(annotation):
+        raise Unsupported("a stream must be a whole parameter or the whole result")
+    if isinstance(origin, type) and _is_class(origin):
+        return _describe_generic(origin, typing.get_args(annotation))
+    if origin is not None:
+        containers = "list, set, frozenset, tuple, dict, Sequence, Mapping and those of collections"
+        raise Unsupported(f"generic types other than {containers} cannot be sent{_instead(origin)}")
+    if isinstance(annotation, type):
+        return _describe_class(annotation)
+    if isinstance(annotation, typing.TypeVar):
+        raise Unsupported("a type variable is not a type; use a type, also for inherited fields")
+    if isinstance(annotation, (str, typing.ForwardRef)):
+        raise Unsupported("an alias that contains itself must be declared with `type` or TypeAliasType")
+    raise Unsupported("its values cannot be sent")
+
+
+def _describe_class(cls: type) -> Description:
+    if cls in PLAIN_TYPES:
+        return Description(Form.PLAIN, cls)
+    if cls in LEAF_TYPES or text_type(cls) is not None:
+        return Description(Form.LEAF, cls)
+    if cls in (bytearray, memoryview):
+        return Description(Form.BUFFER, cls)
+    if issubclass(cls, enum.Enum):
+        return _describe_enum(cls)
+    if _is_class(cls):
+        parameters = getattr(cls, "__parameters__", ())
+        if parameters:
+            is_checked = hasattr(cls, "__pydantic_validator__")
+            return _describe_generic(cls, tuple(map(unspecified if is_checked else _unspecified, parameters)))
+        return Description(Form.CLASS, cls)
+    raise Unsupported(
+        "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
+        "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays and those of register_type" + _instead(cls)
+    )
+
+
+@functools.cache  # constraints are compared by identity
+def _unspecified(parameter: Any) -> Any:
+    """Return what a type variable stands for if no type is given, with its constraints ready for use."""
+    found = unspecified(parameter)
+    return with_constraints(found, str(parameter), converts=False, default=attrs.NOTHING) or found
+
+
+def _instead(cls: Any) -> str:
+    advice = _INSTEAD.get(f"{cls.__module__}.{getattr(cls, '__name__', '')}")
+    return "" if advice is None else f"; {advice}"
+
+
+def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Description:
+    form, runtime, count = _CONTAINERS[cls]
+    arguments = arguments or (Any,) * count
+    if cls is collections.defaultdict and _base(arguments[-1]) not in _FACTORIES:
+        raise Unsupported("its factory is not sent, and only follows from values such as int or list; write dict")
+    return Description(form, runtime, (*arguments, int) if cls is collections.Counter else arguments)
+
+
+def collection_maker(described: Description) -> Callable[[Any], Any]:
+    """Return the function that creates one of the ``COLLECTIONS`` from a list or dict."""
+    factory = (_base(described.arguments[-1]),) if described.type is collections.defaultdict else ()
+    return functools.partial(described.type, *factory)
+
+
+def _is_class(cls: type) -> bool:
+    return attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)
+
+
+def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Description:
+    if hasattr(cls, "__struct_fields__"):
+        raise Unsupported("generic msgspec structs cannot be sent; use a dataclass")
+    if not all(isinstance(parameter, typing.TypeVar) for parameter in cls.__parameters__):
+        raise Unsupported("the parameters of a generic class must be single types")
+    for base in getattr(cls, "__orig_bases__", ()):
+        origin = typing.get_origin(base)
+        if origin not in (None, typing.Generic) and typing.get_args(base) != getattr(origin, "__parameters__", ()):
+            raise Unsupported(f"it derives from {show(base)}; a generic class must keep the type variables of its base")
+    if nesting(arguments) > MAX_NESTING:
+        raise Unsupported("its type arguments nest too deep; a class must contain itself with the same arguments")
+    return Description(Form.CLASS, cls, arguments)
+
+
+def _describe_enum(cls: type[enum.Enum]) -> Description:
+    members = list(cls.__members__.values())
+    if not members:
+        raise Unsupported("an enum needs members")
+    for member in members:
+        if type(member.value) not in (str, int):
+            raise Unsupported(f"the value of {cls.__name__}.{member.name} must be a str or an int")
+    return Description(Form.ENUM, cls)
+
+
+def _describe_literal(annotation: Any) -> Description:
+    values = typing.get_args(annotation)
+    for value in values:
+        if isinstance(value, enum.Enum):
+            _describe_enum(type(value))
+        elif type(value) not in PLAIN_TYPES:
+            raise Unsupported(f"a Literal holds None, bool, int, str, bytes or members of enums, not {value!r}")
+    if len({(type(sent), sent) for sent in map(sent_literal, values)}) < len(values):
+        raise Unsupported("two of its values are sent alike, because a member of an enum is sent as its value")
+    return Description(Form.LITERAL, annotation, values)
+
+
+def sent_literal(value: Any) -> Any:
+    """Return a value of a Literal as it is sent."""
+    return value.value if isinstance(value, enum.Enum) else value
+
+
+def _describe_tuple(annotation: Any) -> Description:
+    arguments = (Any, ...) if annotation in (tuple, typing.Tuple) else typing.get_args(annotation)  # noqa: UP006
+    if len(arguments) == 2 and arguments[1] is Ellipsis:
+        return Description(Form.RUN, tuple, arguments[:1])
+    return Description(Form.TUPLE, tuple, arguments)
+
+
+def union_members(union: Any) -> list[Any]:
+    """Return the members of a union, including those of the unions among them.
+
+    Literals that the type of a value cannot tell apart are joined, without the values that another member accepts.
+    """
+    members = _with_one_list(list(_flattened(union, ())))
+    literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
+    others = [member for member in members if member not in literals]
+    kinds = [kind for literal in literals for kind in runtime_types(literal)]
+    if len(set(kinds)) == len(kinds) and not any(kind in others for kind in kinds):
+        return members
+    values = [value for literal in literals for value in describe(literal).arguments if type(value) not in others]
+    return [typing.Literal[tuple(values)], *others] if values else others
+
+
+def _with_one_list(members: list[Any]) -> list[Any]:
+    """Join the lists among the members of a union, as in ``str | list[str] | list[int]``."""
+    lists = list(dict.fromkeys(member for member in members if typing.get_origin(member) is list))
+    items = [(*typing.get_args(member), Any)[0] for member in lists]
+    if len(items) < 2:
+        return members
+
+    def check(values: list[Any]) -> list[Any]:
+        if not any(_all_fit(item, values) for item in items):
+            raise ValueError(f"expected {' | '.join(map(show, lists))}, got a list that mixes them")
+        return values
+
+    joined = types.GenericAlias(list, typing.Union[tuple(items)])  # noqa: UP007 - computed
+    return [typing.Annotated[joined, Constraint(tuple(lists), check)], *(one for one in members if one not in lists)]
+
+
+def _all_fit(annotation: Any, values: list[Any]) -> bool:
+    """Return whether converted values belong to an annotation, by their types, literal values and inner lists."""
+    described = describe(annotation)
+    if described.form is Form.ANY:
+        return True
+    inner, literals, classes = [], set[tuple[type, Any]](), list[type]()
+    for member in _flattened(described.type, ()) if described.form is Form.UNION else (annotation,):
+        one = describe(member)
+        if one.form is Form.LITERAL:
+            literals.update((type(value), value) for value in one.arguments)
+        elif one.type is list:
+            inner.append(one.arguments[0])
+        else:
+            classes += (float, int) if one.type is float else runtime_types(member)
+    kinds = set(map(type, values))
+    kinds -= {kind for kind in kinds if (kind in classes if kind is bool else issubclass(kind, tuple(classes)))}
+    rest = [value for value in values if type(value) in kinds] if kinds else []
+    others = (value for value in rest if type(value) is not list)
+    if not all(isinstance(value, _LITERAL_TYPES) and (type(value), value) in literals for value in others):
+        return False
+    lists = [value for value in rest if type(value) is list]
+    if lists and len(inner) == 1:
+        return _all_fit(inner[0], [each for value in lists for each in value])
+    return not lists or bool(inner)  # a union of several lists has a check of its own
+
+
+def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
+    if union in above:
+        raise Unsupported("an alias can contain itself only inside a list, tuple, dict or class")
+    for member in typing.get_args(union):
+        if typing.get_origin(strip(member)) in (typing.Union, types.UnionType):
+            yield from _flattened(strip(member), (*above, union))
+        else:
+            yield member
+
+
+def _describe_union(annotation: Any) -> Description:
+    flat = list(dict.fromkeys(map(strip, union_members(annotation))))
+    if Any in flat:
+        return Description(Form.ANY, Any)
+    claimed: dict[type, Any] = {}
+    for member in flat:
+        for runtime in runtime_types(member):
+            if runtime in claimed:
+                other = claimed[runtime]
+                raise Unsupported(
+                    f"{show(other)} and {show(member)} cannot be distinguished: both are {runtime.__name__}"
+                    + ("; put the union inside, as in list[int | str]" if runtime is list else "")
+                )
+            claimed[runtime] = member
+    tags = union_tags(flat)
+    if len(set(tags.values())) < len(tags):
+        raise Unsupported("two of its members have the same name")
+    return Description(Form.UNION, annotation, tuple(flat))
+
+
+def union_tags(members: Sequence[Any]) -> dict[Any, str]:
+    """Return the name that is sent for each member of a union; empty if CBOR's own types distinguish them."""
+    kinds = [kind for member in members for kind in wire_types(member)]
+    if len(kinds) == len(set(kinds)):
+        return {}
+    named = [member for member in members if member is not type(None)]
+    return {member: getattr(describe(member).type, "__name__", "Literal") for member in named}
+
+
+def wire_types(annotation: Any) -> tuple[type, ...]:
+    """Return the types that values of an annotation have while they are packed."""
+    described = describe(annotation)
+    match described.form:
+        case Form.PLAIN:
+            return (described.type,)
+        case Form.LEAF:
+            text = text_type(described.type)
+            return (bytes if described.type is uuid.UUID else str if text is None else text.wire,)
+        case Form.BUFFER:
+            return (bytes,)
+        case Form.ARRAY:
+            return (TypedArray,)
+        case Form.ENUM:
+            return tuple({type(member.value): None for member in described.type.__members__.values()})
+        case Form.LITERAL:
+            return tuple({type(sent_literal(value)): None for value in described.arguments})
+        case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
+            root = strip(root_of(described))
+            is_open = root is Any or typing.get_origin(root) in (typing.Union, types.UnionType)
+            return (*PLAIN_TYPES, list, dict, TypedArray) if is_open else wire_types(root)
+        case Form.CLASS | Form.DICT:
+            return (dict,)
+        case _:
+            return (list,)
+
+
+def is_secret(described: Description) -> bool:
+    """Return whether the values of a type must not appear in schemas and error messages."""
+    if described.form is Form.CUSTOM:
+        return CUSTOM_TYPES[described.type].is_secret
+    return described.form is Form.LEAF and (text := text_type(described.type)) is not None and text.is_secret
+
+
+def root_of(described: Description) -> Any:
+    """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
+    if described.form is Form.CUSTOM:
+        return described.arguments[0]
+    return class_fields(described.type)["root"].annotation
+
+
+def runtime_types(annotation: Any) -> tuple[type, ...]:
+    """Return the exact Python types of a union member's values."""
+    described = describe(annotation)
+    if described.form is Form.LITERAL:
+        return tuple({type(value): None for value in described.arguments})
+    if described.form is Form.LEAF and (text := text_type(described.type)) is not None:
+        return text.classes
+    if described.type is collections.abc.Sequence:
+        return (list, tuple)
+    if described.type is collections.abc.Mapping:
+        return (dict,)
+    if described.form is Form.CLASS and is_typed_dict(described.type):
+        return (dict,)
+    return (described.type,)
+
+
+_FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
+
+
+def fields_of(described: Description) -> Mapping[str, Field]:
+    """Return the fields of a class that are sent, with the type arguments of a generic class in their annotations.
+
+    Raises:
+        Unsupported: as :func:`class_fields`.
+    """
+    fields = _constrained(described.type, class_fields(described.type))
+    if not described.arguments:
+        return fields
+    types_of = dict(zip(described.type.__parameters__, described.arguments, strict=True))
+    return {name: attrs.evolve(field, annotation=filled(field.annotation, types_of)) for name, field in fields.items()}
+
+
+_WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+
+def written_hints(cls: type) -> Mapping[str, Any]:
+    """Return the annotations of a class with their metadata, as they were when it was first used; none for a model."""
+    if cls not in _WRITTEN:
+        try:
+            _WRITTEN[cls] = {} if hasattr(cls, "__pydantic_validator__") else type_hints(cls, include_extras=True)
+        except Unsupported:  # it got the name of another module after its fields were read
+            _WRITTEN[cls] = {}
+    return _WRITTEN[cls]
+
+
+_CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+
+def _constrained(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
+    """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
+    if cls not in _CONSTRAINED:
+        is_checked = hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__struct_fields__")
+        hints = written_hints(cls)
+        _CONSTRAINED[cls] = {
+            name: with_constraints(hint, f"{cls.__name__}.{name}", converts=False, default=fields[name].default)
+            for name, hint in hints.items()
+            if name in fields and not is_checked
+        }
+    found = _CONSTRAINED[cls]
+    return {name: attrs.evolve(one, annotation=found[name]) if found.get(name) else one for name, one in fields.items()}
+
+
+def class_fields(cls: type) -> Mapping[str, Field]:
+    """Return the fields of a class that are sent.
+
+    These are all fields that the constructor takes. Attrs classes and dataclasses may have others, which are sent if
+    they are compared and have a precise annotation. The fields are read once, when the class is first used: by then,
+    all names in its module are defined, and the fields stay known if the class gets the name of another module later.
+
+    Raises:
+        Unsupported: an annotation is missing or contains an undefined name, or an object cannot be created from its
+            fields.
+    """
+    fields = _FIELDS.get(cls)
+    model = read_model(cls)
+    if model is not None:
+        return model.fields
+    if fields is None:
+        found = read_fields(cls)
+        model_of(cls, found)  # raises if the receiver could not create objects
+        # This is what a class that contains itself finds.
+        _FIELDS[cls] = {name: field for name, field in found.items() if field.argument is not None}
+        fields = _FIELDS[cls] = {
+            name: field for name, field in found.items() if field.argument is not None or _may_travel(cls, field)
+        }
+    return fields
+
+
+def _may_travel(cls: type, field: Field) -> bool:
+    """Return whether a field that the constructor does not take is sent.
+
+    Released versions ignore such a field, which works for everything except dicts whose keys are not text. An object
+    that refers back to its owner would never end.
+    """
+    if not field.is_compared or field.annotation is None:
+        return False
+    try:
+        found = list(parts(field.annotation))
+    except (ConfigError, Unsupported):
+        return False
+    return not any(
+        part.form is Form.ANY
+        or part.type is cls
+        or (part.form is Form.DICT and describe(part.arguments[0]).type not in (str, bytes))
+        for part in found
+    )
+
+
+def show(annotation: Any) -> str:
+    """Return an annotation as a person would write it."""
+    if annotation is type(None):
+        return "None"
+    origin = typing.get_origin(annotation)
+    if isinstance(annotation, type) and origin is None:
+        return annotation.__name__
+    if isinstance(origin, type) and _is_class(origin):
+        return Description(Form.CLASS, origin, typing.get_args(annotation)).class_name
+    return str(annotation).replace("typing.", "").replace("collections.abc.", "")
+
+
+def parts(annotation: Any) -> Iterator[Description]:
+    """Yield the description of an annotation and of everything inside it, going into each part once.
+
+    Raises:
+        Unsupported: a part of it is not supported.
+    """
+    for _, described in _walk("", annotation, {}):
+        yield described
+
+
+def check_annotation(annotation: Any, where: str) -> None:
+    """Reject an annotation that a service cannot use.
+
+    Args:
+        annotation: the annotation, already resolved from its string.
+        where: the place for the message, for example ``"Printing.submit: parameter 'job'"``.
+
+    Raises:
+        ConfigError: the annotation is not supported; the message names the place, the part and the rule.
+    """
+    for _ in _walk(where, annotation, {}):
+        pass
+
+
+def _walk(where: str, annotation: Any, seen: dict[Any, None]) -> Iterator[tuple[str, Description]]:
+    try:
+        described = describe(annotation)
+        fields = fields_of(described) if described.form is Form.CLASS and described not in seen else {}
+    except Unsupported as error:
+        raise ConfigError(f"{where}: {show(annotation)} is not supported: {error}") from None
+    yield where, described
+    if described in seen:
+        return
+    seen[described] = None
+    if described.form is Form.CLASS:
+        for name, field in fields.items():
+            yield from _walk(f"{where}, field {described.type.__name__}.{name}", field.annotation, seen)
+    elif described.form not in (Form.LITERAL, Form.ARRAY):
+        if described.form is Form.DICT:
+            _check_key(where, described.arguments[0])
+        if described.form is Form.SET:
+            _check_hashable(where, described.arguments[0], ())
+        for inner in described.arguments:
+            yield from _walk(where, inner, seen)
+
+
+def _check_key(where: str, key: Any) -> None:
+    try:
+        described = describe(key)
+    except Unsupported:
+        return  # the walk reaches it next and reports the reason
+    while (
+        described.form is Form.CUSTOM and described.type.__hash__ is not None and strip(root_of(described)) is not Any
+    ):
+        described = describe(root_of(described))
+    if described.form not in _KEY_FORMS or described.type is type(None):
+        raise ConfigError(f"{where}: {show(key)} is not supported: a dict's key must be a scalar")
+
+
+def _check_hashable(where: str, element: Any, above: tuple[Description, ...]) -> None:
+    try:
+        described = describe(element)
+    except Unsupported:
+        return  # as above
+    if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
+        for argument in () if described in above else described.arguments:
+            _check_hashable(where, argument, (*above, described))
+    elif (
+        described.form is Form.BUFFER
+        or (described.form is Form.ANY and above)
+        or getattr(described.type, "__hash__", None) is None
+    ):
+        raise ConfigError(f"{where}: {show(element)} is not supported: the elements of a set must be hashable")

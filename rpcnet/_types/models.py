@@ -1,0 +1,211 @@
+"""Classes with fields that are neither attrs classes nor dataclasses.
+
+The rules of this file:
+
+* msgspec and pydantic are optional: their classes are recognized by their attributes, and the library is only
+  imported for a program that uses such a class.
+* msgspec and pydantic create and validate their own objects; for pydantic, see ``_types/pydantic_classes.py``.
+* pydantic's own types for fields are sent as what they contain: text, a date or a number. Only a model checks more.
+* A field that an object does not have is not sent: a key of a typed dict that is not required, a field of a pydantic
+  model that was never set, or one of a msgspec struct that is ``UNSET``. It is missing at the receiver as well.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import enum
+import importlib
+import types
+import typing
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+
+from .fields import Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
+from .pydantic_classes import field_adapters, read_pydantic_dataclass, read_pydantic_model
+
+_PYDANTIC_TYPES: Mapping[str, Any] = {
+    "EmailStr": str,
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), dt.datetime),
+    **dict.fromkeys(("PastDate", "FutureDate"), dt.date),
+    "ByteSize": int,
+    "Json": Any,
+}
+"""Classes that only occur in annotations, and the types of their values."""
+_PYDANTIC_URLS = ("_BaseUrl", "_BaseMultiHostUrl")
+
+
+def without_pydantic(annotation: Any) -> Any:
+    """Return the builtin type of the values if an annotation is one of pydantic's types; otherwise the annotation."""
+    if getattr(annotation, "__module__", None) in ("pydantic.types", "pydantic.networks"):
+        return _PYDANTIC_TYPES.get(getattr(annotation, "__name__", ""), annotation)
+    return annotation
+
+
+def is_url_class(cls: type) -> bool:
+    """Return whether a class is one of pydantic's URLs, which are created from text and return it as ``str(...)``."""
+    return any(base.__module__ == "pydantic.networks" and base.__name__ in _PYDANTIC_URLS for base in cls.__mro__)
+
+
+def is_typed_dict(cls: Any) -> bool:
+    """Return whether a class is a ``TypedDict``, from ``typing`` or ``typing_extensions``."""
+    return issubclass(cls, dict) and hasattr(cls, "__total__")
+
+
+def is_root_model(cls: type) -> bool:
+    """Return whether a class is a pydantic ``RootModel``, which is sent as its only field."""
+    return getattr(cls, "__pydantic_root_model__", False)
+
+
+def same_classes(cls: type) -> tuple[type, ...]:
+    """Return the other classes that are accepted for a class: ``Page`` for the pydantic model ``Page[int]``."""
+    origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
+    return () if origin is None else (origin,)
+
+
+def is_model(cls: type) -> bool:
+    """Return whether :func:`read_model` knows this kind of class."""
+    return _reader(cls) is not None
+
+
+def _reader(cls: type) -> Callable[[Any], Model] | None:
+    if attrs.has(cls) or dataclasses.is_dataclass(cls):
+        return None
+    if is_typed_dict(cls):
+        return _typed_dict
+    if issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        return _named_tuple
+    if hasattr(cls, "__struct_fields__"):
+        return _struct
+    return read_pydantic_model if hasattr(cls, "__pydantic_validator__") else None
+
+
+_READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
+
+
+def read_model(cls: type) -> Model | None:
+    """Return how to use a class; None if it is another kind of class.
+
+    Raises:
+        Unsupported: an annotation is missing or contains an undefined name, or an object cannot be created from its
+            fields.
+    """
+    reader = _reader(cls)
+    if reader is None:
+        return None
+    found = _READ.get(cls)
+    if found is None:
+        found = _READ[cls] = reader(cls)
+    return found
+
+
+def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
+    """Return how to use a class of any kind, of which these fields are sent."""
+    model = read_model(cls) or plain_model(cls, fields)
+    return read_pydantic_dataclass(cls, model) if is_pydantic_dataclass(cls) else model
+
+
+def _named_tuple(cls: Any) -> Model:
+    if "_fields" not in vars(cls):
+        raise Unsupported("it derives from a named tuple, and may have data of its own; use a dataclass")
+    hints = type_hints(cls)
+    for name in cls._fields:
+        if name not in hints:
+            raise Unsupported(f"{cls.__name__}.{name} has no annotation")
+    defaults = cls._field_defaults
+    fields = {name: Field(name, hints[name], name, defaults.get(name, attrs.NOTHING)) for name in cls._fields}
+    return Model(fields, lambda found: cls(**found), cls._asdict)
+
+
+def _typed_dict(cls: Any) -> Model:
+    full = type_hints(cls, include_extras=True)
+    fields = {
+        name: Field(name, hint, name, attrs.NOTHING, may_be_absent=not _is_required(cls, name, full[name]))
+        for name, hint in type_hints(cls).items()
+    }
+
+    def content(value: dict[str, Any]) -> dict[str, Any]:
+        for key in value:
+            if key not in fields:
+                raise ValueError(f"it has no key {key!r:.40}, which would be lost")
+        return value
+
+    return Model(fields, lambda found: found, content)
+
+
+def _is_required(cls: Any, name: str, hint: Any) -> bool:
+    """Return whether a key is required; the class itself does not know it if its annotations are strings."""
+    while getattr(typing.get_origin(hint), "__name__", "") in ("Annotated", "ReadOnly"):
+        hint = typing.get_args(hint)[0]
+    origin = typing.get_origin(hint)
+    return origin is typing.Required or (origin is not typing.NotRequired and name in cls.__required_keys__)
+
+
+def _struct(cls: Any) -> Model:
+    msgspec: Any = importlib.import_module("msgspec")
+    hints = type_hints(cls)
+    fields = {}
+    for each in msgspec.structs.fields(cls):
+        default: Any = attrs.NOTHING if each.default is msgspec.NODEFAULT else each.default
+        if each.default_factory is not msgspec.NODEFAULT:
+            default = attrs.Factory(each.default_factory)
+        hint = hints[each.name]
+        others = [kind for kind in typing.get_args(hint) if kind is not msgspec.UnsetType]
+        if typing.get_origin(hint) in (typing.Union, types.UnionType) and others:
+            hint = typing.Union[tuple(others)]  # noqa: UP007 - computed
+        fields[each.name] = Field(each.name, hint, each.name, default, may_be_absent=default is msgspec.UNSET)
+
+    def build(found: dict[str, Any]) -> Any:
+        given = types.SimpleNamespace(**found)
+        for name, adapt in numbers.items():
+            if name in found:
+                setattr(given, name, adapt(found[name]))
+        for name, default in defaults:
+            if name in found and is_default(found[name], default):
+                delattr(given, name)  # msgspec does not validate defaults
+        if needs_dict:
+            return msgspec.convert(
+                {keys[name]: value for name, value in vars(given).items()}, cls, from_attributes=True
+            )
+        return msgspec.convert(given, cls, from_attributes=True)
+
+    def content(value: Any) -> dict[str, Any]:
+        return {name: inner for name, inner in msgspec.structs.asdict(value).items() if inner is not msgspec.UNSET}
+
+    # Before 0.20, msgspec aborts the process if it converts an object and __post_init__ then assigns a container.
+    is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
+    needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
+    keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    numbers = field_adapters(hints, _enum_number)
+    defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
+    if not any(field.may_be_absent for field in fields.values()):
+        content = msgspec.structs.asdict
+    return Model(fields, build, content, has_code=hasattr(cls, "__post_init__"), is_validated=True)
+
+
+def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
+    """Return a function that replaces a member of an enum by its number; msgspec only takes those that are ints."""
+    if not isinstance(annotation, enum.EnumType) or issubclass(annotation, (int, str)):
+        return None
+
+    def number(value: Any) -> Any:
+        inner = getattr(value, "value", None)
+        return inner if type(value) is annotation and type(inner) is int else value
+
+    return number
+
+
+def explain(error: Exception) -> tuple[str, str]:
+    """Return where and why an object is rejected, without the values in pydantic's own message."""
+    library = type(error).__module__.partition(".")[0]
+    if library == "pydantic_core" and hasattr(error, "errors"):
+        first = error.errors(include_url=False, include_context=False, include_input=False)[0]
+        steps = (f".{step:.40}" if isinstance(step, str) else f"[{step}]" for step in first["loc"])
+        return "".join(steps), first["msg"].removeprefix("Value error, ")
+    if library == "msgspec":
+        problem, _, place = str(error).partition(" - at `$")
+        return place.removesuffix("`"), problem
+    return "", str(error)

@@ -1,0 +1,343 @@
+"""How pydantic's models and dataclasses are read and created.
+
+The rules of this file:
+
+* Fields are sent by name, with the values that the object has. Where pydantic takes other input than it stores
+  (``Base64Bytes``, ``Json``), the value is encoded again for the validator.
+* pydantic does not validate defaults, so a field that has its default is not given to the validator.
+* A field of a model that was never set stays unset. It is sent only if the receiver could not know its value: a factory
+  created it, or it was modified.
+* Validators see such a field as set. The receiver only marks it as unset if they also accept the model without it.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import importlib
+import typing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from enum import Enum
+from types import UnionType
+from typing import Any
+
+import attrs
+
+from rpcnet._util.introspection import signature_of
+
+from .fields import UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
+
+_Adapter = Callable[[Any], Any]
+"""Converts the value of a field; returns other values as they are."""
+_Fields = dict[str, Any]
+_EMPTY = (list, dict, set)
+
+
+def read_pydantic_model(cls: Any) -> Model:
+    """Return how to use a subclass of ``BaseModel``.
+
+    Raises:
+        Unsupported: pydantic is too old, an annotation contains an undefined name, or a field imports modules.
+    """
+    version = importlib.import_module("pydantic").VERSION
+    if not _validates_by_name(version):
+        raise Unsupported(f"pydantic {version} is installed, at least 2.11 is needed")
+    if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
+        raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
+    _reject_imports(cls.__pydantic_core_schema__)
+    models = _Models(cls)
+    return Model(
+        models.fields,
+        models.build,
+        models.content,
+        has_code=models.has_code,
+        is_validated=True,
+        knows_unset=True,
+        private=(lambda value: value.__pydantic_private__ or {}) if cls.__private_attributes__ else None,
+    )
+
+
+def read_pydantic_dataclass(cls: Any, plain: Model) -> Model:
+    """Return how to use a pydantic dataclass.
+
+    Args:
+        cls: the class.
+        plain: how it would be used as an ordinary dataclass.
+    """
+    pydantic = importlib.import_module("pydantic")
+    pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
+    _reject_imports(cls.__pydantic_core_schema__)
+    arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
+    infos, fields = cls.__pydantic_fields__, plain.fields
+    encoders = _adapters(infos, _encoder)
+    members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
+    has_code = bool(encoders) or _has_code(cls.__pydantic_core_schema__)
+    by_name = {"by_name": True, "by_alias": False} if _validates_by_name(pydantic.VERSION) else {}
+
+    def build(found: _Fields) -> Any:
+        given = {
+            name if by_name else argument: value
+            for name, value in _adapted(found, encoders).items()
+            if (argument := fields[name].argument) is not None and not is_default(found[name], fields[name].default)
+        }
+        made = new()
+        cls.__pydantic_validator__.validate_python(arguments((), given), self_instance=made, **by_name)
+        for name, value in found.items():
+            if fields[name].argument is None and not (has_code and hasattr(made, name)):
+                object.__setattr__(made, name, value)
+        return made
+
+    def content(value: Any) -> _Fields:
+        return _adapted(plain.content(value), members)
+
+    return Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
+
+
+def _validates_by_name(version: str) -> bool:
+    return tuple(map(int, version.split(".")[:2])) >= (2, 11)
+
+
+class _Models:
+    """Reads and creates the objects of one model."""
+
+    def __init__(self, cls: Any) -> None:
+        infos = cls.model_fields
+        self._cls = cls
+        self._is_root = cls.__pydantic_root_model__
+        self.fields = {name: _field(name, info, is_root=self._is_root) for name, info in infos.items()}
+        self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
+        # Other factories are not called in advance: they may count, or read a clock.
+        self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
+        self._encoders = _adapters(infos, _encoder)
+        self.has_code = bool(self._encoders) or _has_code(cls.__pydantic_core_schema__)
+        decorators = cls.__pydantic_decorators__
+        hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
+        self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
+        self._members = _adapters(infos, _member) if cls.model_config.get("use_enum_values") else {}
+        self._paths = _input_paths(cls) if cls.__pydantic_custom_init__ and not self._is_root else {}
+
+    def content(self, value: Any) -> _Fields:
+        """Return the fields that are sent, and the names of those among them that were never set."""
+        if value.__pydantic_extra__:
+            raise ValueError("its extra fields would be lost")
+        stored, given = value.__dict__, value.__pydantic_fields_set__
+        found, unset = {}, []
+        for name, field in self.fields.items():
+            if name in stored:
+                if name in given or name not in self._optional:
+                    found[name] = stored[name]
+                elif stored[name] is not field.default and not is_default(stored[name], field.default):
+                    found[name] = stored[name]
+                    unset.append(name)
+        if unset:
+            found[UNSET_KEY] = unset
+        return _adapted(found, self._members) if self._members else found
+
+    def build(self, found: _Fields) -> Any:
+        """Return the object with these fields."""
+        if UNSET_KEY not in found:
+            return self._validated(found)
+        given = found.copy()
+        unset = {name: found[name] for name in given.pop(UNSET_KEY) if name in found and name in self._optional}
+        for name, value in unset.items():
+            if type(value) is self._empty.get(name) and not value:
+                del given[name]
+        try:
+            made = self._validated(given)
+        except ValueError:
+            # Defaults may be invalid. They are accepted if the class creates the same ones itself.
+            made = self._without(unset, given)
+            if made is None or not all(is_default(value, getattr(made, name)) for name, value in unset.items()):
+                raise
+        else:
+            if self._sees_unset and not given.keys().isdisjoint(unset) and self._without(unset, given) is None:
+                return made
+        made.__pydantic_fields_set__.difference_update(unset)
+        return made
+
+    def _without(self, unset: _Fields, given: _Fields) -> Any:
+        """Return the object with only the fields that were set; None if it is invalid."""
+        try:
+            return self._validated({name: value for name, value in given.items() if name not in unset})
+        except ValueError:
+            return None
+
+    def _validated(self, found: _Fields) -> Any:
+        given: Any = _adapted(found, self._encoders) if self.has_code else found
+        if self._is_root:
+            given = given["root"]
+        elif self._paths:
+            given = _by_alias(given, self._paths)
+        return self._cls.__pydantic_validator__.validate_python(given, by_name=True, by_alias=False)
+
+
+def _field(name: str, info: Any, *, is_root: bool) -> Field:
+    argument = info.validation_alias if isinstance(info.validation_alias, str) else name
+    if is_root or info.is_required():
+        return Field(name, info.annotation, argument, attrs.NOTHING)
+    if info.default_factory is not None:
+        return Field(name, info.annotation, argument, attrs.Factory(info.default_factory))
+    return Field(name, info.annotation, argument, info.default, may_be_absent=True)
+
+
+# --- models with an __init__ of their own, which pydantic calls, and which then validates by alias
+
+
+def _input_paths(cls: Any) -> dict[str, Sequence[str]]:
+    """Return where the constructor expects the fields that it does not take by name."""
+    if cls.model_config.get("validate_by_alias") is False:
+        return {}
+    parameters = signature_of(cls.__init__).parameters
+    paths = {}
+    for name, info in cls.model_fields.items():
+        alias = getattr(info.validation_alias, "choices", [info.validation_alias])[0]
+        if alias is not None and name not in parameters:
+            paths[name] = getattr(alias, "path", [alias])
+    return paths
+
+
+def _by_alias(found: _Fields, paths: Mapping[str, Sequence[str]]) -> _Fields:
+    given: _Fields = {}
+    for name, value in found.items():
+        *outer, last = paths.get(name, [name])
+        functools.reduce(lambda place, step: place.setdefault(step, {}), outer, given)[last] = value
+    return given
+
+
+# --- code of the application in a schema
+
+
+def _has_code(schema: Any) -> bool:
+    """Return whether validating with a core schema runs functions that are not pydantic's own."""
+    return any(
+        part.get("post_init") or part.get("custom_init") or _is_foreign(part.get("function"))
+        for part in schema_parts(schema)
+    )
+
+
+def _reject_imports(schema: Any) -> None:
+    if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in schema_parts(schema)):
+        raise Unsupported("it has an ImportString, with which a peer could import any module")
+
+
+def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield a core schema and all schemas inside it that take part in validation."""
+    if isinstance(schema, dict):
+        is_schema = isinstance(schema.get("type"), str)  # and no dict of fields, which may have any names
+        if is_schema:
+            yield schema
+        schema = [inner for key, inner in schema.items() if not is_schema or key not in _NOT_VALIDATING]
+    if isinstance(schema, (list, tuple)):
+        for inner in schema:
+            yield from schema_parts(inner)
+
+
+_NOT_VALIDATING = ("serialization", "metadata", "default", "computed_fields")
+
+
+def _is_foreign(function: Any) -> bool:
+    if not callable(function):
+        return False
+    module = getattr(getattr(function, "func", function), "__module__", None) or ""
+    return not module.startswith("pydantic.") or module.endswith("_v1")  # which wraps the old kind of validators
+
+
+# --- values that differ between the object, the validator and the message
+
+
+def _adapted(found: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
+    """Return a new dict with the converted values; validators may modify it."""
+    adapted = found.copy()
+    for name, adapt in adapters.items():
+        if name in found:
+            adapted[name] = adapt(found[name])
+    return adapted
+
+
+def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
+    """Return an adapter for each field whose annotation has a part that needs one."""
+    return field_adapters({name: info.rebuild_annotation() for name, info in infos.items()}, for_part)
+
+
+def field_adapters(annotations: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
+    """Do the same for any class, given the annotation of each field."""
+    found = {name: _adapter(annotation, for_part, ()) for name, annotation in annotations.items()}
+    return {name: adapt for name, adapt in found.items() if adapt is not None}
+
+
+def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above: tuple[Any, ...]) -> _Adapter | None:
+    own = for_part(annotation)
+    if own is not None or annotation in above:
+        return own
+    inside = functools.partial(_adapter, for_part=for_part, above=(*above, annotation))
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return inside(arguments[0])
+    for name in ("__supertype__", "__value__"):  # a NewType or an alias
+        if origin is None and hasattr(annotation, name):
+            return inside(getattr(annotation, name))
+    inner = [] if origin is typing.Literal else [inside(each) for each in arguments if each is not Ellipsis]
+    if not any(inner):
+        return None
+    if origin in (typing.Union, UnionType):
+        others = [member for member, adapt in zip(arguments, inner, strict=True) if adapt is None]
+        return functools.partial(_adapt_member, others, [adapt for adapt in inner if adapt is not None])
+    return functools.partial(_adapt_elements, [adapt or _unchanged for adapt in inner])
+
+
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+def _adapt_member(others: Sequence[Any], adapters: Sequence[_Adapter], value: Any) -> Any:
+    results = () if type(value) in others else (adapt(value) for adapt in adapters)
+    return next((result for result in results if result is not value), value)
+
+
+def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
+    if isinstance(value, collections.Counter):
+        return collections.Counter({adapters[0](key): count for key, count in value.items()})
+    if isinstance(value, dict):
+        adapted = {adapters[0](key): adapters[-1](inner) for key, inner in value.items()}
+        if isinstance(value, collections.defaultdict):
+            return collections.defaultdict(value.default_factory, adapted)
+        return collections.OrderedDict(adapted) if isinstance(value, collections.OrderedDict) else adapted
+    if type(value) is collections.deque:
+        return collections.deque(map(adapters[0], value), value.maxlen)
+    if type(value) not in (list, tuple, set, frozenset):
+        return value
+    return type(value)(adapters[index % len(adapters)](inner) for index, inner in enumerate(value))
+
+
+def _member(annotation: Any) -> _Adapter | None:
+    """Return a function that finds the member of an enum, of which ``use_enum_values`` has only stored the value."""
+    if typing.get_origin(annotation) is typing.Literal:
+        members = [each for each in typing.get_args(annotation) if isinstance(each, Enum)]
+        return (lambda value: next((each for each in members if each.value == value), value)) if members else None
+    if not isinstance(annotation, type) or not issubclass(annotation, Enum):
+        return None
+
+    def member(value: Any) -> Any:
+        try:
+            return annotation(value)
+        except ValueError:
+            return value
+
+    return member
+
+
+def _encoder(annotation: Any) -> _Adapter | None:
+    """Return the inverse of a type that decodes its input."""
+    pydantic = importlib.import_module("pydantic")
+    for mark in (annotation, *getattr(annotation, "__metadata__", ())):
+        if mark is pydantic.Json or isinstance(mark, pydantic.Json):
+            return functools.partial(importlib.import_module("pydantic_core").to_json, by_alias=False, round_trip=True)
+        if isinstance(mark, pydantic.EncodedStr):
+            return functools.partial(_encoded, str, mark.encode_str)
+        if isinstance(mark, pydantic.EncodedBytes):
+            return functools.partial(_encoded, bytes, mark.encode)
+    return None
+
+
+def _encoded(kind: type, encode: _Adapter, value: Any) -> Any:
+    return encode(value) if isinstance(value, kind) else value

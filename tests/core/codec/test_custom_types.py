@@ -1,0 +1,194 @@
+"""Classes that the application converts itself."""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections.abc import AsyncIterator
+from typing import Annotated, Any, Generic, TypeVar
+
+import attrs
+import cbor2
+import numpy as np
+import pydantic
+import pytest
+from _contracts import LIMIT, NATIVE
+from numpy.typing import NDArray
+
+import rpcnet
+from rpcnet._core.codec.method_codec import compile_method
+from rpcnet._core.schemas.contracts import schema_hash
+from rpcnet._core.schemas.schema import describe_method
+from rpcnet._types.annotations import check_annotation
+from rpcnet.service import MethodDefinition, Parameter, Shape
+
+T = TypeVar("T")
+
+
+class Wrapper:
+    """Like a tensor, it has no usable ``==``."""
+
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __eq__(self, other):
+        raise RuntimeError("ambiguous")
+
+    __hash__ = object.__hash__
+
+
+def registered(name, sent_as, decode=None, bases=(Wrapper,)):
+    cls = type(name, bases, {})
+    rpcnet.register_type(cls, sent_as=sent_as, encode=lambda value: value.inner, decode=decode or cls)
+    return cls
+
+
+def read_cents(cents):
+    if cents < 0:
+        raise ValueError("it is negative")
+    return Money(cents)
+
+
+Money = registered("Money", int, read_cents)
+Prices = registered("Prices", list[Money])
+Vector = registered("Vector", NDArray[np.float32])
+Either = registered("Either", int | None)
+Positive = registered("Positive", Annotated[int, pydantic.Field(gt=0)])
+Broken = registered("Broken", int, lambda number: number)
+
+
+class Sack(Wrapper, Generic[T]):
+    pass
+
+
+@dataclasses.dataclass
+class Counter:
+    inner: int
+    lock: threading.Lock = dataclasses.field(default_factory=threading.Lock)
+
+
+rpcnet.register_type(Sack, sent_as=str, encode=lambda sack: sack.inner, decode=Sack)
+rpcnet.register_type(Counter, sent_as=int, encode=lambda counter: counter.inner, decode=Counter)
+
+
+@attrs.define
+class Doubled:
+    prices: Prices
+    counter: Counter
+
+    def __attrs_post_init__(self):
+        self.prices.inner += self.prices.inner
+        self.counter = Counter(self.counter.inner)
+
+
+class Bill(pydantic.BaseModel, arbitrary_types_allowed=True):
+    total: Money
+
+    @pydantic.field_validator("total")
+    @classmethod
+    def _copy(cls, total):
+        return Money(total.inner)
+
+
+def method_of(annotation):
+    check_annotation(annotation, "here")
+    return MethodDefinition("m", "S", Shape.UNARY, (Parameter("value", annotation),), annotation, idempotent=False)
+
+
+def codec_of(annotation):
+    return compile_method(method_of(annotation), max_depth=64, max_bytes=LIMIT, engine=NATIVE)
+
+
+def sent(annotation, value):
+    """Return the value as it is sent, and as it arrives."""
+    codec = codec_of(annotation)
+    body = codec.encode_result(value)
+    return cbor2.loads(body), codec.decode_result(body)
+
+
+def test_an_object_is_converted_at_any_depth():
+    wire, arrived = sent(dict[str, tuple[Prices | None, ...]], {"a": (Prices([Money(5)]), None)})
+    assert wire == {"a": [[5], None]}
+    assert (type(arrived["a"][0]), type(arrived["a"][0].inner[0]), arrived["a"][0].inner[0].inner) == (Prices, Money, 5)
+    wire, arrived = sent(dict[Money, Sack[int]], {Money(1): Sack("a")})
+    assert (wire, [(type(key), type(value)) for key, value in arrived.items()]) == ({1: "a"}, [(Money, Sack)])
+    assert sent(Vector, Vector(np.ones(2, np.float32)))[1].inner.tolist() == [1, 1]
+    assert type(sent(Money, type("Euros", (Money,), {})(1))[1]) is Money
+
+
+def test_members_of_a_union_that_are_sent_alike_get_names():
+    assert [(wire, type(arrived)) for wire, arrived in (sent(Money | int, Money(1)), sent(Money | int, 1))] == [
+        (["Money", 1], Money),
+        (["int", 1], int),
+    ]
+    assert type(sent(Either | None, Either(None))[1]) is Either
+    assert sent(Either | None, None) == (None, None)
+
+
+def test_the_code_of_a_class_around_it_is_not_applied_twice():
+    assert len(sent(Doubled, Doubled(Prices([Money(1)]), Counter(1)))[1].prices.inner) == 2
+    assert sent(Bill, Bill(total=Money(3)))[1].total.inner == 3
+
+
+def test_the_contract_is_that_of_the_type_that_is_sent():
+    assert schema_hash(describe_method(method_of(Prices))) == schema_hash(describe_method(method_of(list[int])))
+
+
+def test_a_peer_cannot_choose_the_class():
+    with pytest.raises(rpcnet.InvalidArgument, match="expected plain data, got Money"):
+        codec_of(Any).encode_arguments((Money(1),), {})
+    assert codec_of(Any).decode_arguments(cbor2.dumps([["Money", 1]])) == [["Money", 1]]
+    with pytest.raises(rpcnet.InvalidArgument, match="got 'Positive'"):
+        codec_of(Money | int).decode_arguments(cbor2.dumps([["Positive", 1]]))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "wire", "text"),
+    [
+        (Prices, [1, -1], r"value\[1\]: not a valid Money: it is negative"),
+        (Money, "1", "value: expected int, got str"),
+        (Positive, 0, "greater than 0"),
+        (Broken, 1, "the decode function of Broken has returned int"),
+    ],
+)
+def test_invalid_values_from_a_peer_are_rejected(annotation, wire, text):
+    with pytest.raises(rpcnet.InvalidArgument, match=text):
+        codec_of(annotation).decode_arguments(cbor2.dumps([wire]))
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [(1, "expected Money, got int"), (Money("1"), "expected int, got str"), (Money.__new__(Money), "cannot be sent")],
+    ids=range(3),
+)
+def test_invalid_objects_are_not_sent(value, text):
+    with pytest.raises(rpcnet.InvalidArgument, match=text):
+        codec_of(Money).encode_arguments((value,), {})
+
+
+def test_the_size_limit_applies():
+    with pytest.raises(rpcnet.ResourceExhausted):
+        codec_of(Vector).encode_arguments((Vector(np.ones(LIMIT, np.float32)),), {})
+
+
+@pytest.mark.parametrize("key", [Prices, Counter, Either])
+def test_a_key_must_be_hashable_and_sent_as_a_scalar(key):
+    with pytest.raises(rpcnet.ConfigError, match="a dict's key must be a scalar"):
+        method_of(dict[key, int])
+
+
+@pytest.mark.parametrize(
+    ("cls", "options", "text"),
+    [
+        (list[int], {}, "not a class"),
+        (AsyncIterator, {}, "not a class"),
+        (Money, {}, "registered already"),
+        *[(cls, {}, "without a conversion") for cls in (int, object, Doubled, np.ndarray)],
+        (Wrapper, {"decode": None}, "must be functions"),
+        (Wrapper, {"sent_as": list[Wrapper]}, "sent_as: Wrapper is not supported"),
+        (Wrapper, {"sent_as": AsyncIterator[int]}, "a stream must be"),
+    ],
+)
+def test_a_wrong_registration_is_rejected(cls, options, text):
+    with pytest.raises(rpcnet.ConfigError, match=text):
+        rpcnet.register_type(cls, **{"sent_as": int, "encode": int, "decode": int, **options})
