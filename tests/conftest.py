@@ -17,8 +17,8 @@ A shell that starts the tests in the background makes them ignore Ctrl-C, and ``
 tests start inherit that. Tests about these signals need the defaults of a terminal.
 
 Where coverage is measured, tests marked ``untraced`` run at full speed and are not counted, nor are the processes
-that they start: they repeat what other tests cover. In the folders of ``WHOLE_RUNS`` that applies to all tests except
-those marked ``traced``.
+that they start: they repeat what other tests cover. In ``tests/sim`` and the folders of ``WHOLE_RUNS``, that applies
+to all tests except those marked ``traced``.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ settings.load_profile("suite")
 SHORT_SEEDS = 1
 USUAL_SEEDS = 3
 SHORT_EXAMPLES = 10
-WHOLE_RUNS = {"docs", "e2e", "examples", "sim"}
+WHOLE_RUNS = {"docs", "e2e", "examples"}
 CORE = Path(__file__).with_name("core")
 SIMULATIONS = Path(__file__).with_name("sim")
 
@@ -107,7 +107,8 @@ def draw_fewer_examples(test: object) -> None:
 @pytest.hookimpl(tryfirst=True)  # so that -m sees the added marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        if item.path.parent.name in WHOLE_RUNS and item.get_closest_marker("traced") is None:
+        is_whole_run = item.path.parent.name in WHOLE_RUNS or item.path.is_relative_to(SIMULATIONS)
+        if is_whole_run and item.get_closest_marker("traced") is None:
             item.add_marker("untraced")
     mark_further_seeds(items)
     if not config.getoption("--release"):

@@ -58,8 +58,8 @@ def test_untraced_tests_and_unselected_complete_runs_are_not_counted(tmp_path: P
     (tmp_path / "pytest.ini").write_text("[pytest]")  # not the settings of a folder above
     (tmp_path / "measured.py").write_text(MEASURED)
     (tmp_path / "test_measured.py").write_text(TESTS)
-    (tmp_path / "sim").mkdir()
-    (tmp_path / "sim" / "test_whole_runs.py").write_text(WHOLE_RUNS)
+    (tmp_path / "sim" / "calls").mkdir(parents=True)
+    (tmp_path / "sim" / "calls" / "test_whole_runs.py").write_text(WHOLE_RUNS)
     measure = ["-m", "coverage", "run", "--branch", "--data-file=data", "--include=measured.py"]
     run_tests = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestUnknownMarkWarning"]
     alone = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE")}

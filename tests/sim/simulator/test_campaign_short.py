@@ -11,7 +11,7 @@ import attrs
 import pytest
 import trio.testing
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent.parent))
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
 from campaign import run as campaign_run
 from campaign.disturbances import Disturbances
@@ -21,7 +21,7 @@ from campaign.plans import WORKLOADS, draw
 from campaign.player import LOADS, play
 from rpcnet._core.membership.own_record import OwnRecord
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+ROOT = Path(__file__).resolve().parents[3]
 COUNTS = {
     "membership": 3,
     "calls": 3,

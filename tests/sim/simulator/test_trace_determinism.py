@@ -155,12 +155,12 @@ def test_the_check_can_be_enabled_for_all_runs_by_an_environment_variable(
 @pytest.mark.slow
 def test_iterating_over_a_set_is_detected_with_another_hash_seed(tmp_path: Path) -> None:
     script = (
-        "import sys; sys.path.insert(0, sys.argv[1]); import test_trace_determinism as t\n"
+        "import sys; sys.path[:0] = sys.argv[1:3]; import test_trace_determinism as t\n"
         "for name in ('honest', 'iterates_over_a_set'):\n"
-        "    t.run(getattr(t, name), seed=6, trace_messages=True).save(f'{sys.argv[2]}/{name}')"
+        "    t.run(getattr(t, name), seed=6, trace_messages=True).save(f'{sys.argv[3]}/{name}')"
     )
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}
-    subprocess.run([sys.executable, "-c", script, str(HERE), str(tmp_path)], env=environment, check=True)
+    subprocess.run([sys.executable, "-c", script, HERE, HERE.parent, str(tmp_path)], env=environment, check=True)
     here, there = run(honest, seed=6, trace_messages=True), Trace.load(tmp_path / "honest")
     assert len(here) > 100
     assert first_difference(here, there) is None

@@ -119,12 +119,16 @@ def test_different_seeds_give_different_traces() -> None:
 
 @pytest.mark.slow
 def test_a_trace_depends_neither_on_the_process_nor_on_its_hash_seed() -> None:
-    script = "import sys; sys.path.insert(0, sys.argv[1]); import test_determinism as t; print(*t.busy(7), sep='\\n')"
+    script = "import sys; sys.path[:0] = sys.argv[1:3]; import test_determinism as t; print(*t.busy(7), sep='\\n')"
     outputs = []
     for hash_seed in ("0", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         done = subprocess.run(
-            [sys.executable, "-c", script, str(HERE)], env=environment, capture_output=True, text=True, check=True
+            [sys.executable, "-c", script, HERE, HERE.parent],
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
         )
         outputs.append(done.stdout)
     assert outputs[0] == outputs[1]

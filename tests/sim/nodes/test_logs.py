@@ -18,7 +18,7 @@ from rpcnet._net.quic.engines import engine_name
 from rpcnet._util.logs import LOGGERS
 from rpcnet.testing import SimulatedCluster, run
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+ROOT = Path(__file__).resolve().parents[3]
 FIELDS = ("node", "peer", "method", "call_id")
 log = logging.getLogger("application")
 

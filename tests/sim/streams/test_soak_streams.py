@@ -2,7 +2,7 @@
 
 What a caller is told has happened, has happened: a stream that ended normally has all its values, in order, each once;
 a stream that failed has a beginning of them; a result is that of the requests that were sent. ``SOAK_SEEDS=200 make
-test ARGS=tests/sim/test_soak_streams.py`` plays two hundred seeds instead of a few.
+test ARGS=tests/sim/streams/test_soak_streams.py`` plays two hundred seeds instead of a few.
 """
 
 from __future__ import annotations
