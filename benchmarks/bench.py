@@ -18,14 +18,14 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import ordinary
-import rust_peer
-from budgets import verdicts
-from certificates import make_certificates
-from measure import Moment
-from network import NoNetwork, Side, two_hosts
-from report import medians, save, table
-from session import Result, Session
-from workloads import ETHERNET, LOOPBACK, NATIVE, PARTS, PATHS, PEERS, RUST, WORKLOADS, Workload
+from harness.budgets import verdicts
+from harness.certificates import make_certificates
+from harness.measure import Moment
+from harness.network import NoNetwork, Side, two_hosts
+from harness.report import medians, save, table
+from harness.session import Result, Session
+from harness.workloads import ETHERNET, LOOPBACK, NATIVE, PARTS, PATHS, PEERS, RUST, WORKLOADS, Workload
+from peers import rust_peer
 
 ORDINARY = "ordinary"
 """The part that ``ordinary.py`` measures, with its own peers and tables."""

@@ -16,13 +16,13 @@ from pathlib import Path
 import cliffs_clients
 import cliffs_codec
 import cliffs_start
-from certificates import make_certificates
 from cliffs_case import Case, Figures
-from measure import Moment, machine, versions
+from harness.certificates import make_certificates
+from harness.measure import Moment, machine, versions
+from harness.ordinary_calls import HOST
+from harness.ordinary_report import conditions, rounded
+from harness.session import PeerFailed
 from ordinary import Bench
-from ordinary_calls import HOST
-from ordinary_report import conditions, rounded
-from session import PeerFailed
 
 from rpcnet._net.quic.engines import engine_name
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 import attrs
+from harness.ordinary_report import Candidate
 from ordinary import Bench, is_installed
-from ordinary_report import Candidate
 
 Figures = Mapping[str, float]
 """Positive numbers, by names that are unique within a case."""

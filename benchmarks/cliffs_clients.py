@@ -13,15 +13,15 @@ import time
 from functools import partial
 from pathlib import Path
 
-import rust_peer
 from cliffs_case import Case, Figures, Measure, Row, calls
 from cliffs_clients_calls import FILE_BYTES, ITEMS, REQUESTS, SOURCE
-from network import Side
+from harness.network import Side
+from harness.ordinary_calls import HOST
+from harness.ordinary_report import Candidate
+from harness.session import PeerFailed, Session
+from harness.workloads import LOOPBACK, RUST, Workload
 from ordinary import Bench
-from ordinary_calls import HOST
-from ordinary_report import Candidate
-from session import PeerFailed, Session
-from workloads import LOOPBACK, RUST, Workload
+from peers import rust_peer
 
 _PROGRAMS = {
     "rpcnet": ("cliffs_clients_rpcnet.py", ()),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, AsyncIterator
 from typing import Any
 
-from ordinary_calls import Workload
+from harness.ordinary_calls import Workload
 
 ITEMS = 5000
 """The items of one ``scatter``."""

@@ -16,9 +16,9 @@ from typing import Any
 import grpc
 from cliffs_clients_calls import FILE_BYTES, SOURCE, answered_with, are_right, items_of
 from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, Int64Value
-from ordinary_calls import HOST, TIMEOUT, Arguments, announce, call_in_tasks
-from ordinary_grpc import MESSAGES, pb
-from peering import AsyncioLoop
+from harness.ordinary_calls import HOST, TIMEOUT, Arguments, announce, call_in_tasks
+from harness.peering import AsyncioLoop
+from peers.ordinary_grpc import MESSAGES, pb
 
 BLOCK_BYTES = 1023 << 10
 METHODS = {"generator": (pb.Item, BoolValue), "upload": (BytesValue, Int64Value)}

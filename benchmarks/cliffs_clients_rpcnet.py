@@ -13,10 +13,10 @@ from typing import Any
 
 import trio
 from cliffs_clients_calls import FILE_BYTES, ITEMS, LINES, PAYLOADS, SOURCE, answered_with, are_right, items_of
-from ordinary_calls import DATACLASSES, TIMEOUT, Arguments, Item, call_in_tasks
-from ordinary_rpcnet import serve
-from peering import AsyncioLoop
-from rpcnet_peer import TrioLoop
+from harness.ordinary_calls import DATACLASSES, TIMEOUT, Arguments, Item, call_in_tasks
+from harness.peering import AsyncioLoop
+from peers.ordinary_rpcnet import serve
+from peers.rpcnet_peer import TrioLoop
 
 import rpcnet
 import rpcnet.ext.asyncio

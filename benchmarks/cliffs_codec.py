@@ -1,7 +1,7 @@
 """The cases of ``cliffs.py`` for values that need code of the application, and arrays."""
 
 from cliffs_case import Case, Row, calls
-from ordinary_report import Candidate
+from harness.ordinary_report import Candidate
 
 _IN_FLIGHT = (1, 32)
 

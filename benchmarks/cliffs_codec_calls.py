@@ -8,7 +8,7 @@ from typing import Any, Self
 
 import attrs
 import pydantic
-from ordinary_calls import (
+from harness.ordinary_calls import (
     DATACLASSES,
     KEY,
     MODELS,
@@ -22,8 +22,8 @@ from ordinary_calls import (
     read_order,
     value_of,
 )
-from ordinary_rpcnet import serve
-from peering import AsyncioLoop
+from harness.peering import AsyncioLoop
+from peers.ordinary_rpcnet import serve
 
 import rpcnet
 from rpcnet.ext.asyncio import Node, connect_cluster, timeout

@@ -11,10 +11,10 @@ import sys
 from functools import partial
 
 from cliffs_case import Case, Figures, Row
+from harness.ordinary_calls import HOST, KEY, value_of
+from harness.ordinary_report import CANDIDATES
+from harness.session import PeerFailed
 from ordinary import HERE, Bench, is_installed
-from ordinary_calls import HOST, KEY, value_of
-from ordinary_report import CANDIDATES
-from session import PeerFailed
 
 STARTS = 5
 """The processes that are measured in a turn. One more runs before them, and writes the bytecode."""

@@ -142,8 +142,8 @@ def main() -> None:
     commands = [
         ("-m", "rpcnet", "run", "examples.embeddings.embedder:Embedder", "--workers", "2", "--bind", seed),
         ("-m", "rpcnet", "gateway", "--expose", "Embedder", "--seed", seed, "--bind", f"127.0.0.1:{gateway}"),
-        ("benchmarks/embedding_peers.py", "fastapi", str(fastapi)),
-        ("benchmarks/embedding_peers.py", "litserve", str(litserve)),
+        ("benchmarks/peers/embedding_peers.py", "fastapi", str(fastapi)),
+        ("benchmarks/peers/embedding_peers.py", "litserve", str(litserve)),
     ]
     with ExitStack() as stack:
         groups = [stack.enter_context(running(*commands[0]))]

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import attrs
 import trio
-from measure import machine
+from harness.measure import machine
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
 

@@ -21,8 +21,8 @@ from typing import Any
 
 import attrs
 import trio
-from cluster_processes import Cluster, Detection, NotReachedError, layout, opened, processes
-from measure import busy_seconds, machine
+from harness.cluster_processes import Cluster, Detection, NotReachedError, layout, opened, processes
+from harness.measure import busy_seconds, machine
 
 HEADER_BYTES = 28
 """The size of the IPv4 and UDP headers."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import pydantic
 import trio
-from measure import usage
+from harness.measure import usage
 
 import rpcnet
 

@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import memberlist_peer
-import network
 import trio
-from cluster_processes import Cluster, Detection, hogs, layout, opened, processes
-from measure import busy_seconds, machine, versions
-from report import RESULTS
+from harness import network
+from harness.cluster_processes import Cluster, Detection, hogs, layout, opened, processes
+from harness.measure import busy_seconds, machine, versions
+from harness.report import RESULTS
+from peers import memberlist_peer
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 PAGE = "performance.md"

@@ -10,7 +10,6 @@ import argparse
 import contextlib
 import importlib.util
 import json
-import os
 import re
 import secrets
 import subprocess
@@ -21,10 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from certificates import make_certificates
-from measure import Moment, machine, versions
-from ordinary_calls import HOST
-from ordinary_report import (
+from harness import peer_environment
+from harness.certificates import make_certificates
+from harness.measure import Moment, machine, versions
+from harness.ordinary_calls import HOST
+from harness.ordinary_report import (
     CANDIDATES,
     CELLS,
     SHARED_CANDIDATES,
@@ -35,9 +35,9 @@ from ordinary_report import (
     picture,
     rates,
 )
+from harness.report import write_results
+from harness.session import PeerFailed
 from publish import MOST_OTHERS, PAGE
-from report import write_results
-from session import PeerFailed
 
 from rpcnet._net.quic.engines import engine_name
 
@@ -89,7 +89,7 @@ class Bench:
         """Run the program of a candidate in a role until the block ends."""
         candidate, pipe = self.candidates[name], subprocess.PIPE
         command = [sys.executable, HERE / candidate.program, role, candidate.variant, self.directory, *address]
-        environment = {**os.environ, "RPCNET_SECRET": self.secret, "no_grpc_proxy": HOST}
+        environment = peer_environment(RPCNET_SECRET=self.secret, no_grpc_proxy=HOST)
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment) as process:
             try:
                 yield Process(f"{name}: {role}", process)

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from report import RESULTS
-from workloads import ETHERNET, NATIVE, PATHS, RUST
+from harness.report import RESULTS
+from harness.workloads import ETHERNET, NATIVE, PATHS, RUST
 
 PAGE = RESULTS.parent.parent / "docs" / "performance.md"
 PEERS = (NATIVE, "rpcnet", RUST, "grpc.aio")

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager
 
 import trio
-from network import LongPath, NoNetwork, Side, two_hosts
+from harness.network import LongPath, NoNetwork, Side, two_hosts
 
 import rpcnet
 

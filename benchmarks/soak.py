@@ -22,8 +22,8 @@ from collections import Counter
 from pathlib import Path
 
 import trio
-from measure import machine
-from windows import Sample, TooFewSamplesError, table
+from harness.measure import machine
+from harness.windows import Sample, TooFewSamplesError, table
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
 

@@ -31,8 +31,8 @@ from pathlib import Path
 
 import attrs
 import trio
-from measure import versions
-from workloads import PEERS
+from harness.measure import versions
+from harness.workloads import PEERS
 
 import rpcnet
 from rpcnet.testing import SimulatedCluster

@@ -10,13 +10,11 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
-import building
-import memberlist_peer
 import membership
-import network
 import publish
-import rust_peer
 import stable
+from harness import building, network
+from peers import memberlist_peer, rust_peer
 
 
 def result(name, peer, rate, *, network="loopback"):

@@ -12,8 +12,8 @@ import pytest
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import ordinary
-from ordinary_calls import DATACLASSES, KEY, ROWS, WORKLOADS, read_order, value_of
-from ordinary_report import CANDIDATES, CELLS, RIVALS, Turn, rates, rivals_table, rounded, table
+from harness.ordinary_calls import DATACLASSES, KEY, ROWS, WORKLOADS, read_order, value_of
+from harness.ordinary_report import CANDIDATES, CELLS, RIVALS, Turn, rates, rivals_table, rounded, table
 
 SESSION = {
     "machine": {"processor": "A processor", "usable_cores": 2, "date": "2026-12-20T10:00:00+00:00"},

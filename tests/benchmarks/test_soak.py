@@ -1,6 +1,7 @@
 """How the soak test evaluates its samples, and that its own records do not grow.
 
-Covers ``benchmarks/windows.py`` and ``tests/realnet/_work.py``, whose programs run by hand and in ``make test-net``.
+Covers ``benchmarks/harness/windows.py`` and ``tests/realnet/_work.py``, whose programs run by hand and in ``make
+test-net``.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "realnet"))
 
 from _work import Times
-from windows import KINDS, Sample, TooFewSamplesError, table, windows
+from harness.windows import KINDS, Sample, TooFewSamplesError, table, windows
 
 ALLOWED = {"memory": 3.0, "descriptors": 0}
 

@@ -16,9 +16,9 @@ import pytest
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 from bench import find_peers
-from network import LongPath, NoNetwork, two_hosts
-from session import Session
-from workloads import NATIVE, PATHS, long_stream
+from harness.network import LongPath, NoNetwork, two_hosts
+from harness.session import Session
+from harness.workloads import NATIVE, PATHS, long_stream
 
 LOSSY = "40 ms, 100 Mbit/s, 1 % loss, BBR"
 REORDERING = "37 to 119 ms, 50 Mbit/s, reordering"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from building import NotBuilt, run_compiler
+from harness.building import NotBuilt, run_compiler
 
 __all__ = ["PROGRAM", "VERSION", "NotBuilt", "build"]
 

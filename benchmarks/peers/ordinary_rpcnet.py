@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import trio
-from ordinary_calls import (
+from harness.ordinary_calls import (
     DATACLASSES,
     HOST,
     MODELS,
@@ -22,10 +22,10 @@ from ordinary_calls import (
     read_order,
     value_of,
 )
-from peering import AsyncioLoop
-from rpcnet_peer import TrioLoop
+from harness.peering import AsyncioLoop
 
 import rpcnet
+from peers.rpcnet_peer import TrioLoop
 
 
 def async_store(classes: Classes, *, is_asyncio: bool) -> type:

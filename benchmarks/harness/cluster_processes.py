@@ -17,18 +17,15 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from pathlib import Path
 from typing import Any
 
 import attrs
 import trio
-from measure import quantile
-from node_process import Start
-from node_process import main as run_nodes
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
-
 from _member_group import Process, forked
+
+from harness.measure import quantile
+from harness.node_process import Start
+from harness.node_process import main as run_nodes
 
 __all__ = ["Cluster", "Detection", "NotReachedError", "hogs", "layout", "opened", "processes"]
 

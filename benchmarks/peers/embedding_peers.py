@@ -1,7 +1,7 @@
 """The model of ``examples/embeddings`` under FastAPI and LitServe, each with two worker processes.
 
-``embeddings.py`` runs ``python benchmarks/embedding_peers.py fastapi|litserve PORT``. Both answer the same request as
-``rpcnet gateway``.
+``embeddings.py`` runs ``python benchmarks/peers/embedding_peers.py fastapi|litserve PORT``. Both answer the same
+request as ``rpcnet gateway``.
 """
 
 import sys
@@ -12,7 +12,7 @@ import litserve
 import uvicorn
 from fastapi import Body, FastAPI
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from examples.embeddings.model import Model
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import grpc
 from google.protobuf import descriptor_pb2, message_factory
-from ordinary_calls import (
+from harness.ordinary_calls import (
     HOST,
     MODELS,
     ROWS,
@@ -33,7 +33,7 @@ from ordinary_calls import (
     read_order,
     value_of,
 )
-from peering import AsyncioLoop
+from harness.peering import AsyncioLoop
 
 THREADS = 40
 _SCHEMA = {

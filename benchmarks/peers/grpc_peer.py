@@ -15,10 +15,10 @@ from typing import Any
 import grpc
 import grpc.aio
 import numpy as np
-from measure import Usage, usage
+from harness.measure import Usage, usage
+from harness.peering import AsyncioLoop, Client, Gate, Loop, Settings, check, messages
+from harness.program import announce, main
 from numpy.typing import NDArray
-from peering import AsyncioLoop, Client, Gate, Loop, Settings, check, messages
-from program import announce, main
 
 _PAIR = struct.Struct("!QQ")
 _MOST_WAITING = 1 << 16

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import attrs
-from measure import Usage
+
+from harness.measure import Usage
 
 if TYPE_CHECKING:
     import numpy as np

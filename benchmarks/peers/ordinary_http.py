@@ -11,9 +11,9 @@ import fastapi
 import httpx
 import pydantic
 import uvicorn
-from certificates import tls_context
-from ordinary_calls import HOST, MODELS, TIMEOUT, Arguments, announce, call_in_tasks, read_order, value_of
-from peering import AsyncioLoop
+from harness.certificates import tls_context
+from harness.ordinary_calls import HOST, MODELS, TIMEOUT, Arguments, announce, call_in_tasks, read_order, value_of
+from harness.peering import AsyncioLoop
 
 app = fastapi.FastAPI()
 _JSON = {"content-type": "application/json"}

@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from building import NotBuilt, run_compiler
+from harness.building import NotBuilt, run_compiler
 
 __all__ = ["NotBuilt", "build"]
 

@@ -11,12 +11,12 @@ from contextlib import AsyncExitStack
 from random import Random
 
 import trio
-from measure import Load, Meter, Usage
-from peering import Gate, Settings
-from program import announce, arguments, report
-from rpcnet_peer import SERVER, Echo, TrioLoop
+from harness.measure import Load, Meter, Usage
+from harness.peering import Gate, Settings
+from harness.program import announce, arguments, report
 
 import rpcnet
+from peers.rpcnet_peer import SERVER, Echo, TrioLoop
 
 NODES = 50
 WORKERS = 1_000

@@ -26,21 +26,23 @@ class Candidate:
     """The candidate that it is compared with."""
 
 
-_RPCNET, _GRPC = "ordinary_rpcnet.py", ("grpc", "google.protobuf")
+_RPCNET, _GRPC = "peers/ordinary_rpcnet.py", ("grpc", "google.protobuf")
 CANDIDATES = {
     "asyncio": Candidate("rpcnet: asyncio, asyncio, pydantic", _RPCNET, "asyncio,asyncio,pydantic"),
-    "grpc-pydantic": Candidate("grpc.aio, from and to pydantic models", "ordinary_grpc.py", "pydantic", _GRPC),
-    "pygrpc-native": Candidate("pygrpc-native, without TLS", "ordinary_grpc.py", "native", (*_GRPC, "pygrpc_native")),
+    "grpc-pydantic": Candidate("grpc.aio, from and to pydantic models", "peers/ordinary_grpc.py", "pydantic", _GRPC),
+    "pygrpc-native": Candidate(
+        "pygrpc-native, without TLS", "peers/ordinary_grpc.py", "native", (*_GRPC, "pygrpc_native")
+    ),
     "trio": Candidate("rpcnet: Trio, Trio, dataclasses", _RPCNET, "trio,trio,dataclasses"),
-    "grpc.aio": Candidate("grpc.aio, protobuf", "ordinary_grpc.py", "aio", _GRPC),
+    "grpc.aio": Candidate("grpc.aio, protobuf", "peers/ordinary_grpc.py", "aio", _GRPC),
     "trio-pydantic": Candidate("rpcnet: Trio, Trio, pydantic", _RPCNET, "trio,trio,pydantic"),
     "trio-def": Candidate("rpcnet: Trio, plain `def`, dataclasses", _RPCNET, "trio,def,dataclasses"),
     "blocking": Candidate(
         "rpcnet: blocking, plain `def`, dataclasses", _RPCNET, "blocking,def,dataclasses", (), "grpc"
     ),
-    "grpc": Candidate("blocking gRPC, protobuf", "ordinary_grpc.py", "blocking", _GRPC, "grpc"),
-    "fastapi": Candidate("FastAPI and httpx, pydantic", "ordinary_http.py", "-", ("fastapi", "uvicorn", "httpx")),
-    "limit": Candidate("limit: msgspec over asyncio TLS, no deadline", "ordinary_limit.py", "-", ("msgspec",)),
+    "grpc": Candidate("blocking gRPC, protobuf", "peers/ordinary_grpc.py", "blocking", _GRPC, "grpc"),
+    "fastapi": Candidate("FastAPI and httpx, pydantic", "peers/ordinary_http.py", "-", ("fastapi", "uvicorn", "httpx")),
+    "limit": Candidate("limit: msgspec over asyncio TLS, no deadline", "peers/ordinary_limit.py", "-", ("msgspec",)),
 }
 """In the order of their turns: each reference is measured close to those that are compared with it."""
 RIVALS = ("grpc-pydantic", "pygrpc-native")
@@ -157,7 +159,7 @@ def conditions(session: dict[str, Any]) -> str:
     return textwrap.fill(paragraph, 120)
 
 
-_COLOURS = {_RPCNET: "#2a7f45", "ordinary_grpc.py": "#b5532a"}
+_COLOURS = {_RPCNET: "#2a7f45", "peers/ordinary_grpc.py": "#b5532a"}
 _LEFT, _PANEL, _BAR, _TOP, _STEP = 280.0, 135.0, 85.0, 62.0, 22.0
 
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import attrs
-from measure import Load, median_load
-from network import Side
-from peering import Settings
-from workloads import PATHS, PEERS, Workload
+
+from harness import BENCHMARKS, peer_environment
+from harness.measure import Load, median_load
+from harness.network import Side
+from harness.peering import Settings
+from harness.workloads import PATHS, PEERS, Workload
 
 __all__ = ["PeerFailed", "Result", "Session"]
 
-HERE = Path(__file__).resolve().parent
 PATIENCE_SECONDS = 240.0
 """A load that takes this much longer than it should has failed."""
 
@@ -92,10 +92,10 @@ class Session:
             seconds=max(self.seconds, workload.least_seconds),
         )
         server_side, client_side = self.networks[workload.network]
-        environment = {**os.environ, "RPCNET_ENGINE": PEERS[peer].engine}
+        environment = peer_environment(RPCNET_ENGINE=PEERS[peer].engine)
         if workload.is_traced:
             environment["PYTHONTRACEMALLOC"] = "1"
-        program = HERE / PEERS[peer].file
+        program = BENCHMARKS / PEERS[peer].file
         with _running(server_side, program, "serve", settings, environment) as server:
             output: Iterable[str] = server.stdout or ()
             line = next((line for line in output if line.startswith("{")), "")

@@ -10,9 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import attrs
-from loads import LOADS
-from measure import Load
-from peering import Loop, Peer, Settings
+
+from harness.loads import LOADS
+from harness.measure import Load
+from harness.peering import Loop, Peer, Settings
 
 __all__ = ["announce", "arguments", "main", "report"]
 

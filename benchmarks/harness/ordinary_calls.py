@@ -24,7 +24,8 @@ from typing import Any, get_type_hints
 
 import attrs
 import pydantic
-from peering import Loop
+
+from harness.peering import Loop
 
 HOST = "127.0.0.1"
 TIMEOUT = 30.0

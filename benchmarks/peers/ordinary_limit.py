@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
-from certificates import tls_context
-from ordinary_calls import HOST, Arguments, Classes, announce, call_in_tasks, read_order, value_of
-from peering import AsyncioLoop
+from harness.certificates import tls_context
+from harness.ordinary_calls import HOST, Arguments, Classes, announce, call_in_tasks, read_order, value_of
+from harness.peering import AsyncioLoop
 
 STRUCTS = Classes.defined_by(lambda name, fields: msgspec.defstruct(name, list(fields.items())))
 _HEAD = struct.Struct("!IB")

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-__all__ = ["Role", "configure", "make_certificates", "tls_context"]
+__all__ = ["Role", "make_certificates", "tls_context"]
 
 Role = Literal["server", "client"]
 _AUTHORITY = "benchmark authority"
@@ -43,27 +43,19 @@ def make_certificates(directory: Path, addresses: Sequence[str]) -> None:
         )
 
 
-def tls_context(directory: Path, role: Role, protocols: Sequence[str] = ()) -> ssl.SSLContext:
+def tls_context(directory: Path, role: Role) -> ssl.SSLContext:
     """Return the context of one side, which uses only TLS 1.3 and requires a certificate from the other side.
 
     Args:
         directory: the output of :func:`make_certificates`.
         role: which side.
-        protocols: the ALPN protocols to offer.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if role == "server" else ssl.PROTOCOL_TLS_CLIENT)
-    configure(context, directory, role)
-    if protocols:
-        context.set_alpn_protocols(list(protocols))
-    return context
-
-
-def configure(context: ssl.SSLContext, directory: Path, role: Role) -> None:
-    """Apply the settings of :func:`tls_context` to an existing context."""
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_verify_locations(directory / "ca.pem")
     context.load_cert_chain(directory / f"{role}.pem", directory / f"{role}.key")
     context.verify_mode = ssl.CERT_REQUIRED
+    return context
 
 
 def _certificate(

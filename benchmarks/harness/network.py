@@ -10,9 +10,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import attrs
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
-
 from _lab import LabError, LongPath, hosts, hosts_on, run
 
 __all__ = ["PRIVATE_IP", "LongPath", "NoNetwork", "Side", "leave_network", "lose", "sent_bytes", "two_hosts"]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import attrs
-from network import LongPath
+
+from harness.network import LongPath
 
 __all__ = ["ETHERNET", "LOOPBACK", "NATIVE", "PARTS", "PATHS", "PEERS", "RUST", "WORKLOADS", "Program", "Workload"]
 
@@ -28,7 +29,7 @@ class Program:
     """How to run one peer."""
 
     file: str
-    """The program in this directory."""
+    """Its file, relative to ``benchmarks/``."""
     variant: str = ""
     """The variant of that program."""
     packages: tuple[str, ...] = ()
@@ -41,15 +42,12 @@ NATIVE = "rpcnet native"
 RUST = "Rust crate"
 _RPCNET = ("rpcnet", "trio", "aioquic", "attrs", "cbor2", "cryptography")
 PEERS = {
-    "rpcnet": Program("rpcnet_peer.py", "client", _RPCNET),
-    NATIVE: Program("rpcnet_peer.py", "client", _RPCNET, "native"),
-    "rpcnet pinned": Program("rpcnet_peer.py", "pinned", _RPCNET),
-    RUST: Program("rust_peer.py"),
-    "rpcnet node": Program("cluster_peer.py", packages=_RPCNET),
-    "grpc.aio": Program("grpc_peer.py", packages=("grpcio",)),
-    "grpclib": Program("grpclib_peer.py", packages=("grpclib", "h2")),
-    "RPyC": Program("rpyc_peer.py", packages=("rpyc",)),
-    "asyncio TLS": Program("tls_peer.py"),
+    "rpcnet": Program("peers/rpcnet_peer.py", "client", _RPCNET),
+    NATIVE: Program("peers/rpcnet_peer.py", "client", _RPCNET, "native"),
+    "rpcnet pinned": Program("peers/rpcnet_peer.py", "pinned", _RPCNET),
+    RUST: Program("peers/rust_peer.py"),
+    "rpcnet node": Program("peers/cluster_peer.py", packages=_RPCNET),
+    "grpc.aio": Program("peers/grpc_peer.py", packages=("grpcio",)),
 }
 """In the order of the table; the others are compared with the first."""
 
@@ -86,14 +84,12 @@ class Workload:
     """Whether tracemalloc runs; it is so slow that rates are meaningless."""
 
 
-_ALL = ("rpcnet", NATIVE, "grpc.aio", "grpclib", "asyncio TLS")
-_FAST = ("rpcnet", NATIVE, "grpc.aio", "asyncio TLS")
-_CONNECTING = ("rpcnet", NATIVE, RUST, "grpc.aio", "asyncio TLS")
+_PYTHON = ("rpcnet", NATIVE, "grpc.aio")
 _REALISTIC = ("rpcnet", NATIVE, RUST, "grpc.aio")
 
 
 def _unary(in_flight: int) -> Workload:
-    peers = ("rpcnet", NATIVE, "rpcnet pinned", RUST, "grpc.aio", "grpclib", "RPyC", "asyncio TLS")
+    peers = ("rpcnet", NATIVE, "rpcnet pinned", RUST, "grpc.aio")
     return Workload(
         part="unary", name=f"unary 64 B, {in_flight} in flight", load="unary", peers=peers, in_flight=in_flight
     )
@@ -101,13 +97,13 @@ def _unary(in_flight: int) -> Workload:
 
 def _payload(name: str, in_flight: int, size: int) -> Workload:
     name = f"unary {name}, {in_flight} in flight"
-    peers = ("rpcnet", NATIVE, RUST, "grpc.aio", "grpclib", "asyncio TLS")
+    peers = ("rpcnet", NATIVE, RUST, "grpc.aio")
     return Workload(part="payload", name=name, load="unary", peers=peers, in_flight=in_flight, size=size)
 
 
 def _stream(load: str, name: str) -> tuple[Workload, Workload]:
     small = Workload(
-        part="stream", name=f"{name} of 64 B", load=load, peers=_ALL, unit="messages", count=10_000, size=64
+        part="stream", name=f"{name} of 64 B", load=load, peers=_PYTHON, unit="messages", count=10_000, size=64
     )
     return small, attrs.evolve(small, name=f"{name} of 64 KiB", count=200, size=1 << 16)
 
@@ -160,7 +156,7 @@ def long_stream(path: str) -> Workload:
 
 
 _CONNECTIONS = Workload(
-    part="connect", name="connection, full", load="connections", peers=_CONNECTING, unit="connections"
+    part="connect", name="connection, full", load="connections", peers=_REALISTIC, unit="connections"
 )
 
 _FILE = Workload(
@@ -204,13 +200,15 @@ WORKLOADS = (
         part="connect",
         name="connection, resumed",
         load="resumed",
-        peers=("rpcnet", NATIVE, "asyncio TLS"),
+        peers=("rpcnet", NATIVE),
         unit="connections",
     ),
-    _memory("idle connections", _CONNECTING),
+    _memory("idle connections", _REALISTIC),
     _memory("idle connections, traced", ("rpcnet",), is_traced=True),
-    Workload(part="flood", name="unary 64 B, 10000 in flight", load="unary", peers=_FAST, in_flight=MOST_IN_FLIGHT),
-    Workload(part="flood", name="10000 calls held", load="held", peers=_FAST, in_flight=MOST_IN_FLIGHT, is_memory=True),
+    Workload(part="flood", name="unary 64 B, 10000 in flight", load="unary", peers=_PYTHON, in_flight=MOST_IN_FLIGHT),
+    Workload(
+        part="flood", name="10000 calls held", load="held", peers=_PYTHON, in_flight=MOST_IN_FLIGHT, is_memory=True
+    ),
     Workload(
         part="cluster",
         name="one idle node of 50",

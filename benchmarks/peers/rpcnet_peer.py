@@ -10,10 +10,10 @@ from typing import TypeVar
 import attrs
 import numpy as np
 import trio
-from measure import Usage, usage
+from harness.measure import Usage, usage
+from harness.peering import Client, Dial, Event, Gate, Loop, Settings, check, messages
+from harness.program import announce, main
 from numpy.typing import NDArray
-from peering import Client, Dial, Event, Gate, Loop, Settings, check, messages
-from program import announce, main
 
 import rpcnet
 from rpcnet._net.endpoint import Endpoint

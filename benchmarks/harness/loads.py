@@ -18,8 +18,9 @@ from contextlib import AsyncExitStack
 
 import attrs
 import numpy as np
-from measure import Load, Meter
-from peering import Client, Loop, Peer, Settings, check, message, messages
+
+from harness.measure import Load, Meter
+from harness.peering import Client, Loop, Peer, Settings, check, message, messages
 
 __all__ = ["LOADS"]
 

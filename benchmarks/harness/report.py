@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from budgets import Loads
-from measure import Load, machine, versions
-from session import Result
-from workloads import NATIVE, PEERS
+
+from harness import BENCHMARKS
+from harness.budgets import Loads
+from harness.measure import Load, machine, versions
+from harness.session import Result
+from harness.workloads import NATIVE, PEERS
 
 __all__ = ["medians", "save", "table", "write_results"]
 
-RESULTS = Path(__file__).resolve().parent / "results"
+RESULTS = BENCHMARKS / "results"
 SATURATED = 0.9
 """A side that used more than this share of a core was the bottleneck."""
 ENGINES = ("rpcnet", NATIVE)

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 import attrs
-from measure import Load
-from workloads import ETHERNET, NATIVE, RUST
+
+from harness.measure import Load
+from harness.workloads import ETHERNET, NATIVE, RUST
 
 __all__ = ["BUDGETS", "Budget", "Loads", "verdicts"]
 
@@ -123,7 +124,6 @@ BUDGETS = (
     ),
     Budget("1 in flight, p50 against grpc.aio", _p50_ratio(_ONE, "grpc.aio"), 0.65, 0.4, is_ceiling=True),
     Budget("64 in flight against grpc.aio", _rate_ratio(_SIXTY_FOUR, "grpc.aio"), 10, 18),
-    Budget("64 in flight against RPyC", _rate_ratio(_SIXTY_FOUR, "RPyC"), 1.3, 2.4),
     Budget("512 in flight against grpc.aio", _rate_ratio(_MANY, "grpc.aio"), 18, 50),
     Budget("512 in flight", lambda loads: loads[_MANY, "rpcnet"].rate, None, 172_000, "calls/s"),
     Budget("through ClusterClient against pinned, 64 in flight", _rate_ratio(_SIXTY_FOUR, "rpcnet pinned"), 0.95, None),

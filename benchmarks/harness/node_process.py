@@ -15,18 +15,13 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
-import sys
 import time
 import tracemalloc
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import attrs
 import trio
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
-
 from _member import Lines, memory
 
 import rpcnet
