@@ -152,7 +152,7 @@ test-aioquic-%: $(VENV)/.installed
 	PYTHONPATH=$(VENV)/aioquic-$* $(BIN)/python -c 'import aioquic; assert aioquic.__version__ == "$*", aioquic'
 	RPCNET_ENGINE=aioquic PYTHONPATH=$(VENV)/aioquic-$* $(PYTEST) $(QUIC_TESTS) $(ARGS)
 
-test-newest: prepare $(BIN)/uv ## Test Python 3.14 with the newest packages
+test-newest: prepare $(BIN)/uv ## Test Python 3.15 with the newest packages
 	.ci/versions newest $(ARGS)
 
 test-lowest: prepare $(BIN)/uv ## Test Python 3.11 with the lowest allowed packages
