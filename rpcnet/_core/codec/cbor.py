@@ -192,7 +192,8 @@ class MessageSizer:
             return self._measure(packed) if is_measured else cbor2.dumps(packed)
         except cbor2.CBOREncodeError:  # it may contain arrays, which is rare
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
-        is_copied = may_change or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
+        has_arrays = len(parts.content[0]) > 1
+        is_copied = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
         return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
 
     def size_of(self, packed: Any) -> int:

@@ -5,6 +5,7 @@ The rules of this file:
 * Whatever is not known here is ``Unsupported``. The Python codec converts such values; see ``split.py``.
 * The native codec may decline a message at any point, after which the Python codec starts again. So no plan runs code
   of the application: validators, converters, constructors, factories, properties or finalizers.
+  Only ``__hash__`` and ``__eq__`` of keys and of the elements of sets do run, at other times than in the Python codec.
 """
 
 from __future__ import annotations

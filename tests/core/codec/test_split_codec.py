@@ -14,7 +14,7 @@ import numpy.typing as npt
 import pydantic
 import pytest
 from _codec_pairs import RUNS, Pair, Wrapper, exactly
-from _contracts import NATIVE, Color, Tree
+from _contracts import NATIVE, Color, Tree, codec
 
 import rpcnet
 from rpcnet._core.codec import copies
@@ -133,6 +133,16 @@ def test_code_runs_as_often_wherever_the_native_codec_gives_up(cls: Any, number:
     assert [item.price for item in order.items] == [1, 2]
 
 
+def test_an_error_names_its_parameter_after_others_with_pieces() -> None:
+    native = codec(Model, list[str], Data, engine=NATIVE)
+    with pytest.raises(rpcnet.InvalidArgument, match="p1: cannot be sent"):
+        native.encode_arguments((order_of(), ["\ud800"], order_of(Data)), {})
+    RUNS.clear()
+    with pytest.raises(rpcnet.InvalidArgument, match="p2: Data rejects it: negative"):
+        native.decode_arguments(cbor2.dumps([{"number": 1, "items": ITEMS}, ["a"], {"number": -1, "items": ITEMS}]))
+    assert RUNS == ["code"] * 2
+
+
 def test_errors_have_their_path_and_changes_inside_pieces_are_noticed() -> None:
     native = Pair(dict[str, list[Model]]).native
     with pytest.raises(TypeError, match=r"result\['a'\]\[1\]\.items\[0\]\.price: Model would change it"):
@@ -216,6 +226,13 @@ def test_a_message_that_is_too_large_is_not_copied_into_pieces() -> None:
     with pytest.raises(rpcnet.ResourceExhausted):
         native.encode_result((order_of(), [(bytearray(), texts)] * 1000))
     assert native.result._sizer.encoded_bytes.count < 2 * PIECES_BYTES
+
+
+def test_a_long_message_without_arrays_is_one_string() -> None:
+    pair, value = Pair(tuple[Model, list[str], int], max_bytes=1 << 24), (order_of(), ["x" * LONG_MESSAGE], 2**70)
+    assert pair.packs_pieces(value) > LONG_MESSAGE
+    assert type(pair.native.encode_arguments((value,), {})) is bytes
+    assert pair.native.encode_result(value, may_change=False) == pair.python.encode_result(value)
 
 
 @pytest.mark.parametrize("depth", [60, 180])
