@@ -141,8 +141,6 @@ class SplitPlanner:
     def _packed(self, described: Description) -> Plan:
         arguments = described.arguments
         match described.form:
-            case Form.ANY:
-                return plans.AnyData()
             case Form.ARRAY:
                 return attrs.evolve(cast(plans.Array, self._planner.without_constraints(described)), read=read_packed)
             case Form.LIST | Form.RUN:
