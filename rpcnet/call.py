@@ -33,7 +33,7 @@ from .events import NodeInfo
 if TYPE_CHECKING:
     from .node import Node
 
-__all__ = ["Peer", "ServerCall", "ServerParts", "current_call", "current_node"]
+__all__ = ["CallHost", "Peer", "ServerCall", "current_call", "current_node"]
 
 _NOTHING: Mapping[str, str] = MappingProxyType({})
 
@@ -60,13 +60,13 @@ class Peer:
 class ServerCall(Call):
     """The call that a handler serves; see :func:`current_call`. Server middleware gets the same object."""
 
-    def __init__(self, parts: ServerParts, incoming: IncomingCall, handler: Handler) -> None:
-        self._parts = parts
+    def __init__(self, host: CallHost, incoming: IncomingCall, handler: Handler) -> None:
+        self._host = host
         self._incoming = incoming
         self._handler = handler
         encoded = incoming.metadata
         self._metadata = (
-            MappingProxyType(decode_metadata(encoded, parts.config.max_metadata_bytes)) if encoded else _NOTHING
+            MappingProxyType(decode_metadata(encoded, host.config.max_metadata_bytes)) if encoded else _NOTHING
         )
 
     @property
@@ -120,7 +120,7 @@ class ServerCall(Call):
         """The caller."""
         session = self._incoming.session
         name, address = session.peer_name or "", session.peer_address
-        member = self._parts.member_of(self._incoming)
+        member = self._host.member_of(self._incoming)
         if member is None:
             return Peer(name, "", _NOTHING, address)
         return Peer(name, member.id, member.tags, address)
@@ -133,12 +133,12 @@ class ServerCall(Call):
     @property
     def node(self) -> Node:
         """The node that serves the call, for making further calls; the server, if a ``Server`` serves it."""
-        return cast("Node", _for_this_task(self._parts.server))
+        return cast("Node", _for_this_task(self._host.server))
 
     @property
     def draining(self) -> trio.Event:
         """Set when the node starts draining: it rejects new calls, and gives this one some time to finish."""
-        return cast("trio.Event", _for_this_task(self._parts.draining()))
+        return cast("trio.Event", _for_this_task(self._host.draining()))
 
 
 def _for_this_task(value: object) -> object:
@@ -152,7 +152,7 @@ def _for_this_task(value: object) -> object:
 
 
 @attrs.frozen(eq=False)
-class ServerParts:
+class CallHost:
     """What :class:`ServerCall` needs from the node or server."""
 
     server: object
@@ -217,6 +217,3 @@ def current_node() -> Node:
     if node is None:
         raise RuntimeError("no node serves this code: current_node() is for handlers, __enter__ and __aenter__")
     return cast("Node", _for_this_task(node))
-
-
-CallHost = ServerParts  # its name before 0.2.0

@@ -17,7 +17,7 @@ from rpcnet._builtin.admin_contract import Admin
 from rpcnet._builtin.broadcaster import Broadcaster
 from rpcnet._builtin.cluster import ClusterService
 from rpcnet._builtin.followers import Followers
-from rpcnet._builtin.keys import ClusterKeys, KeyParts, KeysService
+from rpcnet._builtin.keys import ClusterKeys, KeyHost, KeysService
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.broadcast.user_events import UserState, UserStatistics
@@ -111,7 +111,7 @@ class NodeAssembly(ServerAssembly):
         ]
         super().__init__(node, config, bus=bus, builtin=builtin, find_node=self.registry.get, **settings)
         self._broadcaster = Broadcaster(bus, config.gossip)
-        self.keys = ClusterKeys(self._key_parts)
+        self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
         self._client_middleware = check_middleware(client_middleware, "client_middleware")
         self._seeds = check_seeds(seeds)
@@ -275,9 +275,9 @@ class NodeAssembly(ServerAssembly):
             lambda: self.table.service_names,
         )
 
-    def _key_parts(self) -> KeyParts:
+    def _key_host(self) -> KeyHost:
         name, client = self.running.name, ClusterClient(self._node)
-        return KeyParts(
+        return KeyHost(
             name=name,
             endpoint=self.endpoint,
             nodes=self.registry.nodes,

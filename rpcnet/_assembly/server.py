@@ -40,7 +40,7 @@ from rpcnet._util.context import own_node
 from rpcnet._util.middleware import Middleware
 from rpcnet._util.randomness import child, random_name
 from rpcnet._util.threads import check_run, enter_run
-from rpcnet.call import ServerCall, ServerParts
+from rpcnet.call import CallHost, ServerCall
 from rpcnet.config import NodeConfig, RpcConfig
 from rpcnet.errors import ConfigError
 from rpcnet.events import NodeInfo
@@ -126,9 +126,9 @@ class ServerAssembly:
         self._services = [each for each in given if not isinstance(each, ProcessPool)]
         self.health = HealthState(self._draining)
         everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions)]
-        parts = ServerParts(owner, find_node, self._draining, config.rpc)
+        host = CallHost(owner, find_node, self._draining, config.rpc)
         served = [*self._services, *everywhere, *builtin]
-        self.table = HandlerTable(served, config.rpc, parts, settings["middleware"], is_complete=not self.pools)
+        self.table = HandlerTable(served, config.rpc, host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
         self._workers: ProcessPools | None = None
         if self.pools:
@@ -137,7 +137,7 @@ class ServerAssembly:
             self._workers = pools.ProcessPools(
                 self.pools,
                 self.table,
-                parts,
+                host,
                 self.health,
                 self._on_table_complete,
                 is_ready_elsewhere=self._is_ready_elsewhere,

@@ -30,7 +30,7 @@ from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.middleware import check_middleware
 from rpcnet._util.threads import enter_run
-from rpcnet.call import Peer, ServerCall, ServerParts
+from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import RpcConfig
 
@@ -85,7 +85,7 @@ class _WorkerCall(ServerCall):
 
 
 @attrs.frozen(eq=False)
-class _WorkerParts(ServerParts):
+class _WorkerHost(CallHost):
     def call_of(self, call: IncomingCall, handler: Handler) -> ServerCall:
         return _WorkerCall(self, call, handler)
 
@@ -119,8 +119,8 @@ class WorkerAssembly:
         self._node = WorkerNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
-        parts = _WorkerParts(self._node, lambda _: None, lambda: self._draining, config)
-        self._table = HandlerTable(services, config, parts, import_list(settings["middleware"]), is_complete=False)
+        host = _WorkerHost(self._node, lambda _: None, lambda: self._draining, config)
+        self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
         self._health.know(self._table.service_names)
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = WorkerServer(sock, claims, self._table, config, self._take, wear=wear)

@@ -113,7 +113,7 @@ class KeyReport:
 
 
 @attrs.frozen(eq=False)
-class KeyParts:
+class KeyHost:
     """What the keys need from their node."""
 
     name: str
@@ -151,18 +151,18 @@ class ClusterKeys:
     exclude a node permanently, revoke its certificate before its key.
 
     Args:
-        parts: returns what it needs from its node.
+        host: returns the node that it belongs to.
     """
 
-    def __init__(self, parts: Callable[[], KeyParts]) -> None:
-        self._make_parts = parts
-        self._made: KeyParts | None = None
+    def __init__(self, host: Callable[[], KeyHost]) -> None:
+        self._make_host = host
+        self._made: KeyHost | None = None
         self._changing = trio.Lock()
 
     @property
-    def _parts(self) -> KeyParts:
+    def _host(self) -> KeyHost:
         if self._made is None:
-            self._made = self._make_parts()
+            self._made = self._make_host()
         return self._made
 
     async def list(self, *, timeout: float | None = None) -> KeyReport:  # noqa: ASYNC109 - late ones are in the report
@@ -253,7 +253,7 @@ class ClusterKeys:
         """
 
         def check(before: KeyReport) -> None:
-            in_use = self._parts.exchange.ring_sync.listing().keys[0]
+            in_use = self._host.exchange.ring_sync.listing().keys[0]
             late = [name for name, node in before.nodes.items() if node.keys[:1] != (in_use,)]
             if late and not force:
                 raise FailedPrecondition(
@@ -272,8 +272,8 @@ class ClusterKeys:
         timeout: float | None,  # noqa: ASYNC109 - late ones are in the report
     ) -> KeyReport:
         """Apply a step on all nodes, and repeat it until no other change has replaced it."""
-        parts, seconds = self._parts, self._timeout(timeout)
-        ring_sync = parts.exchange.ring_sync
+        host, seconds = self._host, self._timeout(timeout)
+        ring_sync = host.exchange.ring_sync
         async with self._changing:
             deadline = trio.current_time() + seconds
             for attempt in range(_MAX_ATTEMPTS):
@@ -286,12 +286,12 @@ class ClusterKeys:
                 report = await self._ask_all(deadline, is_given=True, last=before.errors)
                 if step(ring_sync.ring) is ring_sync.ring:
                     return report
-                await trio.sleep(_PAUSE * (attempt + parts.rng.random()))
+                await trio.sleep(_PAUSE * (attempt + host.rng.random()))
         raise Aborted(f"other nodes keep changing the keys; gave up after {_MAX_ATTEMPTS} attempts")
 
     async def _settle(self, deadline: float) -> KeyReport:
         """Give all nodes the newest ring that any of them has, and return their keys after that."""
-        ring_sync = self._parts.exchange.ring_sync
+        ring_sync = self._host.exchange.ring_sync
         for _ in range(_MAX_PASSES):
             version = ring_sync.version
             report = await self._ask_all(deadline, is_given=True)
@@ -300,14 +300,14 @@ class ClusterKeys:
         return report
 
     def _key(self, key_id: int) -> KeyInfo | None:
-        return next((key for key in self._parts.exchange.ring_sync.listing().keys if key.key_id == key_id), None)
+        return next((key for key in self._host.exchange.ring_sync.listing().keys if key.key_id == key_id), None)
 
     # --- asking
 
     def _timeout(self, timeout: object) -> float:
-        check_run(self._parts.endpoint.pump.thread)
+        check_run(self._host.endpoint.pump.thread)
         if timeout is None:
-            return _TIMEOUT + _TIMEOUT_PER_NODE * len(self._parts.nodes())
+            return _TIMEOUT + _TIMEOUT_PER_NODE * len(self._host.nodes())
         if not is_number(timeout) or not timeout > 0:
             raise ConfigError(f"timeout = {timeout!r}: must be a number above 0")
         return timeout
@@ -320,20 +320,20 @@ class ClusterKeys:
             is_given: whether nodes with an older ring get the ring of this node.
             last: the nodes to ask after all others, because they did not answer recently.
         """
-        parts = self._parts
-        parts.exchange.look()
+        host = self._host
+        host.exchange.look()
         answers: dict[str, NodeKeys] = {}
         late = NodeKeys(error=DeadlineExceeded("the node did not answer in time"))
         with trio.move_on_at(deadline):
-            while others := [node for node in parts.nodes() if self._is_to_be_asked(node, answers)]:
+            while others := [node for node in host.nodes() if self._is_to_be_asked(node, answers)]:
                 answers.update((node.name, late) for node in others)
                 others.sort(key=lambda node: node.name in last)
                 await self._ask_each(others, answers, is_given=is_given)
         await trio.lowlevel.checkpoint()
-        return KeyReport({parts.name: _answer(parts.exchange.ring_sync.listing()), **answers})
+        return KeyReport({host.name: _answer(host.exchange.ring_sync.listing()), **answers})
 
     def _is_to_be_asked(self, node: NodeInfo, asked: Collection[str]) -> bool:
-        return node.is_usable and node.name != self._parts.name and node.name not in asked
+        return node.is_usable and node.name != self._host.name and node.name not in asked
 
     async def _ask_each(self, nodes: Sequence[NodeInfo], answers: dict[str, NodeKeys], *, is_given: bool) -> None:
         waiting = iter(nodes)
@@ -347,15 +347,15 @@ class ClusterKeys:
                 nursery.start_soon(ask_some)
 
     async def _ask(self, node: NodeInfo, *, is_given: bool) -> NodeKeys:
-        parts, error = self._parts, None
+        host, error = self._host, None
         try:
             with trio.fail_after(_NODE_TIMEOUT):
                 if is_given:
                     try:
-                        await parts.exchange.compare(await parts.endpoint.connect(node.address, node.name))
+                        await host.exchange.compare(await host.endpoint.connect(node.address, node.name))
                     except SecurityError as rejection:
                         error = rejection
-                return _answer(await parts.stub(node).list(), error)
+                return _answer(await host.stub(node).list(), error)
         except RpcNetError as failure:
             return NodeKeys(error=failure)
         except trio.TooSlowError:

@@ -19,7 +19,7 @@ from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._net.pump import PortPump, Writer
 from rpcnet._net.quic.endpoint import CloseKind, LinkClosed, QuicLink, StreamsExhausted
-from rpcnet.call import ServerParts
+from rpcnet.call import CallHost
 from rpcnet.service import definition_of
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ NUMBERS = MappingProxyType({name: number for number, name in enumerate(CODECS)})
 
 def table(config: rpcnet.RpcConfig = SMALL) -> HandlerTable:
     """Return the table of what the bench serves."""
-    return HandlerTable([Toys()], config, ServerParts(None, lambda _: None, trio.Event, config))
+    return HandlerTable([Toys()], config, CallHost(None, lambda _: None, trio.Event, config))
 
 
 class Pump:

@@ -22,7 +22,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet.call import ServerParts
+from rpcnet.call import CallHost
 from rpcnet.errors import (
     CallCancelled,
     StatusError,
@@ -57,7 +57,7 @@ class Session:
 
 
 CONFIG = rpcnet.RpcConfig()
-HOST = ServerParts(None, lambda _: None, trio.Event, CONFIG)
+HOST = CallHost(None, lambda _: None, trio.Event, CONFIG)
 DEFINITION = MethodDefinition("method", "service", Shape.UNARY, (), Any, idempotent=False)
 CODEC = compile_method(DEFINITION, max_depth=8, max_bytes=1 << 20)
 ENCODING = Encoding(CODEC)
