@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import trio
 import trio.testing
-from _pool import open_pool, quick, slow
+from _dispatching import open_harness, quick, slow
 from trio.testing import MockClock
 
 from rpcnet._handlers.loop_watch import LoopWatch
@@ -27,7 +27,7 @@ VARIABLE: contextvars.ContextVar[str] = contextvars.ContextVar("variable", defau
 
 
 async def test_handlers_that_never_suspend_share_one_worker(autojump_clock: MockClock) -> None:
-    async with open_pool() as pool:
+    async with open_harness() as harness:
         tasks = set()
 
         async def which() -> int:
@@ -35,24 +35,24 @@ async def test_handlers_that_never_suspend_share_one_worker(autojump_clock: Mock
             return 1
 
         for _ in range(10):
-            assert await pool.outcomes(*[which] * 50) == [1] * 50
+            assert await harness.outcomes(*[which] * 50) == [1] * 50
         assert len(tasks) == 1
-        assert pool.dispatcher.statistics().tasks == 1
+        assert harness.dispatcher.statistics().tasks == 1
 
 
 async def test_a_suspended_handler_does_not_block_others(autojump_clock: MockClock) -> None:
-    async with open_pool() as pool:
-        calls = pool.submit(slow, quick, quick)
+    async with open_harness() as harness:
+        calls = harness.submit(slow, quick, quick)
         await trio.sleep(0.5)
-        assert [pool.session.answers.get(call.call_id) for call in calls] == [None, "quick", "quick"]
-        await pool.queue.wait_idle()
-        assert pool.session.answers[calls[0].call_id] == "slow"
+        assert [harness.session.answers.get(call.call_id) for call in calls] == [None, "quick", "quick"]
+        await harness.queue.wait_idle()
+        assert harness.session.answers[calls[0].call_id] == "slow"
 
 
 async def test_a_burst_of_handlers_that_suspend_runs_at_the_same_time(autojump_clock: MockClock) -> None:
-    async with open_pool() as pool:
+    async with open_harness() as harness:
         begun = trio.current_time()
-        assert await pool.outcomes(*[slow] * 80) == ["slow"] * 80
+        assert await harness.outcomes(*[slow] * 80) == ["slow"] * 80
         assert trio.current_time() == begun + 1
 
 
@@ -78,8 +78,8 @@ async def turns_of_a_burst(step: float) -> list[int]:
         await trio.sleep(1)
         return position
 
-    async with open_pool(watch=LoopWatch(10.0, lambda: now)) as pool:
-        assert await pool.outcomes(*[suspending] * 40) == list(range(1, 41))
+    async with open_harness(watch=LoopWatch(10.0, lambda: now)) as harness:
+        assert await harness.outcomes(*[suspending] * 40) == list(range(1, 41))
     return started
 
 
@@ -92,40 +92,40 @@ async def test_handlers_that_compute_before_they_suspend_let_other_tasks_run(aut
 
 
 async def test_no_worker_is_woken_for_the_waiting_calls_of_another_method(autojump_clock: MockClock) -> None:
-    async with open_pool() as pool:
-        assert await pool.outcomes(slow, *[quick] * 40) == ["slow", *["quick"] * 40]
-        assert pool.dispatcher.statistics().tasks == 2
+    async with open_harness() as harness:
+        assert await harness.outcomes(slow, *[quick] * 40) == ["slow", *["quick"] * 40]
+        assert harness.dispatcher.statistics().tasks == 2
 
 
 async def test_calls_wait_while_the_maximum_of_handlers_is_suspended(autojump_clock: MockClock) -> None:
-    async with open_pool(max_running=5) as pool:
+    async with open_harness(max_running=5) as harness:
         begun = trio.current_time()
-        pool.submit(*[slow] * 12)
+        harness.submit(*[slow] * 12)
         await trio.sleep(0.5)
-        assert pool.dispatcher.statistics().running == 5
-        assert len(pool.queue.waiting) == 7
-        await pool.queue.wait_idle()
+        assert harness.dispatcher.statistics().running == 5
+        assert len(harness.queue.waiting) == 7
+        await harness.queue.wait_idle()
         assert trio.current_time() == begun + 3
-        assert pool.dispatcher.statistics().tasks <= 5
-        assert await pool.outcomes(quick) == ["quick"]
+        assert harness.dispatcher.statistics().tasks <= 5
+        assert await harness.outcomes(quick) == ["quick"]
 
 
 async def test_the_number_of_idle_workers_is_bounded(autojump_clock: MockClock) -> None:
-    async with open_pool(max_running=1000) as pool:
-        await pool.outcomes(*[slow] * 500)
+    async with open_harness(max_running=1000) as harness:
+        await harness.outcomes(*[slow] * 500)
         await trio.testing.wait_all_tasks_blocked()
-        assert pool.dispatcher.statistics().tasks == 64
+        assert harness.dispatcher.statistics().tasks == 64
 
 
 async def test_a_free_worker_takes_waiting_calls(autojump_clock: MockClock) -> None:
-    async with open_pool(max_running=1) as pool:
-        pool.submit(slow)
+    async with open_harness(max_running=1) as harness:
+        harness.submit(slow)
         await trio.sleep(0.1)
-        assert await pool.outcomes(quick, slow, quick) == ["quick", "slow", "quick"]
+        assert await harness.outcomes(quick, slow, quick) == ["quick", "slow", "quick"]
 
 
 async def test_handlers_of_a_long_queue_let_other_tasks_run(autojump_clock: MockClock) -> None:
-    async with open_pool() as pool:
+    async with open_harness() as harness:
         turns = 0
 
         async def count_turns() -> None:
@@ -136,23 +136,23 @@ async def test_handlers_of_a_long_queue_let_other_tasks_run(autojump_clock: Mock
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(count_turns)
-            await pool.outcomes(*[quick] * 3000)
+            await harness.outcomes(*[quick] * 3000)
             nursery.cancel_scope.cancel()
         assert turns >= 8
 
 
 async def test_calls_may_arrive_from_inside_a_handler(autojump_clock: MockClock) -> None:
-    async with open_pool() as pool:
+    async with open_harness() as harness:
         inner: list[IncomingCall] = []
 
         async def nested() -> str:
-            inner.extend(pool.submit(quick, slow))
+            inner.extend(harness.submit(quick, slow))
             await trio.sleep(2)
-            inner.extend(pool.submit(quick))
+            inner.extend(harness.submit(quick))
             return "nested"
 
-        assert await pool.outcomes(nested) == ["nested"]
-        assert [pool.session.answers[call.call_id] for call in inner] == ["quick", "slow", "quick"]
+        assert await harness.outcomes(nested) == ["nested"]
+        assert [harness.session.answers[call.call_id] for call in inner] == ["quick", "slow", "quick"]
 
 
 # --- contexts
@@ -173,10 +173,10 @@ async def test_handlers_share_no_context_variables(autojump_clock: MockClock) ->
         assert VARIABLE.get() == "changed while suspended"
         return before
 
-    async with open_pool() as pool:
+    async with open_harness() as harness:
         for _ in range(3):
             works = [change, change_and_wait] * 5
-            assert await pool.outcomes(*works) == ["untouched"] * 10
+            assert await harness.outcomes(*works) == ["untouched"] * 10
 
 
 async def test_tasks_of_a_handler_inherit_its_context(autojump_clock: MockClock) -> None:
@@ -192,17 +192,17 @@ async def test_tasks_of_a_handler_inherit_its_context(autojump_clock: MockClock)
         seen.append(VARIABLE.get())
         return seen
 
-    async with open_pool() as pool:
-        assert await pool.outcomes(spawn) == [["the handler's"] * 2]
+    async with open_harness() as harness:
+        assert await harness.outcomes(spawn) == [["the handler's"] * 2]
 
 
 async def test_a_handler_knows_its_deadline_and_the_next_one_does_not(autojump_clock: MockClock) -> None:
     async def left() -> float:
         return min(inherited_deadline() - trio.current_time(), 1e9)
 
-    async with open_pool() as pool:
-        assert await pool.outcomes(left, timeout_ms=1500) == [1.5]
-        assert await pool.outcomes(left) == [1e9]
+    async with open_harness() as harness:
+        assert await harness.outcomes(left, timeout_ms=1500) == [1.5]
+        assert await harness.outcomes(left) == [1e9]
 
 
 # --- what handlers may do
@@ -243,9 +243,9 @@ async def test_scopes_nurseries_locks_and_threads_work_inside_handlers(autojump_
             order.append(-1)
         return "critical"
 
-    async with open_pool() as pool:
-        assert await pool.outcomes(scope, too_slow, nursery) == [True, "too slow", [1, 2, 3]]
-        assert await pool.outcomes(*[critical] * 20) == ["critical"] * 20
+    async with open_harness() as harness:
+        assert await harness.outcomes(scope, too_slow, nursery) == [True, "too slow", [1, 2, 3]]
+        assert await harness.outcomes(*[critical] * 20) == ["critical"] * 20
         assert order == [1, -1] * 20
 
 
@@ -253,8 +253,8 @@ async def test_a_handler_may_wait_for_a_thread() -> None:
     async def thread() -> int:
         return await trio.to_thread.run_sync(lambda: 5)
 
-    async with open_pool() as pool:
-        assert await pool.outcomes(thread, quick) == [5, "quick"]
+    async with open_harness() as harness:
+        assert await harness.outcomes(thread, quick) == [5, "quick"]
 
 
 async def test_an_error_that_a_nursery_of_a_handler_collects_stays_in_its_call(autojump_clock: MockClock) -> None:
@@ -264,8 +264,8 @@ async def test_an_error_that_a_nursery_of_a_handler_collects_stays_in_its_call(a
             await trio.sleep(0.1)
             raise KeyError
 
-    async with open_pool() as pool:
-        failed, fine = await pool.outcomes(failing, slow)
+    async with open_harness() as harness:
+        failed, fine = await harness.outcomes(failing, slow)
         assert isinstance(failed, Internal)
         assert "KeyError" in str(failed)
         assert fine == "slow"

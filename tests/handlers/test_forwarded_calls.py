@@ -8,12 +8,12 @@ import attrs
 import pytest
 import trio
 import trio.testing
-from _pool import open_pool, slow
+from _dispatching import open_harness, slow
 
 import rpcnet
 
 
-def forward_to_nobody(pool):
+def forward_to_nobody(harness):
     """Make ``slow`` a method of a worker that never answers, and return when the calls got their tasks."""
     got_task = []
 
@@ -24,31 +24,33 @@ def forward_to_nobody(pool):
     def offload(_call, _arguments):
         return SimpleNamespace(watch=lambda _: None, wait=wait)
 
-    number = pool.table.add(slow)
-    pool.table._handlers[number] = attrs.evolve(pool.table.get(number), method=None, is_forwarded=True, offload=offload)
+    number = harness.table.add(slow)
+    harness.table._handlers[number] = attrs.evolve(
+        harness.table.get(number), method=None, is_forwarded=True, offload=offload
+    )
     return got_task
 
 
 async def test_each_call_ends_at_its_own_deadline(autojump_clock):
-    async with open_pool() as pool:
-        got_task, begun = forward_to_nobody(pool), trio.current_time()
+    async with open_harness() as harness:
+        got_task, begun = forward_to_nobody(harness), trio.current_time()
         for timeout_ms in (3000, 1000, 1010):
-            pool.submit(slow, timeout_ms=timeout_ms)
+            harness.submit(slow, timeout_ms=timeout_ms)
         await trio.sleep(1.005)
-        assert list(pool.session.answers) == [2]
-        await pool.queue.wait_idle()
-        assert list(pool.session.answers) == [2, 3, 1]
-        assert {type(answer) for answer in pool.session.answers.values()} == {rpcnet.DeadlineExceeded}
+        assert list(harness.session.answers) == [2]
+        await harness.queue.wait_idle()
+        assert list(harness.session.answers) == [2, 3, 1]
+        assert {type(answer) for answer in harness.session.answers.values()} == {rpcnet.DeadlineExceeded}
         assert [at - begun for at in got_task] == pytest.approx([1, 1, 3])
 
 
 async def test_the_end_of_the_dispatcher_answers_them(autojump_clock):
-    async with open_pool() as pool:
-        got_task = forward_to_nobody(pool)
-        pool.submit(slow, slow)
+    async with open_harness() as harness:
+        got_task = forward_to_nobody(harness)
+        harness.submit(slow, slow)
         await trio.testing.wait_all_tasks_blocked()
-        assert (pool.dispatcher.statistics().running, got_task) == (2, [])
+        assert (harness.dispatcher.statistics().running, got_task) == (2, [])
         with trio.CancelScope(shield=True):
-            await pool.dispatcher.end()
-    assert [type(answer) for answer in pool.session.answers.values()] == [rpcnet.Unavailable] * 2
-    assert (pool.dispatcher.statistics().running, pool.queue.active) == (0, 0)
+            await harness.dispatcher.end()
+    assert [type(answer) for answer in harness.session.answers.values()] == [rpcnet.Unavailable] * 2
+    assert (harness.dispatcher.statistics().running, harness.queue.active) == (0, 0)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from _pool import Pool, open_pool, quick, slow
+from _dispatching import Harness, open_harness, quick, slow
 from trio.testing import MockClock
 
 from rpcnet._handlers.loop_watch import LoopWatch
@@ -25,9 +25,9 @@ class Clock:
 
 
 @asynccontextmanager
-async def watched(clock: Clock) -> AsyncIterator[Pool]:
-    async with open_pool(watch=LoopWatch(limit=1.0, clock=clock)) as pool:
-        yield pool
+async def watched(clock: Clock) -> AsyncIterator[Harness]:
+    async with open_harness(watch=LoopWatch(limit=1.0, clock=clock)) as harness:
+        yield harness
 
 
 @pytest.fixture
@@ -47,10 +47,10 @@ async def test_a_handler_that_blocks_the_loop_is_named_with_its_duration(
     async def block() -> None:
         clock.now += 2.25
 
-    async with watched(clock) as pool:
-        await pool.outcomes(quick)
+    async with watched(clock) as harness:
+        await harness.outcomes(quick)
         assert warnings(caplog) == []
-        await pool.outcomes(block)
+        await harness.outcomes(block)
     assert warnings(caplog) == ["service.block blocked the event loop for 2.25 s"]
 
 
@@ -71,9 +71,9 @@ async def test_a_handler_is_named_that_blocks_before_or_after_it_waits_for_somet
         clock.now += 5
         raise KeyError
 
-    async with watched(clock) as pool:
+    async with watched(clock) as harness:
         for work in (before, after, fail_after):
-            await pool.outcomes(work)
+            await harness.outcomes(work)
     assert [line for line in warnings(caplog) if "blocked" in line] == [
         "service.before blocked the event loop for 3.00 s",
         "service.after blocked the event loop for 4.00 s",
@@ -91,8 +91,8 @@ async def test_a_handler_that_waits_for_a_long_time_does_not_block_the_loop(
         for _ in range(50):
             await trio.sleep(2)
 
-    async with watched(clock) as pool, trio.open_nursery() as nursery:
-        nursery.start_soon(pool.outcomes, wait, slow, patient)
+    async with watched(clock) as harness, trio.open_nursery() as nursery:
+        nursery.start_soon(harness.outcomes, wait, slow, patient)
         for _ in range(100):
             await trio.sleep(1)
             clock.now += 1
@@ -105,8 +105,8 @@ async def test_one_of_several_handlers_in_a_row_is_named_the_first_time(
     async def block() -> None:
         clock.now += 2
 
-    async with watched(clock) as pool:
-        await pool.outcomes(quick, block, quick)
+    async with watched(clock) as harness:
+        await harness.outcomes(quick, block, quick)
     assert warnings(caplog) == ["service.block blocked the event loop for 2.00 s"]
 
 
@@ -116,9 +116,9 @@ async def test_handlers_that_are_only_slow_together_are_not_reported(
     async def slowish() -> None:
         clock.now += 0.5
 
-    async with watched(clock) as pool:
+    async with watched(clock) as harness:
         for _ in range(10):
-            await pool.outcomes(*[slowish] * 4)
+            await harness.outcomes(*[slowish] * 4)
     assert warnings(caplog) == []
 
 
@@ -128,12 +128,12 @@ async def test_a_handler_that_blocks_repeatedly_is_logged_once_a_minute(
     async def block() -> None:
         clock.now += 2
 
-    async with watched(clock) as pool:
+    async with watched(clock) as harness:
         for _ in range(20):
-            await pool.outcomes(block)
+            await harness.outcomes(block)
         assert len(warnings(caplog)) == 1
         clock.now += 60
-        await pool.outcomes(block)
+        await harness.outcomes(block)
     assert warnings(caplog)[1] == (
         "service.block blocked the event loop for 2.00 s, and 19 more times since the last warning"
     )
@@ -146,10 +146,10 @@ async def test_the_callback_gets_each_stall_and_its_handler(clock: Clock, autoju
         clock.now += 2
 
     watch = LoopWatch(limit=1.0, clock=clock, on_blocked=lambda seconds, who: told.append((seconds, who)))
-    async with open_pool(watch=watch) as pool:
-        await pool.outcomes(quick, block)
-        await pool.outcomes(block)
-        await pool.outcomes(block)
+    async with open_harness(watch=watch) as harness:
+        await harness.outcomes(quick, block)
+        await harness.outcomes(block)
+        await harness.outcomes(block)
     assert told == [(2.0, "service.block")] * 3
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 import trio
 import trio.testing
-from _pool import HOST, new_pool
+from _dispatching import HOST, new_harness
 
 import rpcnet
 from rpcnet._handlers import dispatch
@@ -46,8 +46,8 @@ class Server:
     def __init__(self, nursery, *, max_running=100, max_threads=40, watch=None):
         self.runner, self.table = Runner(), HandlerTable([], rpcnet.RpcConfig(max_threads=max_threads), HOST)
         self.table.add(self.runner)
-        pool = new_pool(nursery, self.table, watch, max_running_handlers=max_running)
-        self.dispatcher, self.queue, self.session = pool.dispatcher, pool.queue, pool.session
+        harness = new_harness(nursery, self.table, watch, max_running_handlers=max_running)
+        self.dispatcher, self.queue, self.session = harness.dispatcher, harness.queue, harness.session
         self.table.threads.queued = self.queue.waiting
 
     def submit(self, functions, methods=None):

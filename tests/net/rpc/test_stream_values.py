@@ -22,7 +22,7 @@ WINDOW = 1 << 20
 
 
 @attrs.define(eq=False)
-class Host:
+class Owner:
     """The minimum that a stream needs: a connection, and a record of the data it was given."""
 
     link: QuicLink = attrs.field(factory=lambda: Pair().connect()[0])
@@ -48,8 +48,8 @@ class Host:
         self.queued.clear()
 
 
-def open_stream(host: Host | None = None) -> tuple[CallStream, ReceivedValues[int]]:
-    stream = CallStream(host or Host(), 0, 1, credit=WINDOW, window=WINDOW, watermark=WINDOW)
+def open_stream(owner: Owner | None = None) -> tuple[CallStream, ReceivedValues[int]]:
+    stream = CallStream(owner or Owner(), 0, 1, credit=WINDOW, window=WINDOW, watermark=WINDOW)
     return stream, ReceivedValues(stream, int)
 
 
@@ -165,19 +165,19 @@ async def test_frames_after_the_values_that_arrived_with_them_are_returned() -> 
 
 
 async def test_large_values_are_passed_to_quic_immediately_and_without_a_copy() -> None:
-    host = Host()
-    stream, _ = open_stream(host)
+    owner = Owner()
+    stream, _ = open_stream(owner)
     small, large = bytes(LARGE_BYTES), bytes(LARGE_BYTES + 1)
     assert stream.send_nowait(small)
-    assert ([len(part) for part in host.queued], host.written) == ([15 + LARGE_BYTES], [])
+    assert ([len(part) for part in owner.queued], owner.written) == ([15 + LARGE_BYTES], [])
     assert stream.send_nowait(large)
-    assert host.queued == []
-    assert host.written[-1] is large
+    assert owner.queued == []
+    assert owner.written[-1] is large
 
 
 async def test_a_closed_stream_sends_nothing_and_raises() -> None:
-    host = Host()
-    stream, _ = open_stream(host)
+    owner = Owner()
+    stream, _ = open_stream(owner)
     stream.finish()
     assert not await stream.send(b"late")
-    assert (host.queued, host.written) == ([], [])
+    assert (owner.queued, owner.written) == ([], [])

@@ -64,7 +64,7 @@ ENCODING = Encoding(CODEC)
 
 
 class Pump:
-    """The pump of a port without a port: the pool never reads."""
+    """The pump of a port without a port: the dispatcher never reads."""
 
     def __init__(self) -> None:
         self.busy = False
@@ -97,7 +97,7 @@ class Table(HandlerTable):
 
 
 @attrs.define(eq=False)
-class Pool:
+class Harness:
     """A dispatcher with its queue, and calls to put into it."""
 
     dispatcher: Dispatcher
@@ -128,7 +128,7 @@ class Pool:
         return [self.session.answers[call.call_id] for call in calls]
 
 
-def new_pool(nursery, table=None, watch=None, **settings) -> Pool:
+def new_harness(nursery, table=None, watch=None, **settings) -> Harness:
     def gate(_call, _handler):
         if draining.is_set():
             raise rpcnet.Unavailable("the node is draining")
@@ -138,18 +138,18 @@ def new_pool(nursery, table=None, watch=None, **settings) -> Pool:
     dispatcher = Dispatcher(
         nursery, pump=pump, queue=queue, table=table, config=config, gate=gate, rng=Random(1), watch=watch
     )
-    return Pool(dispatcher, table, queue, pump, Session(), draining)
+    return Harness(dispatcher, table, queue, pump, Session(), draining)
 
 
 @contextlib.asynccontextmanager
-async def open_pool(
+async def open_harness(
     max_running: int = 100, watch: LoopWatch | None = None, *, max_waiting: int = 1000, queue_timeout: float = 1000.0
-) -> AsyncIterator[Pool]:
+) -> AsyncIterator[Harness]:
     async with trio.open_nursery() as nursery:
         limits = {"max_running_handlers": max_running, "max_waiting_calls": max_waiting, "queue_timeout": queue_timeout}
-        pool = new_pool(nursery, watch=watch, **limits)
-        dispatcher, queue, pump = pool.dispatcher, pool.queue, pool.pump
-        yield pool
+        harness = new_harness(nursery, watch=watch, **limits)
+        dispatcher, queue, pump = harness.dispatcher, harness.queue, harness.pump
+        yield harness
         await trio.testing.wait_all_tasks_blocked()
         statistics = dispatcher.statistics()
         assert statistics.running == 0
