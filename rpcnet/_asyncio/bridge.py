@@ -4,8 +4,8 @@ The rules of this file:
 
 * A bridge joins one asyncio loop and one run of Trio. Either Trio is the guest of the loop (``guest.py``), or the loop
   runs inside Trio (``nested.py``).
-* Work for Trio is a GuestTask: one Trio task, for which one asyncio task waits. Cancelling the asyncio task cancels the
-  Trio task, but the wait continues until that has ended, so that nothing keeps running unnoticed.
+* Work for Trio is a BridgedTask: one Trio task, for which one asyncio task waits. Cancelling the asyncio task cancels
+  the Trio task, but the wait continues until that has ended, so that nothing keeps running unnoticed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ T = TypeVar("T")
 _NEVER = float("inf")
 
 
-class GuestTask(Generic[T]):
+class BridgedTask(Generic[T]):
     """One Trio task, and its connection to asyncio.
 
     Args:
@@ -34,7 +34,7 @@ class GuestTask(Generic[T]):
         deadline: when to cancel it, in Trio time.
     """
 
-    def __init__(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float) -> None:
+    def __init__(self, function: Callable[[BridgedTask[T]], Awaitable[T]], deadline: float) -> None:
         self._function = function
         self._scope = trio.CancelScope(deadline=deadline)
         self._is_cancelled = False
@@ -90,7 +90,7 @@ class GuestTask(Generic[T]):
     async def reported(self) -> None:
         """Wait for the report, in asyncio.
 
-        Cancellation works as in :meth:`Bridge.run`. If the task ends first, its error is raised.
+        Cancellation works as in :meth:`AsyncioBridge.run`. If the task ends first, its error is raised.
         """
         cancelled = await self.wait(for_report=True)
         if cancelled is not None:
@@ -136,7 +136,7 @@ class GuestTask(Generic[T]):
             self._waiter.set_result(None)
 
 
-class Bridge(ABC):
+class AsyncioBridge(ABC):
     """The connection between an asyncio loop and a run of Trio.
 
     Args:
@@ -152,7 +152,7 @@ class Bridge(ABC):
         """Whether the bridge is closed, or is about to be."""
 
     @abstractmethod
-    def _spawn(self, guest_task: GuestTask[Any], name: str) -> None:
+    def _spawn(self, guest_task: BridgedTask[Any], name: str) -> None:
         """Start a Trio task with a copy of the current context."""
 
     def _refusal(self) -> Exception:
@@ -190,14 +190,14 @@ class Bridge(ABC):
         until = deadlines.get(asyncio.current_task(self.loop)) if deadlines else None
         return _NEVER if until is None else trio.current_time() + until - self.loop.time()
 
-    def start(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = _NEVER) -> GuestTask[T]:
+    def start(self, function: Callable[[BridgedTask[T]], Awaitable[T]], deadline: float = _NEVER) -> BridgedTask[T]:
         """Start a task in Trio, with a copy of the current context; raises like :meth:`check`."""
         self.check()
-        guest_task = GuestTask(function, deadline)
+        guest_task = BridgedTask(function, deadline)
         self._spawn(guest_task, f"{getattr(function, '__qualname__', function)} for asyncio")
         return guest_task
 
-    async def run(self, function: Callable[[GuestTask[T]], Awaitable[T]], deadline: float = _NEVER) -> T:
+    async def run(self, function: Callable[[BridgedTask[T]], Awaitable[T]], deadline: float = _NEVER) -> T:
         """Run a function in Trio and return its result, or raise its error. Called from asyncio.
 
         Cancellation is passed on to the function, waits until it has ended, and takes precedence over its outcome.

@@ -23,10 +23,10 @@ from rpcnet._net.host_loop import host_loop
 from rpcnet._util.context import current_bridge
 from rpcnet.errors import NodeCrashed
 
-from .bridge import Bridge, GuestTask, closed_error
+from .bridge import AsyncioBridge, BridgedTask, closed_error
 
 
-class Guest(Bridge):
+class Guest(AsyncioBridge):
     """One Trio run inside an asyncio loop.
 
     Args:
@@ -37,7 +37,7 @@ class Guest(Bridge):
         super().__init__(loop)
         self._users = 0
         self._leaving = trio.Event()
-        self._guest_tasks: set[GuestTask[Any]] = set()
+        self._guest_tasks: set[BridgedTask[Any]] = set()
         self._end: asyncio.Future[None] = loop.create_future()
         self._crash: BaseException | None = None
 
@@ -91,14 +91,14 @@ class Guest(Bridge):
         """Whether the run has ended, or is about to."""
         return self._leaving.is_set() or self._end.done()
 
-    def _spawn(self, guest_task: GuestTask[Any], name: str) -> None:
+    def _spawn(self, guest_task: BridgedTask[Any], name: str) -> None:
         self._guest_tasks.add(guest_task)
         trio.lowlevel.spawn_system_task(self._run, guest_task, name=name, context=copy_context())
 
     def _refusal(self) -> Exception:
         return closed_error() if self._crash is None else _crashed(self._crash)
 
-    async def _run(self, guest_task: GuestTask[Any]) -> None:
+    async def _run(self, guest_task: BridgedTask[Any]) -> None:
         await guest_task.run()
         self._guest_tasks.discard(guest_task)
 
@@ -133,24 +133,24 @@ class Guest(Bridge):
             raise interrupt  # it interrupted Trio, but was meant for the program
 
 
-def bridge_here() -> Bridge:
+def bridge_here() -> AsyncioBridge:
     """Return the bridge of the current handler, or the run of this thread.
 
     Raises:
         RuntimeError: there is none.
     """
     bridge = _here.guest or current_bridge.get()
-    if not isinstance(bridge, Bridge):
+    if not isinstance(bridge, AsyncioBridge):
         raise RuntimeError(  # noqa: TRY004 - not about a type
             "there is no open block of rpcnet.ext.asyncio in this thread, and this is not a part of an asyncio service"
         )
     return bridge
 
 
-async def acquire_bridge() -> Bridge:
+async def acquire_bridge() -> AsyncioBridge:
     """Return the bridge of the running loop, which must be released; without one, Trio starts as a guest."""
     bridge = current_bridge.get()
-    if isinstance(bridge, Bridge) and bridge.loop is asyncio.get_running_loop() and not bridge.is_ending:
+    if isinstance(bridge, AsyncioBridge) and bridge.loop is asyncio.get_running_loop() and not bridge.is_ending:
         return bridge.keep()
     return await Guest.acquire()
 

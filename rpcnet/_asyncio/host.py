@@ -21,12 +21,12 @@ from rpcnet._net.rpc.stream_values import TAKEN
 from rpcnet._util.trio_internals import AsyncioWait
 from rpcnet.errors import CallCancelled
 
-from .bridge import Bridge
+from .bridge import AsyncioBridge
 
 T = TypeVar("T")
 
 
-async def run_in_host(bridge: Bridge, function: Callable[[], Awaitable[T]]) -> T:
+async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]]) -> T:
     """Run an asyncio function in the loop, with a copy of the context of this Trio task.
 
     Raises:
@@ -85,7 +85,7 @@ def _outcome_of(done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | N
     return capture(cancel)  # raises trio.Cancelled, which cannot be created in any other way
 
 
-class HostIterator(Generic[T]):
+class CallerIterator(Generic[T]):
     """Iterates an asyncio iterable from Trio.
 
     A single asyncio task iterates and closes it, so that a generator may keep timeouts and task groups open across its

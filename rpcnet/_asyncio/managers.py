@@ -20,13 +20,13 @@ import trio
 
 from rpcnet._util.blocks import AsyncOnlyStream
 
-from .bridge import Bridge, GuestTask
+from .bridge import AsyncioBridge, BridgedTask
 from .guest import acquire_bridge
 
 T = TypeVar("T")
 
 
-class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
+class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
     """A Trio context manager for asyncio.
 
     Args:
@@ -38,15 +38,15 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
     def __init__(
         self,
         make: Callable[[], AbstractAsyncContextManager[T]],
-        bridge: Bridge | None,
-        show: Callable[[Any, Bridge], T],
+        bridge: AsyncioBridge | None,
+        show: Callable[[Any, AsyncioBridge], T],
     ) -> None:
         self._make = make
         self._bridge = bridge
         self._show = show
         self._leave = trio.Event()
         self._error: Exception | None = None
-        self._guest_task: GuestTask[None] | None = None
+        self._guest_task: BridgedTask[None] | None = None
         self._task: asyncio.Task[Any] | None = None
         self._value: T | None = None
         self._is_interrupted = False
@@ -77,7 +77,7 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         finally:
             await self._bridge.release()
 
-    async def _hold_open(self, guest_task: GuestTask[None]) -> None:
+    async def _hold_open(self, guest_task: BridgedTask[None]) -> None:
         async with self._make() as self._value:
             guest_task.report()
             await self._leave.wait()
@@ -89,7 +89,7 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             self._is_interrupted = True
             self._task.cancel("the block has ended by itself")
 
-    async def _end(self, guest_task: GuestTask[None], error: BaseException | None) -> bool:
+    async def _end(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
         guest_task.on_done = bool
         if self._is_interrupted:
             return self._explain(guest_task, error)
@@ -106,7 +106,7 @@ class HostedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             raise cancelled
         return isinstance(error, Exception) and failure is None
 
-    def _explain(self, guest_task: GuestTask[None], error: BaseException | None) -> bool:
+    def _explain(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
         """End a block that was interrupted because the Trio block has ended. Its error replaces the cancellation."""
         task, is_cancelled = asyncio.current_task(), isinstance(error, asyncio.CancelledError)
         if task is not None and task is self._task and task.uncancel() and is_cancelled:

@@ -23,7 +23,7 @@ from outcome import Error, Outcome, Value
 from rpcnet._util.middleware import NEEDS_ASYNCIO, Call, Middleware, Proceed
 from rpcnet.errors import ConfigError
 
-from .bridge import Bridge, GuestTask
+from .bridge import AsyncioBridge, BridgedTask
 from .guest import bridge_here
 from .host import run_in_host
 
@@ -54,12 +54,12 @@ def middleware(function: Middleware[C], /) -> Middleware[C]:
 class _Run(Generic[C]):
     """One call through one middleware."""
 
-    def __init__(self, bridge: Bridge, function: Middleware[C], call: C, proceed: Proceed) -> None:
+    def __init__(self, bridge: AsyncioBridge, function: Middleware[C], call: C, proceed: Proceed) -> None:
         self._bridge = bridge
         self._function = function
         self._call = call
         self._rest = proceed
-        self._guest_task: GuestTask[Any] | None = None
+        self._guest_task: BridgedTask[Any] | None = None
         self._has_decided = trio.Event()
         self._outcome: Outcome[Any] = Value(None)
 
@@ -94,7 +94,7 @@ class _Run(Generic[C]):
             with _variables_of(context):
                 return [await self._rest()]  # a list that is emptied: a further reference would get long arrays copied
 
-        self._guest_task = guest_task = GuestTask(rest, self._bridge.deadline())
+        self._guest_task = guest_task = BridgedTask(rest, self._bridge.deadline())
         self._has_decided.set()
         cancelled: asyncio.CancelledError | None = await guest_task.wait()
         if cancelled is not None:

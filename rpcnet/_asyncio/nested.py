@@ -16,12 +16,12 @@ import trio
 
 from rpcnet.errors import ConfigError
 
-from .bridge import Bridge, GuestTask
+from .bridge import AsyncioBridge, BridgedTask
 
 _FIRST_WITHOUT_TRIO_ASYNCIO = (3, 14)
 
 
-class NestedLoop(Bridge):
+class NestedLoop(AsyncioBridge):
     """The bridge to a loop of trio-asyncio.
 
     Args:
@@ -43,7 +43,7 @@ class NestedLoop(Bridge):
         super().make_current()
         sys.modules["trio_asyncio"].current_loop.set(self.loop)
 
-    def _spawn(self, guest_task: GuestTask[Any], name: str) -> None:
+    def _spawn(self, guest_task: BridgedTask[Any], name: str) -> None:
         self._nursery.start_soon(guest_task.run_or_cancel, name=name)
 
 

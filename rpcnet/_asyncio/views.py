@@ -30,9 +30,9 @@ from rpcnet._util.context import COPY_ARGUMENTS, CallableFromAsyncio, current_br
 from rpcnet._util.threads import in_asyncio_task
 from rpcnet.files import FileBlocks
 
-from .bridge import Bridge
-from .host import HostIterator
-from .managers import HostedBlock
+from .bridge import AsyncioBridge
+from .host import CallerIterator
+from .managers import BridgedBlock
 
 
 class View:
@@ -43,7 +43,7 @@ class View:
         bridge: the bridge to its run.
     """
 
-    def __init__(self, target: Any, bridge: Bridge) -> None:
+    def __init__(self, target: Any, bridge: AsyncioBridge) -> None:
         self.__target = target
         self.__bridge = bridge
         self.__left = CHUNK
@@ -81,12 +81,12 @@ class View:
         return await self.__bridge.call(self.__target.__anext__)
 
 
-def shown(value: Any, bridge: Bridge) -> Any:
+def shown(value: Any, bridge: AsyncioBridge) -> Any:
     """Convert a Trio object for asyncio."""
     return View(value, bridge) if _is_live(type(value)) else value
 
 
-def call(bridge: Bridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+def call(bridge: AsyncioBridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method, and convert its result for asyncio."""
     if trio.lowlevel.in_trio_task() and not in_asyncio_task():
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
@@ -97,7 +97,9 @@ def call(bridge: Bridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:
     return call_in_trio(bridge, function, args, kwargs)
 
 
-def call_in_trio(bridge: Bridge, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+def call_in_trio(
+    bridge: AsyncioBridge, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Any:
     """Call a function from asyncio; a coroutine or a context manager that it returns runs in Trio."""
     token = current_bridge.set(None)  # so that a stub which the function uses does not convert its result too
     try:
@@ -107,14 +109,14 @@ def call_in_trio(bridge: Bridge, function: Callable[..., Any], args: tuple[Any, 
     if inspect.iscoroutine(result):
         return _run(bridge, result)
     if isinstance(result, AbstractAsyncContextManager):
-        return HostedBlock(lambda: result, bridge, shown)
+        return BridgedBlock(lambda: result, bridge, shown)
     return shown(result, bridge)
 
 
 def passed(value: Any) -> Any:
     """Convert an argument from asyncio for Trio."""
     if isinstance(value, AsyncIterable) and not isinstance(value, (View, FileBlocks)):
-        return HostIterator(asyncio.get_running_loop(), value)
+        return CallerIterator(asyncio.get_running_loop(), value)
     return _original(value)
 
 
@@ -128,7 +130,7 @@ def _original(value: Any) -> Any:
     return value
 
 
-async def _run(bridge: Bridge, coroutine: Coroutine[Any, Any, Any]) -> Any:
+async def _run(bridge: AsyncioBridge, coroutine: Coroutine[Any, Any, Any]) -> Any:
     try:
         return await bridge.call(lambda: coroutine)
     finally:

@@ -61,7 +61,7 @@ from .contracts import Incompatible, KeyAnnounced, compare_contracts, explain_re
 from .targets import Peer, Request, Target, status_of, time_left
 
 if TYPE_CHECKING:
-    from rpcnet._asyncio.bridge import Bridge
+    from rpcnet._asyncio.bridge import AsyncioBridge
 
 T = TypeVar("T")
 P = TypeVar("P", bound=Peer)
@@ -281,7 +281,9 @@ class Caller(ABC, Generic[P]):
             return target.codec.decode_result(attempt.result)
         return await self.finish(attempt)
 
-    async def call_from_asyncio(self, target: Target, bridge: Bridge, /, *args: object, **kwargs: object) -> object:
+    async def call_from_asyncio(
+        self, target: Target, bridge: AsyncioBridge, /, *args: object, **kwargs: object
+    ) -> object:
         """Call a unary method from an asyncio task. Trio only takes part if the first attempt has to wait, or fails."""
         own_deadline, served = bridge.deadline(), served_call.get()
         check_thread(self.thread)

@@ -43,7 +43,7 @@ from .targets import OnAttempt, Target
 from .timeouts import with_timeout
 
 if TYPE_CHECKING:
-    from rpcnet._asyncio.bridge import Bridge
+    from rpcnet._asyncio.bridge import AsyncioBridge
 
 T = TypeVar("T")
 
@@ -163,7 +163,7 @@ class RemoteMethod(functools.partial[Any], CallableFromAsyncio):
         """The full name, ``"service.method"``."""
         return self.target.full_name
 
-    def from_asyncio(self, bridge: Bridge, /, *args: object, **kwargs: object) -> Any:
+    def from_asyncio(self, bridge: AsyncioBridge, /, *args: object, **kwargs: object) -> Any:
         """Make a call from an asyncio task. Only layers need a Trio task."""
         if self.has_layers:
             return _call_in_trio(bridge, self, self.target, args, kwargs)
@@ -256,7 +256,11 @@ def _also_for_asyncio(call: Callable[..., Any], target: Target) -> Callable[...,
 
 
 def _call_in_trio(
-    bridge: Bridge, call: Callable[..., Any], target: Target, args: tuple[object, ...], kwargs: Mapping[str, object]
+    bridge: AsyncioBridge,
+    call: Callable[..., Any],
+    target: Target,
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
 ) -> Any:
     """Make a call for an asyncio task. Trio runs a turn later, so it gets copies of the arguments."""
     from rpcnet._asyncio.views import call_in_trio  # noqa: PLC0415 - Trio programs do not import asyncio

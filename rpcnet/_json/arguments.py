@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcnet._core.schemas.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
+from rpcnet._core.schemas.schema import ABSENT, FieldSchema, MethodSchema, TypeSchema
 from rpcnet._core.schemas.wire_forms import show
 
 from .descriptions import signature
@@ -17,7 +17,7 @@ from .invalid import InvalidInput
 from .values import Values, read_json
 
 
-def arguments(method: MethodDescription, values: Values, words: Sequence[str], data: str | None = None) -> list[Any]:
+def arguments(method: MethodSchema, values: Values, words: Sequence[str], data: str | None = None) -> list[Any]:
     """Return the arguments of a call, ready to be sent.
 
     Args:
@@ -37,7 +37,7 @@ def arguments(method: MethodDescription, values: Values, words: Sequence[str], d
         raise InvalidInput(f"{method.full_name}: {invalid}") from None
 
 
-def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, method: MethodDescription) -> None:
+def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, method: MethodSchema) -> None:
     for word in words:
         name, equals, text = word.partition("=")
         if not equals:
@@ -47,7 +47,7 @@ def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, meth
         given[name] = _typed_argument(values.from_text, text, name, method)
 
 
-def _from_data(data: str, values: Values, method: MethodDescription) -> dict[str, Any]:
+def _from_data(data: str, values: Values, method: MethodSchema) -> dict[str, Any]:
     found = read_json(data)
     if isinstance(found, list):
         if len(found) > len(method.parameters):
@@ -58,15 +58,13 @@ def _from_data(data: str, values: Values, method: MethodDescription) -> dict[str
     return {name: _typed_argument(values.from_json, value, name, method) for name, value in found.items()}
 
 
-def _typed_argument(convert: Any, value: Any, name: str, method: MethodDescription) -> Any:
+def _typed_argument(convert: Any, value: Any, name: str, method: MethodSchema) -> Any:
     if method.requests is not None and name == method.requests_name:
         raise InvalidInput("is a stream: it comes from standard input, a JSON value per line", f".{name}")
     return convert_argument(convert, value, name, method)
 
 
-def convert_argument(
-    convert: Callable[[Any, TypeDescription], Any], value: Any, name: str, method: MethodDescription
-) -> Any:
+def convert_argument(convert: Callable[[Any, TypeSchema], Any], value: Any, name: str, method: MethodSchema) -> Any:
     """Convert the value of one parameter with ``Values.from_json`` or ``Values.from_text``.
 
     Raises:
@@ -83,7 +81,7 @@ def convert_argument(
         raise invalid.inside(f".{name}") from None
 
 
-def in_order(given: dict[str, Any], parameters: Sequence[FieldDescription], gap: Any = ABSENT) -> list[Any]:
+def in_order(given: dict[str, Any], parameters: Sequence[FieldSchema], gap: Any = ABSENT) -> list[Any]:
     """Return arguments in the order of the parameters, without omitted trailing ones.
 
     Args:

@@ -26,7 +26,7 @@ import attrs
 from rpcnet._core.schemas.schema import class_names, describe_type
 from rpcnet._types.aliases import is_alias
 from rpcnet._types.annotations import (
-    Description,
+    Annotation,
     Form,
     describe,
     is_secret,
@@ -77,7 +77,7 @@ def describe_json(definition: ServiceDefinition, style: Style) -> dict[str, Any]
     return write_json_service(JsonService(methods, classes, describer.schemas, own_doc(definition.contract)))
 
 
-def _class_of(described: Description, style: Style) -> JsonClass:
+def _class_of(described: Annotation, style: Style) -> JsonClass:
     try:
         layout = layout_of(described, Style.FASTAPI) if described.form is Form.CLASS else Layout({})
     except Exception:  # noqa: BLE001 - the description of its schema has logged it
@@ -95,7 +95,7 @@ class _Describer:
 
     def __init__(self, style: Style) -> None:
         self._style = style
-        self._keys: dict[tuple[Description, bool], str] = {}
+        self._keys: dict[tuple[Annotation, bool], str] = {}
         self.schemas: dict[str, Schema] = {}
 
     def method(self, method: MethodDefinition) -> JsonMethod:
@@ -219,7 +219,7 @@ class _Describer:
         formats = [_FORMATS[base.__name__] for base in getattr(kind, "__mro__", ()) if base.__name__ in _FORMATS]
         return scalar_schema(describe_type(kind), self._style) | ({"format": formats[0]} if formats else {})
 
-    def _named(self, described: Description, *, is_input: bool) -> Schema:
+    def _named(self, described: Annotation, *, is_input: bool) -> Schema:
         if (described, is_input) not in self._keys:
             wanted = key_of(described.class_name) + INPUT * is_input
             keys = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
@@ -230,7 +230,7 @@ class _Describer:
             self.schemas[key] = schema | ({"description": doc} if doc else {})
         return reference(self._keys[described, is_input])
 
-    def _class(self, described: Description, *, is_input: bool) -> Schema:
+    def _class(self, described: Annotation, *, is_input: bool) -> Schema:
         layout, is_fastapi = layout_of(described, self._style), self._style is Style.FASTAPI
         is_root = is_root_model(described.type)
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):

@@ -17,10 +17,10 @@ import attrs
 
 from rpcnet._core.schemas.schema import (
     ABSENT,
-    FieldDescription,
-    MethodDescription,
-    NamedDescription,
-    TypeDescription,
+    FieldSchema,
+    MethodSchema,
+    NamedSchema,
+    TypeSchema,
     read_description,
 )
 from rpcnet._core.schemas.wire_forms import show
@@ -32,13 +32,13 @@ class Unreadable(Exception):
 
 
 @attrs.frozen
-class ServiceDescription:
+class ServiceSchema:
     name: str
     version: int
-    methods: Mapping[str, MethodDescription] = attrs.field(hash=False)
+    methods: Mapping[str, MethodSchema] = attrs.field(hash=False)
 
 
-def read_service(description: Mapping[str, Any]) -> ServiceDescription:
+def read_service(description: Mapping[str, Any]) -> ServiceSchema:
     """Return the service that a node describes.
 
     Raises:
@@ -46,13 +46,13 @@ def read_service(description: Mapping[str, Any]) -> ServiceDescription:
     """
     match description:
         case {"name": str() as name, "version": int() as version, "methods": dict() as methods}:
-            return ServiceDescription(
+            return ServiceSchema(
                 name, version, {method: read_method(each, f"{name}.{method}") for method, each in methods.items()}
             )
     raise Unreadable("the node's answer is not a description of a service")
 
 
-def read_method(description: Any, full_name: str) -> MethodDescription:
+def read_method(description: Any, full_name: str) -> MethodSchema:
     """Return the method that a node describes.
 
     Raises:
@@ -68,7 +68,7 @@ def read_method(description: Any, full_name: str) -> MethodDescription:
     return read
 
 
-def signature(method: MethodDescription) -> str:
+def signature(method: MethodSchema) -> str:
     """Return the signature of a method: name, parameters, result."""
     fields = [_field(parameter) for parameter in method.parameters]
     if method.requests is not None:
@@ -78,7 +78,7 @@ def signature(method: MethodDescription) -> str:
     return f"{method.name}({', '.join(fields)}) -> {f'stream of {result}' if streams else result}"
 
 
-def service_text(service: ServiceDescription, nodes: Sequence[str] = ()) -> str:
+def service_text(service: ServiceSchema, nodes: Sequence[str] = ()) -> str:
     """Return the text for a service, with its nodes, and the classes, enums and errors that its methods use."""
     shown = service.methods.values()
     on = f", on {', '.join(nodes)}" if nodes else ""
@@ -91,7 +91,7 @@ def service_text(service: ServiceDescription, nodes: Sequence[str] = ()) -> str:
     return "\n\n".join(["\n".join(lines), *seen])
 
 
-def _method_lines(method: MethodDescription) -> Iterator[str]:
+def _method_lines(method: MethodSchema) -> Iterator[str]:
     yield signature(method)
     notes = ["idempotent"] if method.idempotent else []
     if method.key is not None:
@@ -101,14 +101,14 @@ def _method_lines(method: MethodDescription) -> Iterator[str]:
         yield f"    {'; '.join(notes)}"
 
 
-def _field(field: FieldDescription) -> str:
+def _field(field: FieldSchema) -> str:
     text = f"{field.name}: {show(field.type)}"
     if field.required:
         return text
     return f"{text} = {'...' if field.default is ABSENT else json.dumps(field.default)}"
 
 
-def _definitions(method: MethodDescription) -> Iterator[list[str]]:
+def _definitions(method: MethodSchema) -> Iterator[list[str]]:
     """Yield the lines of each class, enum and error of a method, in order of appearance."""
     types = [parameter.type for parameter in method.parameters]
     types += [method.result] if method.requests is None else [method.requests, method.result]
@@ -119,7 +119,7 @@ def _definitions(method: MethodDescription) -> Iterator[list[str]]:
         yield from _reached(method, [field.type for field in error.fields], seen)
 
 
-def _reached(method: MethodDescription, types: Iterable[TypeDescription], seen: dict[str, None]) -> Iterator[list[str]]:
+def _reached(method: MethodSchema, types: Iterable[TypeSchema], seen: dict[str, None]) -> Iterator[list[str]]:
     waiting = list(types)
     while waiting:
         found = waiting.pop(0)
@@ -131,10 +131,10 @@ def _reached(method: MethodDescription, types: Iterable[TypeDescription], seen: 
             waiting += [field.type for field in definition.fields]
 
 
-def _definition_lines(name: str, definition: NamedDescription) -> list[str]:
+def _definition_lines(name: str, definition: NamedSchema) -> list[str]:
     values = [f"  {member} = {value!r}" for member, value in definition.values.items()]
     return [f"{definition.kind} {name}", *(_lines(definition.fields) if definition.kind == "class" else values)]
 
 
-def _lines(fields: Iterable[FieldDescription]) -> list[str]:
+def _lines(fields: Iterable[FieldSchema]) -> list[str]:
     return [f"  {_field(field)}" for field in fields]

@@ -14,7 +14,7 @@ from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.codec.native import Engine
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.contracts import Contract, contract_of, described_service, use_contract
-from rpcnet._core.schemas.schema import MethodDescription, read_description
+from rpcnet._core.schemas.schema import MethodSchema, read_description
 from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import class_fields
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, Status
@@ -81,7 +81,7 @@ class GatewayCodec(VariantCodec):
     def __init__(
         self,
         definition: MethodDefinition,
-        method: MethodDescription,
+        method: MethodSchema,
         style: Style,
         as_json: Collection[str],
         *,

@@ -9,7 +9,7 @@ from typing import Any
 
 import attrs
 
-from rpcnet._types.annotations import Description, Form, fields_of, is_secret, parts
+from rpcnet._types.annotations import Annotation, Form, fields_of, is_secret, parts
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.fields import Field
 
@@ -68,7 +68,7 @@ class Layout:
 
 
 @functools.lru_cache(maxsize=4096)
-def layout_of(described: Description, style: Style) -> Layout:
+def layout_of(described: Annotation, style: Style) -> Layout:
     """Return the layout of a class."""
     cls, fields, hints = described.type, fields_of(described), written_fields(described)
     found = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
@@ -140,7 +140,7 @@ def may_hide(annotation: Any, written: Any) -> bool:
     return any(one.is_customised or any(_hides(field, one) for field in one.fields.values()) for one in layouts)
 
 
-def hidden_fields(described: Description) -> frozenset[str]:
+def hidden_fields(described: Annotation) -> frozenset[str]:
     """Return the fields of a class whose JSON may lack something that they have."""
     layout = layout_of(described, Style.RPCNET)
     fields = layout.fields.items()

@@ -19,7 +19,7 @@ from typing import Annotated, Any
 import attrs
 
 from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
-from rpcnet._types.annotations import Description, Form, parts, written_hints
+from rpcnet._types.annotations import Annotation, Form, parts, written_hints
 from rpcnet._types.arrays import is_array
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.custom_types import custom_type_of
@@ -81,7 +81,7 @@ def _pieces(written: Any, seen: list[Any]) -> Iterator[Any]:
             yield from _pieces(argument, seen)
 
 
-def written_fields(described: Description) -> dict[str, Any]:
+def written_fields(described: Annotation) -> dict[str, Any]:
     """Return the written annotations of the fields of a class, with pydantic's ``Field`` among their metadata."""
     cls = described.type
     if hasattr(cls, "__pydantic_serializer__"):
@@ -142,7 +142,7 @@ def whole_adapter(annotation: Any, written: Any) -> Any | None:
         return None
 
 
-def _is_beyond_pydantic(part: Description) -> bool:
+def _is_beyond_pydantic(part: Annotation) -> bool:
     if part.form is Form.CUSTOM:
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:

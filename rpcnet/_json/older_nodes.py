@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rpcnet._core.schemas.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription, literal_value
+from rpcnet._core.schemas.schema import ABSENT, FieldSchema, MethodSchema, TypeSchema, literal_value
 
 from .schemas import (
     INPUT,
@@ -24,7 +24,7 @@ from .styles import Style
 from .values import Values
 
 
-def json_service_of(method: MethodDescription, style: Style) -> JsonService:
+def json_service_of(method: MethodSchema, style: Style) -> JsonService:
     """Return a service that has only this method. It has neither docstrings nor constraints, and hides nothing."""
     describer = _Describer(method, style)
     errors = {name: describer.fields(error.fields, is_input=False) for name, error in method.errors.items()}
@@ -43,20 +43,20 @@ def json_service_of(method: MethodDescription, style: Style) -> JsonService:
 
 
 class _Describer:
-    def __init__(self, method: MethodDescription, style: Style) -> None:
+    def __init__(self, method: MethodSchema, style: Style) -> None:
         self._method, self._style = method, style
         self._values = Values(method, has_bare_unions=style is Style.FASTAPI)
         self._keys: dict[tuple[str, bool], str] = {}
         self.schemas: dict[str, Schema] = {}
 
-    def fields(self, fields: Sequence[FieldDescription], *, is_input: bool) -> Schema:
+    def fields(self, fields: Sequence[FieldSchema], *, is_input: bool) -> Schema:
         properties = {field.name: self.type(field.type, is_input=is_input) for field in fields}
         for field in fields:
             if field.default is not ABSENT:
                 properties[field.name]["default"] = self._values.to_json(field.default, field.type)
         return object_schema(properties, [field.name for field in fields if field.required], is_input=is_input)
 
-    def type(self, kind: TypeDescription, *, is_input: bool) -> Schema:
+    def type(self, kind: TypeSchema, *, is_input: bool) -> Schema:
         items = [self.type(item, is_input=is_input) for item in kind.items]
         match kind.type:
             case "list" | "set":

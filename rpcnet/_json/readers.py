@@ -17,7 +17,7 @@ from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
 from rpcnet._core.codec.scalars import Mismatch
-from rpcnet._types.annotations import Description, Form, describe, parts, root_of, union_tags
+from rpcnet._types.annotations import Annotation, Form, describe, parts, root_of, union_tags
 from rpcnet._types.models import explain, is_root_model
 
 from .layouts import Layout, layout_of
@@ -83,9 +83,9 @@ class PydanticReader:
                         [hash(one) for one in _validate(adapter, distinct) if type(one) not in _HOLDING], form
                     )
 
-    def _check_aliases(self, data: Any, described: Description) -> None:
+    def _check_aliases(self, data: Any, described: Annotation) -> None:
         """Refuse a field that is given twice. In a union, that applies to every member that the data could be."""
-        waiting, seen = [(data, described)], set[tuple[int, Description]]()
+        waiting, seen = [(data, described)], set[tuple[int, Annotation]]()
         while waiting:
             data, described = waiting.pop()
             if type(data) not in _HOLDING or (id(data), described) in seen:
@@ -106,7 +106,7 @@ class PydanticReader:
     def _is_named(self, value: Any) -> bool:
         return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
 
-    def _with_members(self, data: Any, described: Description) -> Any:
+    def _with_members(self, data: Any, described: Annotation) -> Any:
         """Replace each ``[name, value]`` by the object, so that pydantic takes it as that member."""
         if type(data) not in (list, dict):
             return data
@@ -123,7 +123,7 @@ class PydanticReader:
                     raise mismatch.inside(f".{step:.40}" if type(step) is str else f"[{step}]") from None
         return data
 
-    def _annotations(self, described: Description, kind: type) -> Callable[[Any], Any]:
+    def _annotations(self, described: Annotation, kind: type) -> Callable[[Any], Any]:
         """Return a function that finds the annotation for a key or an index; it returns None if there is none."""
         arguments = described.arguments
         if described.form is Form.CLASS:
@@ -134,7 +134,7 @@ class PydanticReader:
         fits = described.form is Form.DICT if kind is dict else described.form in (Form.LIST, Form.SET, Form.RUN)
         return lambda _: arguments[-1] if fits else None
 
-    def _member(self, data: Any, union: Description) -> Any:
+    def _member(self, data: Any, union: Annotation) -> Any:
         member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
         if member is None:
             containers = [one for one in map(describe, union.arguments) if one.form in _HOLDING[type(data)]]
@@ -162,7 +162,7 @@ def _given_twice(data: Any, aliases: Iterable[tuple[str, str]]) -> list[str]:
     return [name for name, alias in aliases if name in data and alias in data] if type(data) is dict else []
 
 
-def _by_tag(union: Description) -> dict[str, Any]:
+def _by_tag(union: Annotation) -> dict[str, Any]:
     return {tag: member for member, tag in union_tags(union.arguments).items()}
 
 

@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl
 
 import attrs
 
-from rpcnet._core.schemas.schema import ABSENT, FieldDescription, MethodDescription, TypeDescription
+from rpcnet._core.schemas.schema import ABSENT, FieldSchema, MethodSchema, TypeSchema
 
 from .arguments import convert_argument, in_order
 from .descriptions import signature
@@ -43,7 +43,7 @@ class RequestReader:
         fills_gaps: whether the node applies the defaults of arguments that are omitted before others.
     """
 
-    def __init__(self, method: MethodDescription, values: Values, described: JsonMethod, *, fills_gaps: bool) -> None:
+    def __init__(self, method: MethodSchema, values: Values, described: JsonMethod, *, fills_gaps: bool) -> None:
         self._method = method
         self._values = values
         self._aliases = described.aliases
@@ -87,7 +87,7 @@ class RequestReader:
         except ValueError:
             raise InvalidInput("the query is not UTF-8") from None
 
-        def convert(text: str, kind: TypeDescription) -> Any:
+        def convert(text: str, kind: TypeSchema) -> Any:
             if _is_text(text, kind):
                 return self._values.from_json(text, kind)  # even with quotes, which the command line would remove
             try:
@@ -111,21 +111,21 @@ class RequestReader:
         found = parse(line, max_depth)
         if self._has_json_items:
             return found
-        return self._values.from_json(found, self._method.requests or TypeDescription("any"))
+        return self._values.from_json(found, self._method.requests or TypeSchema("any"))
 
 
-def _as_shown(parameter: FieldDescription, schema: Mapping[str, Any]) -> FieldDescription:
+def _as_shown(parameter: FieldSchema, schema: Mapping[str, Any]) -> FieldSchema:
     return attrs.evolve(parameter, default=schema.get("default", ABSENT))
 
 
-def is_json_in_query(kind: TypeDescription) -> bool:
+def is_json_in_query(kind: TypeSchema) -> bool:
     """Return whether the values of a type are JSON in a query, rather than plain text."""
     if kind.type == "union":
         return any(map(is_json_in_query, kind.items))
     return bool(kind.items) or kind.exact_type in ("any", "class", "tuple", "array")
 
 
-def _is_text(text: str, kind: TypeDescription) -> bool:
+def _is_text(text: str, kind: TypeSchema) -> bool:
     """Return whether a value in a query is a string, although it may look like JSON of another type."""
     types = {member.exact_type for member in (kind.items if kind.type == "union" else (kind,))}
     return "str" in types and (types <= {"str", "none"} or text in _ALSO_TEXT)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 from rpcnet._core.schemas.scalar_types import SCALARS
-from rpcnet._core.schemas.schema import TypeDescription
+from rpcnet._core.schemas.schema import TypeSchema
 
 from .styles import Style
 from .values import plain
@@ -29,7 +29,7 @@ _FLOAT_OR_TEXT: Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum
 _TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string"}
 
 
-def scalar_schema(kind: TypeDescription, style: Style) -> Schema:
+def scalar_schema(kind: TypeSchema, style: Style) -> Schema:
     """Return the schema of an array of numbers, or of a type that has no parts."""
     if kind.exact_type == "array":
         return _array(kind, style)
@@ -37,13 +37,13 @@ def scalar_schema(kind: TypeDescription, style: Style) -> Schema:
     return dict(_FLOAT_OR_TEXT if is_float_or_text else SCALARS[kind.exact_type].json_schema)
 
 
-def _array(kind: TypeDescription, style: Style) -> Schema:
+def _array(kind: TypeSchema, style: Style) -> Schema:
     kinds = {element.rstrip("0123456789") for element in kind.elements}
     if kinds and kinds <= {"int", "uint", "float"}:
         word = "float" if "float" in kinds else "int"
     else:
         word = "bool" if kinds == {"bool"} else "any"
-    schema = element = scalar_schema(TypeDescription(word), style)
+    schema = element = scalar_schema(TypeSchema(word), style)
     if kind.shape is None:
         schema = {}
         for _ in range(_DIMENSIONS + 1 if element else 0):

@@ -38,7 +38,7 @@ from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from rpcnet._core.codec.durations import duration_text, read_duration
-from rpcnet._core.schemas.schema import ABSENT, MethodDescription, TypeDescription, every_type
+from rpcnet._core.schemas.schema import ABSENT, MethodSchema, TypeSchema, every_type
 from rpcnet._core.schemas.wire_forms import Side, show
 from rpcnet._types.arrays import ELEMENTS, is_array
 from rpcnet._types.fields import UNSET_KEY
@@ -149,7 +149,7 @@ class Values:
 
     def __init__(
         self,
-        method: MethodDescription,
+        method: MethodSchema,
         *,
         for_programs: bool = False,
         classes: Mapping[str, JsonClass] | None = None,
@@ -171,7 +171,7 @@ class Values:
 
     # --- to the network
 
-    def from_text(self, text: str, kind: TypeDescription) -> Any:
+    def from_text(self, text: str, kind: TypeSchema) -> Any:
         """Convert a command-line argument to the value to send.
 
         Raises:
@@ -195,7 +195,7 @@ class Values:
             except InvalidInput:
                 raise invalid from None
 
-    def from_json(self, value: Any, kind: TypeDescription) -> Any:
+    def from_json(self, value: Any, kind: TypeSchema) -> Any:
         """Convert JSON data to the value to send.
 
         Raises:
@@ -206,7 +206,7 @@ class Values:
         except RecursionError:
             raise TooDeep("a value that nests too deeply") from None
 
-    def pruned(self, value: Any, kind: TypeDescription, path: Sequence[str]) -> Any:
+    def pruned(self, value: Any, kind: TypeSchema, path: Sequence[str]) -> Any:
         """Convert only the field at a path, which may also be written as text, and return the objects around it.
 
         Raises:
@@ -224,7 +224,7 @@ class Values:
         inner = self._fields[kind.name][0][path[0]]
         return {path[0]: self.pruned(found[path[0]], inner, path[1:])} if path[0] in found else {}
 
-    def _from_json(self, value: Any, kind: TypeDescription) -> Any:
+    def _from_json(self, value: Any, kind: TypeSchema) -> Any:
         match kind.type:
             case "class":
                 return self._class_from_json(value, kind)
@@ -253,9 +253,7 @@ class Values:
             case _:
                 return _SCALARS[kind.exact_type](value, kind)
 
-    def _dict_from_json(
-        self, found: dict[str, Any], key_type: TypeDescription, value_type: TypeDescription
-    ) -> dict[Any, Any]:
+    def _dict_from_json(self, found: dict[str, Any], key_type: TypeSchema, value_type: TypeSchema) -> dict[Any, Any]:
         keys = [self._key(text, key_type) for text in found]
         _check_hashes(keys, check_keys)
         converted: dict[Any, Any] = {}
@@ -265,13 +263,13 @@ class Values:
             converted[key] = _at(f"[{text!r:.40}]", self._from_json, item, value_type)
         return converted
 
-    def _key(self, text: str, kind: TypeDescription) -> Any:
+    def _key(self, text: str, kind: TypeSchema) -> Any:
         try:
             return self._from_json(text, kind)
         except InvalidInput:
             return _at(f"[{text!r:.40}]", self.from_text, text, kind)
 
-    def _class_from_json(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
+    def _class_from_json(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
         found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
         types, required = self._fields[kind.name]
         if not required <= found.keys() <= types.keys():
@@ -286,14 +284,14 @@ class Values:
             raise invalid.inside(f".{name}") from None
         return converted
 
-    def _wrong_fields(self, found: dict[str, Any], kind: TypeDescription) -> InvalidInput:
+    def _wrong_fields(self, found: dict[str, Any], kind: TypeSchema) -> InvalidInput:
         types, required = self._fields[kind.name]
         if unknown := [name for name in found if name not in types]:
             return InvalidInput(f"{kind.name} has no field {unknown[0]!r}; it has {', '.join(types) or 'none'}")
         name = next(name for name in types if name in required and name not in found)
         return InvalidInput(f"{kind.name} needs the field {name!r}: {show(types[name])}")
 
-    def _by_name(self, value: Any, kind: TypeDescription) -> dict[str, Any]:
+    def _by_name(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
         """Return the fields of an object by their names, however its class allows them to be written."""
         forms = self._classes[kind.name]
         if forms.is_array and type(value) is list:
@@ -315,7 +313,7 @@ class Values:
                 found[name] = item
         return found
 
-    def _is_named_by(self, value: Any, kind: TypeDescription) -> bool:
+    def _is_named_by(self, value: Any, kind: TypeSchema) -> bool:
         """Return whether an object has the tag of a class, or the values of its literal fields, and has any."""
         if kind.type != "class" or type(value) is not dict:
             return False
@@ -328,7 +326,7 @@ class Values:
         ]
         return bool(given) and all(self._attempt(*pair) for pair in given)
 
-    def _choice(self, value: Any, kind: TypeDescription) -> Any:
+    def _choice(self, value: Any, kind: TypeSchema) -> Any:
         if self._side.is_flag(kind):
             return self._flag(value, kind)
         members = self._side.finite(kind) or ()
@@ -342,7 +340,7 @@ class Values:
         choices = ", ".join(json.dumps(plain(member)) for member in members)
         raise InvalidInput(f"expected {show(kind)}, one of {choices}, got {_got(value)}")
 
-    def _flag(self, value: Any, kind: TypeDescription) -> int:
+    def _flag(self, value: Any, kind: TypeSchema) -> int:
         names = self._side.named(kind).values
         total = value
         if isinstance(value, str):
@@ -353,7 +351,7 @@ class Values:
             return total
         raise InvalidInput(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
 
-    def _union_from_json(self, value: Any, kind: TypeDescription) -> Any:
+    def _union_from_json(self, value: Any, kind: TypeSchema) -> Any:
         if self._attempts is None and type(value) in (list, dict):
             remembering = copy.copy(self)  # other threads may use this object
             remembering._attempts = {}  # noqa: SLF001 - the same class
@@ -381,19 +379,19 @@ class Values:
             )
         return list(*fitting.items())
 
-    def _is_own_array(self, pair: list[Any], kind: TypeDescription) -> bool:
+    def _is_own_array(self, pair: list[Any], kind: TypeSchema) -> bool:
         """Return whether what looks like ``[name, value]`` is the tag and the first field of a class."""
         forms = self._classes.get(kind.name)
         is_alike = forms is not None and forms.is_array and forms.tag is not None and forms.tag[1] == pair[0]
         return is_alike and not (type(pair[1]) is dict and self._attempt(pair[1], kind))
 
-    def _first_that_fits(self, value: Any, kind: TypeDescription) -> Any:
+    def _first_that_fits(self, value: Any, kind: TypeSchema) -> Any:
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
             for wire in self._attempt(value, member):
                 return wire
         raise _wrong_type(value, kind)
 
-    def _attempt(self, value: Any, kind: TypeDescription) -> list[Any]:
+    def _attempt(self, value: Any, kind: TypeSchema) -> list[Any]:
         """Return a list with the converted value, or an empty list if the value does not fit.
 
         Outcomes are remembered. Otherwise each level of nested unions would double the work.
@@ -409,7 +407,7 @@ class Values:
 
     # --- from the network
 
-    def to_json(self, value: Any, kind: TypeDescription) -> Any:
+    def to_json(self, value: Any, kind: TypeSchema) -> Any:
         """Convert received data to JSON data; values that do not match the type are converted as plain data."""
         if type(value) not in _WIRE_TYPES.get(kind.type, (type(value),)):
             return plain(value)
@@ -433,7 +431,7 @@ class Values:
             case _:
                 return plain(value)
 
-    def _class_to_json(self, value: dict[Any, Any], kind: TypeDescription) -> dict[str, Any]:
+    def _class_to_json(self, value: dict[Any, Any], kind: TypeSchema) -> dict[str, Any]:
         fields = self._side.named(kind).fields
         if self._for_programs:  # a pydantic model omits the defaults of fields that were never set
             present = ((field, value.get(field.name, field.default)) for field in fields)
@@ -445,7 +443,7 @@ class Values:
             if name != UNSET_KEY
         }
 
-    def _union_to_json(self, value: Any, kind: TypeDescription) -> Any:
+    def _union_to_json(self, value: Any, kind: TypeSchema) -> Any:
         if kind.tags:
             match value:
                 case [str() as tag, inner] if tag in kind.tags:
@@ -458,7 +456,7 @@ class Values:
         return plain(value)
 
 
-_ANY = TypeDescription("any")
+_ANY = TypeSchema("any")
 _MANY_VALUES = 10_000
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")
@@ -482,7 +480,7 @@ _WIRE_TYPES: dict[str, tuple[type, ...]] = {
 """The types of transmitted values, for types that JSON represents differently."""
 
 
-def _looseness(member: TypeDescription, value: Any) -> int:
+def _looseness(member: TypeSchema, value: Any) -> int:
     is_exact_number = type(value) is not str and member.exact_type == _EXACT.get(type(value))
     return -1 if is_exact_number else _LOOSE.get(member.exact_type, 0)
 
@@ -517,11 +515,11 @@ def _got(value: Any) -> str:
     return (str(value) if isinstance(value, decimal.Decimal) else json.dumps(value, default=str))[:60]
 
 
-def _wrong_type(value: Any, kind: TypeDescription) -> InvalidInput:
+def _wrong_type(value: Any, kind: TypeSchema) -> InvalidInput:
     return InvalidInput(f"expected {show(kind)}, got {_got(value)}")
 
 
-def _of_type(wanted: type, value: Any, kind: TypeDescription) -> Any:
+def _of_type(wanted: type, value: Any, kind: TypeSchema) -> Any:
     if type(value) is not wanted:
         raise _wrong_type(value, kind)
     return value
@@ -532,7 +530,7 @@ def _is_whole(value: Any) -> bool:
     return isinstance(value, decimal.Decimal) and -(1 << 53) <= value <= 1 << 53 and value == int(value)
 
 
-def _float(value: Any, kind: TypeDescription) -> float:
+def _float(value: Any, kind: TypeSchema) -> float:
     if isinstance(value, str) and value in _NOT_FINITE.values():
         return float(value)
     if type(value) not in (int, float, decimal.Decimal):
@@ -546,20 +544,20 @@ def _float(value: Any, kind: TypeDescription) -> float:
     return number
 
 
-def _decimal(value: Any, kind: TypeDescription) -> str:
+def _decimal(value: Any, kind: TypeSchema) -> str:
     if type(value) not in (int, str, decimal.Decimal):
         raise _wrong_type(value, kind)
     return str(decimal.Decimal(value))
 
 
-def _duration(value: Any, kind: TypeDescription) -> str:
+def _duration(value: Any, kind: TypeSchema) -> str:
     try:
         return duration_text(read_duration(_of_type(str, value, kind)))
     except (ValueError, ArithmeticError):
         raise InvalidInput(f"expected timedelta, such as PT1H30M, got {_got(value)}") from None
 
 
-def _bytes(value: Any, kind: TypeDescription) -> bytes:
+def _bytes(value: Any, kind: TypeSchema) -> bytes:
     try:
         text = _of_type(str, value, kind)
         return base64.b64decode(text if "=" in text else text + "=" * (-len(text) % 4), b"-_", validate=True)
@@ -567,7 +565,7 @@ def _bytes(value: Any, kind: TypeDescription) -> bytes:
         raise InvalidInput(f"expected bytes in base64, got {_got(value)}") from None
 
 
-def _array(value: Any, kind: TypeDescription, *, rounds: bool) -> Any:
+def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
     try:
         numpy = importlib.import_module("numpy")
     except ImportError:
@@ -592,7 +590,7 @@ def _array(value: Any, kind: TypeDescription, *, rounds: bool) -> Any:
 def _element(value: Any) -> Any:
     """Return an element of an array as a number, or as the text of a date or of a complex number."""
     if isinstance(value, decimal.Decimal) or value in _NOT_FINITE.values():
-        return _float(value, TypeDescription("float"))
+        return _float(value, TypeSchema("float"))
     if isinstance(value, (int, float)) or (isinstance(value, str) and len(value) <= 64 and _ELEMENT.fullmatch(value)):
         return value  # numpy would give every element the size of the longest text
     raise TypeError("not an element")
@@ -608,7 +606,7 @@ def _holds(stored: Any, typed: Any) -> bool:
     return not is_whole and stored.dtype.kind in "fc" and complex(str(stored)) == typed
 
 
-def _any(value: Any, _: TypeDescription) -> Any:
+def _any(value: Any, _: TypeSchema) -> Any:
     match value:
         case decimal.Decimal():
             return _float(value, _ANY)
@@ -620,12 +618,12 @@ def _any(value: Any, _: TypeDescription) -> Any:
             return value
 
 
-def _exactly(wanted: type) -> Callable[[Any, TypeDescription], Any]:
+def _exactly(wanted: type) -> Callable[[Any, TypeSchema], Any]:
     return lambda value, kind: _of_type(wanted, value, kind)
 
 
-def _read_with(read: Callable[[Any, TypeDescription], Any]) -> Callable[[Any, TypeDescription], Any]:
-    def convert(value: Any, kind: TypeDescription) -> Any:
+def _read_with(read: Callable[[Any, TypeSchema], Any]) -> Callable[[Any, TypeSchema], Any]:
+    def convert(value: Any, kind: TypeSchema) -> Any:
         try:
             return read(value, kind)
         except (ValueError, ArithmeticError):
@@ -634,7 +632,7 @@ def _read_with(read: Callable[[Any, TypeDescription], Any]) -> Callable[[Any, Ty
     return convert
 
 
-_SCALARS: dict[str, Callable[[Any, TypeDescription], Any]] = {
+_SCALARS: dict[str, Callable[[Any, TypeSchema], Any]] = {
     "any": _any,
     "none": _exactly(type(None)),
     "bool": _exactly(bool),

@@ -24,7 +24,7 @@ import attrs
 
 from rpcnet._core.codec.conversion import members_by_class
 from rpcnet._core.codec.durations import duration_text
-from rpcnet._types.annotations import Description, Form, describe, is_secret, parts, sent_literal, union_tags
+from rpcnet._types.annotations import Annotation, Form, describe, is_secret, parts, sent_literal, union_tags
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
 from rpcnet._types.models import is_root_model, is_typed_dict
@@ -72,7 +72,7 @@ class Writers:
 
     def __init__(self, style: Style) -> None:
         self._style = style
-        self._made: dict[Description, Write] = {}
+        self._made: dict[Annotation, Write] = {}
 
     def of(self, annotation: Any, written: Any) -> Write:
         """Return the writer for an annotation, given as the codecs see it and as it was written."""
@@ -87,7 +87,7 @@ class Writers:
             self._made[described] = self._make(described)
         return self._made[described]
 
-    def _make(self, described: Description) -> Write:
+    def _make(self, described: Annotation) -> Write:
         if is_secret(described):
             return functools.partial(_masked, _masked_bytes if described.type.__name__ == "SecretBytes" else str)
         match described.form:
@@ -108,7 +108,7 @@ class Writers:
             case _:
                 return _container(described, [self._of(argument) for argument in described.arguments])
 
-    def _union(self, described: Description) -> Write:
+    def _union(self, described: Annotation) -> Write:
         tags = union_tags(described.arguments) if self._style is Style.RPCNET else {}
         members = members_by_class(described.arguments)
         by_class = {cls: (tags.get(member), self._of(member)) for cls, member in members.items()}
@@ -120,7 +120,7 @@ class Writers:
 
         return write
 
-    def _class(self, described: Description) -> Write:
+    def _class(self, described: Annotation) -> Write:
         layout, is_fastapi = layout_of(described, self._style), self._style is Style.FASTAPI
         is_root = is_root_model(described.type)
         if layout.is_customised or (is_root and layout.fields["root"].is_customised):
@@ -220,7 +220,7 @@ def _written_default(write: Write, field: JsonField) -> Any:
         raise
 
 
-def _container(described: Description, writers: list[Write]) -> Write:
+def _container(described: Annotation, writers: list[Write]) -> Write:
     first = writers[0] if writers else _same
     match described.form:
         case Form.TUPLE:

@@ -44,7 +44,7 @@ __all__ = [
     "COLLECTIONS",
     "LEAF_TYPES",
     "PLAIN_TYPES",
-    "Description",
+    "Annotation",
     "Form",
     "Unsupported",
     "check_annotation",
@@ -100,7 +100,7 @@ class Form(enum.Enum):
 
 
 @attrs.frozen
-class Description:
+class Annotation:
     """One level of an annotation."""
 
     form: Form
@@ -214,7 +214,7 @@ def stream_item(annotation: Any, where: str) -> Any:
     return arguments[0]
 
 
-def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
+def describe(annotation: Any) -> Annotation:  # noqa: PLR0912 - a table
     """Describe one level of an annotation.
 
     Raises:
@@ -222,7 +222,7 @@ def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
     """
     annotation = without_alias(strip(annotation))
     if annotation is Any or annotation is Forwarded:
-        return Description(Form.ANY, annotation)
+        return Annotation(Form.ANY, annotation)
     origin = typing.get_origin(annotation)
     if origin in (typing.Union, types.UnionType):
         return _describe_union(annotation)
@@ -233,10 +233,10 @@ def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
     if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
         return _describe_container(origin or annotation, typing.get_args(annotation))
     if (sent := sent_as(annotation)) is not None:
-        return Description(Form.CUSTOM, origin or annotation, (sent,))
+        return Annotation(Form.CUSTOM, origin or annotation, (sent,))
     array = read_array_type(annotation)
     if array is not None:
-        return Description(Form.ARRAY, array[0], array[1:])
+        return Annotation(Form.ARRAY, array[0], array[1:])
     if is_stream(annotation):
         raise Unsupported("a stream must be a whole parameter or the whole result")
     if isinstance(origin, type) and _is_class(origin):
@@ -253,13 +253,13 @@ def describe(annotation: Any) -> Description:  # noqa: PLR0912 - a table
     raise Unsupported("its values cannot be sent")
 
 
-def _describe_class(cls: type) -> Description:
+def _describe_class(cls: type) -> Annotation:
     if cls in PLAIN_TYPES:
-        return Description(Form.PLAIN, cls)
+        return Annotation(Form.PLAIN, cls)
     if cls in LEAF_TYPES or text_type(cls) is not None:
-        return Description(Form.LEAF, cls)
+        return Annotation(Form.LEAF, cls)
     if cls in (bytearray, memoryview):
-        return Description(Form.BUFFER, cls)
+        return Annotation(Form.BUFFER, cls)
     if issubclass(cls, enum.Enum):
         return _describe_enum(cls)
     if _is_class(cls):
@@ -267,7 +267,7 @@ def _describe_class(cls: type) -> Description:
         if parameters:
             is_checked = hasattr(cls, "__pydantic_validator__")
             return _describe_generic(cls, tuple(map(unspecified if is_checked else _unspecified, parameters)))
-        return Description(Form.CLASS, cls)
+        return Annotation(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
         "msgspec structs, pydantic models, paths, IP addresses, URLs, arrays and those of register_type" + _instead(cls)
@@ -286,15 +286,15 @@ def _instead(cls: Any) -> str:
     return "" if advice is None else f"; {advice}"
 
 
-def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Description:
+def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
     form, runtime, count = _CONTAINERS[cls]
     arguments = arguments or (Any,) * count
     if cls is collections.defaultdict and _base(arguments[-1]) not in _FACTORIES:
         raise Unsupported("its factory is not sent, and only follows from values such as int or list; write dict")
-    return Description(form, runtime, (*arguments, int) if cls is collections.Counter else arguments)
+    return Annotation(form, runtime, (*arguments, int) if cls is collections.Counter else arguments)
 
 
-def collection_maker(described: Description) -> Callable[[Any], Any]:
+def collection_maker(described: Annotation) -> Callable[[Any], Any]:
     """Return the function that creates one of the ``COLLECTIONS`` from a list or dict."""
     factory = (_base(described.arguments[-1]),) if described.type is collections.defaultdict else ()
     return functools.partial(described.type, *factory)
@@ -304,7 +304,7 @@ def _is_class(cls: type) -> bool:
     return attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)
 
 
-def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Description:
+def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
     if hasattr(cls, "__struct_fields__"):
         raise Unsupported("generic msgspec structs cannot be sent; use a dataclass")
     if not all(isinstance(parameter, typing.TypeVar) for parameter in cls.__parameters__):
@@ -315,20 +315,20 @@ def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Description:
             raise Unsupported(f"it derives from {show(base)}; a generic class must keep the type variables of its base")
     if nesting(arguments) > MAX_NESTING:
         raise Unsupported("its type arguments nest too deep; a class must contain itself with the same arguments")
-    return Description(Form.CLASS, cls, arguments)
+    return Annotation(Form.CLASS, cls, arguments)
 
 
-def _describe_enum(cls: type[enum.Enum]) -> Description:
+def _describe_enum(cls: type[enum.Enum]) -> Annotation:
     members = list(cls.__members__.values())
     if not members:
         raise Unsupported("an enum needs members")
     for member in members:
         if type(member.value) not in (str, int):
             raise Unsupported(f"the value of {cls.__name__}.{member.name} must be a str or an int")
-    return Description(Form.ENUM, cls)
+    return Annotation(Form.ENUM, cls)
 
 
-def _describe_literal(annotation: Any) -> Description:
+def _describe_literal(annotation: Any) -> Annotation:
     values = typing.get_args(annotation)
     for value in values:
         if isinstance(value, enum.Enum):
@@ -337,7 +337,7 @@ def _describe_literal(annotation: Any) -> Description:
             raise Unsupported(f"a Literal holds None, bool, int, str, bytes or members of enums, not {value!r}")
     if len({(type(sent), sent) for sent in map(sent_literal, values)}) < len(values):
         raise Unsupported("two of its values are sent alike, because a member of an enum is sent as its value")
-    return Description(Form.LITERAL, annotation, values)
+    return Annotation(Form.LITERAL, annotation, values)
 
 
 def sent_literal(value: Any) -> Any:
@@ -345,11 +345,11 @@ def sent_literal(value: Any) -> Any:
     return value.value if isinstance(value, enum.Enum) else value
 
 
-def _describe_tuple(annotation: Any) -> Description:
+def _describe_tuple(annotation: Any) -> Annotation:
     arguments = (Any, ...) if annotation in (tuple, typing.Tuple) else typing.get_args(annotation)  # noqa: UP006
     if len(arguments) == 2 and arguments[1] is Ellipsis:
-        return Description(Form.RUN, tuple, arguments[:1])
-    return Description(Form.TUPLE, tuple, arguments)
+        return Annotation(Form.RUN, tuple, arguments[:1])
+    return Annotation(Form.TUPLE, tuple, arguments)
 
 
 def union_members(union: Any) -> list[Any]:
@@ -419,10 +419,10 @@ def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
             yield member
 
 
-def _describe_union(annotation: Any) -> Description:
+def _describe_union(annotation: Any) -> Annotation:
     flat = list(dict.fromkeys(map(strip, union_members(annotation))))
     if Any in flat:
-        return Description(Form.ANY, Any)
+        return Annotation(Form.ANY, Any)
     claimed: dict[type, Any] = {}
     for member in flat:
         for runtime in runtime_types(member):
@@ -436,7 +436,7 @@ def _describe_union(annotation: Any) -> Description:
     tags = union_tags(flat)
     if len(set(tags.values())) < len(tags):
         raise Unsupported("two of its members have the same name")
-    return Description(Form.UNION, annotation, tuple(flat))
+    return Annotation(Form.UNION, annotation, tuple(flat))
 
 
 def union_tags(members: Sequence[Any]) -> dict[Any, str]:
@@ -475,14 +475,14 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
             return (list,)
 
 
-def is_secret(described: Description) -> bool:
+def is_secret(described: Annotation) -> bool:
     """Return whether the values of a type must not appear in schemas and error messages."""
     if described.form is Form.CUSTOM:
         return CUSTOM_TYPES[described.type].is_secret
     return described.form is Form.LEAF and (text := text_type(described.type)) is not None and text.is_secret
 
 
-def root_of(described: Description) -> Any:
+def root_of(described: Annotation) -> Any:
     """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
     if described.form is Form.CUSTOM:
         return described.arguments[0]
@@ -508,7 +508,7 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
 
 
-def fields_of(described: Description) -> Mapping[str, Field]:
+def fields_of(described: Annotation) -> Mapping[str, Field]:
     """Return the fields of a class that are sent, with the type arguments of a generic class in their annotations.
 
     Raises:
@@ -605,11 +605,11 @@ def show(annotation: Any) -> str:
     if isinstance(annotation, type) and origin is None:
         return annotation.__name__
     if isinstance(origin, type) and _is_class(origin):
-        return Description(Form.CLASS, origin, typing.get_args(annotation)).class_name
+        return Annotation(Form.CLASS, origin, typing.get_args(annotation)).class_name
     return str(annotation).replace("typing.", "").replace("collections.abc.", "")
 
 
-def parts(annotation: Any) -> Iterator[Description]:
+def parts(annotation: Any) -> Iterator[Annotation]:
     """Yield the description of an annotation and of everything inside it, going into each part once.
 
     Raises:
@@ -633,7 +633,7 @@ def check_annotation(annotation: Any, where: str) -> None:
         pass
 
 
-def _walk(where: str, annotation: Any, seen: dict[Any, None]) -> Iterator[tuple[str, Description]]:
+def _walk(where: str, annotation: Any, seen: dict[Any, None]) -> Iterator[tuple[str, Annotation]]:
     try:
         described = describe(annotation)
         fields = fields_of(described) if described.form is Form.CLASS and described not in seen else {}
@@ -668,7 +668,7 @@ def _check_key(where: str, key: Any) -> None:
         raise ConfigError(f"{where}: {show(key)} is not supported: a dict's key must be a scalar")
 
 
-def _check_hashable(where: str, element: Any, above: tuple[Description, ...]) -> None:
+def _check_hashable(where: str, element: Any, above: tuple[Annotation, ...]) -> None:
     try:
         described = describe(element)
     except Unsupported:

@@ -26,7 +26,7 @@ class CallableFromAsyncio:
     """A method of a stub, as the layers below the clients know it."""
 
     def from_asyncio(self, bridge: Any, /, *args: object, **kwargs: object) -> Any:
-        """Make the call from an asyncio task, given its ``Bridge``."""
+        """Make the call from an asyncio task, given its ``AsyncioBridge``."""
         raise NotImplementedError
 
 
@@ -54,7 +54,7 @@ own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 """The node or server whose services the current task or thread belongs to."""
 
 current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=None)
-"""The ``Bridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
+"""The ``AsyncioBridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
 
 COPY_ARGUMENTS = "__rpcnet_copy_arguments__"
 """The attribute of a function that sends its arguments in a Trio task: copies its ``args`` and ``kwargs``."""

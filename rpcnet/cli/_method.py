@@ -17,7 +17,7 @@ import trio
 import rpcnet
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._core.schemas.contracts import described_service
-from rpcnet._core.schemas.schema import MethodDescription, TypeDescription
+from rpcnet._core.schemas.schema import MethodSchema, TypeSchema
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import Unreadable, read_method, read_service
 from rpcnet._json.values import InvalidInput, Values, read_json
@@ -62,7 +62,7 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 class DescribedMethod:
     """A method of a node, ready to be called."""
 
-    method: MethodDescription
+    method: MethodSchema
     """The node's description."""
     values: Values
     """Converts values of its types."""
@@ -162,7 +162,7 @@ class DescribedMethod:
             raise InvalidInput(f"{self.method.full_name}: has a stream, and cannot be measured")
         return partial(self.function, *arguments(self.method, self.values, words, data))
 
-    async def _requests(self, kind: TypeDescription) -> AsyncGenerator[Any, None]:
+    async def _requests(self, kind: TypeSchema) -> AsyncGenerator[Any, None]:
         number = 1
         try:
             async for line in InputLines():

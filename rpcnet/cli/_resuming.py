@@ -26,7 +26,7 @@ import trio
 import typer
 
 import rpcnet
-from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.arguments import in_order
 from rpcnet._json.invalid import InvalidInput
@@ -42,7 +42,7 @@ _HASH = "sha256"
 _OVERLAP_BYTES = 1 << 20
 
 
-def position_of(method: MethodDescription) -> str:
+def position_of(method: MethodSchema) -> str:
     """Return the name of the parameter for the position to start from.
 
     Raises:
@@ -57,7 +57,7 @@ def position_of(method: MethodDescription) -> str:
     )
 
 
-def can_resume(method: MethodDescription) -> bool:
+def can_resume(method: MethodSchema) -> bool:
     """Return whether a method has a parameter for the position to start from."""
     with suppress(InvalidInput):
         position_of(method)

@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import attrs
 
-from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import DataLoss
@@ -64,7 +64,7 @@ class Transfer:
         if expected:
             raise DataLoss(f"{self.target}: the saved part belongs to another file; repeat the command to start again")
 
-    def check(self, method: MethodDescription) -> None:
+    def check(self, method: MethodSchema) -> None:
         """Check that the method has streams of bytes for the files.
 
         Raises:

@@ -124,7 +124,7 @@ def open_local_cluster(
         return opened(lambda node: node)
     from rpcnet._asyncio import guest, managers, views  # noqa: PLC0415 - Trio programs do not import asyncio
 
-    return managers.HostedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
+    return managers.BridgedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
 
 
 class BlockingLocalCluster:

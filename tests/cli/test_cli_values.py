@@ -16,16 +16,16 @@ from hypothesis import strategies as st
 import rpcnet
 from rpcnet._core.codec.durations import duration_text
 from rpcnet._core.schemas.schema import (
-    ErrorDescription,
-    FieldDescription,
-    MethodDescription,
-    NamedDescription,
-    TypeDescription,
+    ErrorSchema,
+    FieldSchema,
+    MethodSchema,
+    NamedSchema,
+    TypeSchema,
 )
 from rpcnet._core.schemas.wire_forms import show
 from rpcnet._json.arguments import arguments
 from rpcnet._json.descriptions import (
-    ServiceDescription,
+    ServiceSchema,
     Unreadable,
     read_method,
     read_service,
@@ -35,53 +35,51 @@ from rpcnet._json.descriptions import (
 from rpcnet._json.values import InvalidInput, Values, plain, read_json
 from rpcnet.cli._outcomes import Declared, error_data, error_line, exit_code
 
-INT, STR, FLOAT, BYTES, NONE, ANY = map(TypeDescription, ("int", "str", "float", "bytes", "none", "any"))
-BOOL, UUID, DATE, DATETIME, DECIMAL = map(TypeDescription, ("bool", "uuid", "date", "datetime", "decimal"))
-TIME, TIMEDELTA = (TypeDescription("str", format=name) for name in ("time", "timedelta"))
-COLOUR, SIZE, RIGHTS = (TypeDescription("enum", name) for name in ("Colour", "Size", "Rights"))
-MODE = TypeDescription("literal", values=("fast", 2, None, {"bytes": "00"}))
-JOB, CIRCLE, SQUARE, TREE = (TypeDescription("class", name) for name in ("Job", "Circle", "Square", "Tree"))
-SHAPES = TypeDescription("union", items=(CIRCLE, SQUARE, NONE), tags=("Circle", "Square", ""))
-WORDS = TypeDescription("list", items=(STR,))
+INT, STR, FLOAT, BYTES, NONE, ANY = map(TypeSchema, ("int", "str", "float", "bytes", "none", "any"))
+BOOL, UUID, DATE, DATETIME, DECIMAL = map(TypeSchema, ("bool", "uuid", "date", "datetime", "decimal"))
+TIME, TIMEDELTA = (TypeSchema("str", format=name) for name in ("time", "timedelta"))
+COLOUR, SIZE, RIGHTS = (TypeSchema("enum", name) for name in ("Colour", "Size", "Rights"))
+MODE = TypeSchema("literal", values=("fast", 2, None, {"bytes": "00"}))
+JOB, CIRCLE, SQUARE, TREE = (TypeSchema("class", name) for name in ("Job", "Circle", "Square", "Tree"))
+SHAPES = TypeSchema("union", items=(CIRCLE, SQUARE, NONE), tags=("Circle", "Square", ""))
+WORDS = TypeSchema("list", items=(STR,))
 
 
-def needed(name: str, kind: TypeDescription) -> FieldDescription:
-    return FieldDescription(name, kind, required=True)
+def needed(name: str, kind: TypeSchema) -> FieldSchema:
+    return FieldSchema(name, kind, required=True)
 
 
-def optional(name: str, kind: TypeDescription, *default: object) -> FieldDescription:
-    return FieldDescription(name, kind, False, *default)
+def optional(name: str, kind: TypeSchema, *default: object) -> FieldSchema:
+    return FieldSchema(name, kind, False, *default)
 
 
 DEFINITIONS = {
-    "Job": NamedDescription("class", (needed("id", INT), optional("words", WORDS, []))),
-    "Circle": NamedDescription("class", (needed("radius", FLOAT),)),
-    "Square": NamedDescription("class", (needed("side", FLOAT), optional("name", STR))),
-    "Tree": NamedDescription("class", (needed("children", TypeDescription("list", items=(TREE,))),)),
-    "Colour": NamedDescription("enum", values={"RED": 1, "BLUE": 2}),
-    "Size": NamedDescription("enum", values={"LARGE": "l", "L": "XL"}),
-    "Rights": NamedDescription("flag", values={"READ": 1, "WRITE": 2, "RUN": 8}),
+    "Job": NamedSchema("class", (needed("id", INT), optional("words", WORDS, []))),
+    "Circle": NamedSchema("class", (needed("radius", FLOAT),)),
+    "Square": NamedSchema("class", (needed("side", FLOAT), optional("name", STR))),
+    "Tree": NamedSchema("class", (needed("children", TypeSchema("list", items=(TREE,))),)),
+    "Colour": NamedSchema("enum", values={"RED": 1, "BLUE": 2}),
+    "Size": NamedSchema("enum", values={"LARGE": "l", "L": "XL"}),
+    "Rights": NamedSchema("flag", values={"READ": 1, "WRITE": 2, "RUN": 8}),
 }
 
 
-def method_of(
-    name: str, *parameters: FieldDescription, result: TypeDescription = NONE, **more: Any
-) -> MethodDescription:
+def method_of(name: str, *parameters: FieldSchema, result: TypeSchema = NONE, **more: Any) -> MethodSchema:
     service, _, name = name.rpartition(".")
     more = {"shape": "unary", "idempotent": False, **more}
-    return MethodDescription(name, service, parameters=parameters, result=result, definitions=DEFINITIONS, **more)
+    return MethodSchema(name, service, parameters=parameters, result=result, definitions=DEFINITIONS, **more)
 
 
 VALUES = Values(method_of("s.m"))
 ID = uuid.UUID("12345678-1234-5678-1234-567812345678")
 
 
-def one_of(*items: TypeDescription) -> TypeDescription:
-    return TypeDescription("union", items=items)
+def one_of(*items: TypeSchema) -> TypeSchema:
+    return TypeSchema("union", items=items)
 
 
-def several(kind: str, *items: TypeDescription) -> TypeDescription:
-    return TypeDescription(kind, items=items)
+def several(kind: str, *items: TypeSchema) -> TypeSchema:
+    return TypeSchema(kind, items=items)
 
 
 @pytest.mark.parametrize(
@@ -140,7 +138,7 @@ def several(kind: str, *items: TypeDescription) -> TypeDescription:
         ("1" * 5000, STR, "1" * 5000),
     ],
 )
-def test_text_is_converted_to_the_type(text: str, kind: TypeDescription, wire: object) -> None:
+def test_text_is_converted_to_the_type(text: str, kind: TypeSchema, wire: object) -> None:
     found = VALUES.from_text(text, kind)
     assert (found, type(found)) == (wire, type(wire))
 
@@ -182,9 +180,7 @@ def test_text_is_converted_to_the_type(text: str, kind: TypeDescription, wire: o
         ('{"id": 1, "id": 2}', JOB, "expected Job"),
     ],
 )
-def test_invalid_text_is_rejected_with_path_expected_and_actual_value(
-    text: str, kind: TypeDescription, words: str
-) -> None:
+def test_invalid_text_is_rejected_with_path_expected_and_actual_value(text: str, kind: TypeSchema, words: str) -> None:
     with pytest.raises(InvalidInput) as caught:
         VALUES.from_text(text, kind)
     assert words in str(caught.value)
@@ -197,7 +193,7 @@ def test_data_must_be_json(text: str) -> None:
 
 
 def test_a_value_that_matches_two_members_must_be_named() -> None:
-    both = TypeDescription("union", items=(several("list", INT), several("set", INT)), tags=("list", "set"))
+    both = TypeSchema("union", items=(several("list", INT), several("set", INT)), tags=("list", "set"))
     with pytest.raises(InvalidInput, match=r"fits list and set: write \[name, value\]"):
         VALUES.from_text("[1]", both)
     assert VALUES.from_text('["set", [1]]', both) == ["set", [1]]
@@ -228,12 +224,12 @@ def test_a_value_that_matches_two_members_must_be_named() -> None:
         ({b"id": b""}, JOB, {"aWQ=": ""}),
     ],
 )
-def test_received_values_are_shown_as_json(wire: object, kind: TypeDescription, shown: object) -> None:
+def test_received_values_are_shown_as_json(wire: object, kind: TypeSchema, shown: object) -> None:
     assert VALUES.to_json(wire, kind) == shown
     json.dumps(VALUES.to_json(wire, kind), allow_nan=False)
 
 
-SCALARS: Mapping[TypeDescription, st.SearchStrategy[Any]] = {
+SCALARS: Mapping[TypeSchema, st.SearchStrategy[Any]] = {
     INT: st.integers(),
     STR: st.text(),
     FLOAT: st.floats(allow_nan=False),
@@ -253,7 +249,7 @@ KEYS = [INT, STR, UUID, DATE, TIME, TIMEDELTA, BOOL, COLOUR, DECIMAL, BYTES]
 
 
 @st.composite
-def typed_values(draw: st.DrawFn, depth: int = 2) -> tuple[TypeDescription, Any]:
+def typed_values(draw: st.DrawFn, depth: int = 2) -> tuple[TypeSchema, Any]:
     form = draw(st.sampled_from(["list", "dict", "tuple", "class", None, None] if depth else [None]))
     if form is None:
         kind = draw(st.sampled_from(list(SCALARS)))
@@ -271,7 +267,7 @@ def typed_values(draw: st.DrawFn, depth: int = 2) -> tuple[TypeDescription, Any]
 
 
 @given(typed_values())
-def test_values_survive_the_conversion_to_json_and_back(case: tuple[TypeDescription, Any]) -> None:
+def test_values_survive_the_conversion_to_json_and_back(case: tuple[TypeSchema, Any]) -> None:
     kind, wire = case
     shown = json.dumps(VALUES.to_json(wire, kind), allow_nan=False)
     assert VALUES.from_json(read_json(shown), kind) == wire
@@ -294,7 +290,7 @@ SUBMIT = method_of(
     *(needed("job", JOB), optional("copies", INT, 1), optional("colour", COLOUR)),
     result=INT,
     idempotent=True,
-    errors={"OutOfPaper": ErrorDescription("UNAVAILABLE", (needed("tray", INT), needed("left", SIZE)))},
+    errors={"OutOfPaper": ErrorSchema("UNAVAILABLE", (needed("tray", INT), needed("left", SIZE)))},
 )
 UPLOAD = method_of(
     "printing.upload",
@@ -369,7 +365,7 @@ def test_a_service_is_shown_with_each_of_its_types_once() -> None:
     remove = method_of("printing.remove", needed("job", JOB))
     methods = {each.name: each for each in (SUBMIT, UPLOAD, remove)}
     assert (
-        service_text(ServiceDescription("printing", 2, methods))
+        service_text(ServiceSchema("printing", 2, methods))
         == """\
 service printing, version 2
   submit(job: Job, copies: int = 1, colour: Colour = ...) -> int
@@ -404,7 +400,7 @@ class Square
 
 def test_a_class_that_contains_itself_is_shown_once() -> None:
     grow = method_of("forest.grow", result=TREE)
-    text = service_text(ServiceDescription("forest", 1, {"grow": grow}))
+    text = service_text(ServiceSchema("forest", 1, {"grow": grow}))
     assert text.count("class Tree") == 1
 
 
@@ -417,7 +413,7 @@ def test_a_class_that_contains_itself_is_shown_once() -> None:
         (ANY, "Any"),
     ],
 )
-def test_a_type_is_written_as_an_annotation(kind: TypeDescription, text: str) -> None:
+def test_a_type_is_written_as_an_annotation(kind: TypeSchema, text: str) -> None:
     assert show(kind) == text
 
 
@@ -497,7 +493,7 @@ def test_an_invalid_description_of_a_service_is_rejected(told: dict[str, Any]) -
 
 def test_arrays_are_nested_lists() -> None:
     np = pytest.importorskip("numpy")
-    array = TypeDescription("str", format="array", elements=("uint8",), shape=(None, 2))
+    array = TypeSchema("str", format="array", elements=("uint8",), shape=(None, 2))
     values = Values(method_of("s.m", needed("image", array), result=array))
     sent = values.from_text("[[1, 2], [3, 4]]", array)
     assert sent.dtype == np.uint8
@@ -512,7 +508,7 @@ FLOATS = ("float16", "float32", "float64")
 
 
 def array_from(text: str, elements: tuple[str, ...]) -> Any:
-    array = TypeDescription("str", format="array", elements=elements)
+    array = TypeSchema("str", format="array", elements=elements)
     return Values(method_of("s.m", needed("a", array))).from_text(text, array)
 
 
@@ -559,6 +555,6 @@ def test_numbers_that_an_array_cannot_hold_are_rejected(text: str, elements: tup
 
 def test_an_array_needs_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "numpy", None)
-    array = TypeDescription("str", format="array")
+    array = TypeSchema("str", format="array")
     with pytest.raises(InvalidInput, match=r"an array needs numpy: pip install numpy"):
         Values(method_of("s.m", needed("image", array))).from_text("[1]", array)

@@ -17,8 +17,8 @@ from _stepping import PATIENCE, cancelled_at_every_step, run_program
 from rpcnet import CallCancelled, NodeCrashed
 from rpcnet._asyncio import guest as _guest
 from rpcnet._asyncio.guest import Guest, bridge_here
-from rpcnet._asyncio.host import HostIterator, run_in_host
-from rpcnet._asyncio.managers import HostedBlock
+from rpcnet._asyncio.host import CallerIterator, run_in_host
+from rpcnet._asyncio.managers import BridgedBlock
 from rpcnet._asyncio.views import shown
 from rpcnet.ext.asyncio import Node, timeout
 
@@ -77,8 +77,8 @@ class Room:
         await self.fall.wait()
         raise OSError("the roof")
 
-    def hosted(self, guest: Guest | None = None, *, slowly: bool = False) -> HostedBlock[Room]:
-        return HostedBlock(lambda: self.open(slowly=slowly), guest, shown)
+    def hosted(self, guest: Guest | None = None, *, slowly: bool = False) -> BridgedBlock[Room]:
+        return BridgedBlock(lambda: self.open(slowly=slowly), guest, shown)
 
 
 async def until(holds: Callable[[], bool]) -> None:
@@ -247,10 +247,10 @@ def test_a_block_may_suppress_an_error_and_may_fail_on_exit() -> None:
         raise OSError("cannot be closed")
 
     async def main() -> None:
-        async with HostedBlock(lenient, None, shown):
+        async with BridgedBlock(lenient, None, shown):
             dict[str, int]().pop("x")
         with pytest.raises(OSError, match="cannot be closed"):
-            async with HostedBlock(broken, None, shown):
+            async with BridgedBlock(broken, None, shown):
                 pass
 
     play(main)
@@ -264,7 +264,7 @@ def test_a_block_that_cannot_be_entered_raises_the_reason_and_leaves_nothing_beh
         yield
 
     async def main() -> None:
-        block = HostedBlock(locked, None, shown)
+        block = BridgedBlock(locked, None, shown)
         with pytest.raises(PermissionError, match="locked"):
             await block.__aenter__()
         with pytest.raises(RuntimeError, match="entered once"):
@@ -308,7 +308,7 @@ def test_a_trio_block_may_end_by_itself_without_a_reason() -> None:
             yield
 
     async def main() -> None:
-        async with HostedBlock(brief, None, shown):
+        async with BridgedBlock(brief, None, shown):
             await asyncio.sleep(PATIENCE)
 
     play(main)
@@ -502,23 +502,23 @@ def test_trio_iterates_over_an_asyncio_generator_in_one_task() -> None:
 
     async def main(guest: Guest) -> None:
         async def visit() -> None:
-            values = HostIterator(guest.loop, numbers())
+            values = CallerIterator(guest.loop, numbers())
             assert [value async for value in values] == [0, 1, 2]
             await values.aclose()
             tasks = log[:-1]
             assert (len(tasks), len(set(tasks)), log[-1]) == (3, 1, "closed")
-            early = HostIterator(guest.loop, numbers())
+            early = CallerIterator(guest.loop, numbers())
             assert await anext(early) == 0
             await early.aclose()
             assert (len(log), log[-1]) == (6, "closed")
             with pytest.raises(StopAsyncIteration):
                 await anext(early)
-            failing = HostIterator(guest.loop, broken())
+            failing = CallerIterator(guest.loop, broken())
             assert await anext(failing) == 1
             with pytest.raises(LookupError, match="no more"):
                 await anext(failing)
-            await HostIterator(guest.loop, numbers()).aclose()
-            late = HostIterator(guest.loop, numbers())
+            await CallerIterator(guest.loop, numbers()).aclose()
+            late = CallerIterator(guest.loop, numbers())
             with trio.CancelScope() as scope:
                 scope.cancel()  # before the asyncio task has started
                 await anext(late)
@@ -538,7 +538,7 @@ def test_cancelling_an_asyncio_task_at_any_point_leaves_nothing_behind() -> None
             yield number
 
     async def visit(guest: Guest) -> None:
-        values = HostIterator(guest.loop, numbers())
+        values = CallerIterator(guest.loop, numbers())
         try:
             async for _ in values:
                 await run_in_host(guest, lambda: asyncio.sleep(0))

@@ -17,7 +17,7 @@ from typing import Any
 import cbor2
 
 from rpcnet._core.codec import plans
-from rpcnet._types.annotations import Description
+from rpcnet._types.annotations import Annotation
 
 from .cbor import reader
 from .scalars import Conversion
@@ -38,7 +38,7 @@ def read_packed(head: bytes, data: bytes) -> Any:
     return _load(head + cbor2.dumps(data))
 
 
-def array_plan(described: Description, conversion: Conversion) -> plans.Array:
+def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
     """Return the plan for an array, given its conversion."""
     cls, (wanted,) = described.type, described.arguments
     is_numpy, takes_any_length = cls is not array.array, wanted.shape in (None, (None,))

@@ -19,7 +19,7 @@ from typing import Any
 
 from rpcnet._types.annotations import (
     COLLECTIONS,
-    Description,
+    Annotation,
     Form,
     Forwarded,
     collection_maker,
@@ -85,7 +85,7 @@ class Conversions:
         """Return the conversion of an annotation that :func:`check_annotation` has accepted."""
         return functools.reduce(constrained, constraints_of(annotation), self.without_constraints(describe(annotation)))
 
-    def without_constraints(self, described: Description) -> Conversion:
+    def without_constraints(self, described: Annotation) -> Conversion:
         """Return the conversion of an annotation, apart from the constraints on its outermost level."""
         key = (described.form, described.type, described.arguments)
         if key not in self._made:
@@ -116,7 +116,7 @@ class Conversions:
 
         return Conversion(frozenset(), pack, unpack)
 
-    def _make(self, described: Description) -> Conversion:  # noqa: PLR0912 - a table
+    def _make(self, described: Annotation) -> Conversion:  # noqa: PLR0912 - a table
         match described.form:
             case Form.ANY:
                 return any_conversion(self.max_depth, self.sizer, is_forwarded=described.type is Forwarded)
@@ -388,7 +388,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
     return Conversion(frozenset(), pack, unpack)
 
 
-def _collection(described: Description, plain: Conversion) -> Conversion:
+def _collection(described: Annotation, plain: Conversion) -> Conversion:
     """Return the conversion of a class from ``collections``, given that of the list or dict that it is sent as."""
     kind, make = described.type, collection_maker(described)
     setting = "maxlen" if kind is collections.deque else "default_factory"
@@ -414,7 +414,7 @@ def _key(function: Callable[..., Any], *arguments: Any) -> Any:
 # --- unions
 
 
-def _union(described: Description, members: Mapping[Any, Conversion]) -> Conversion:
+def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversion:
     tags = union_tags(described.arguments)
     name = show(described.type)
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)

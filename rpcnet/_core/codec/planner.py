@@ -27,7 +27,7 @@ from rpcnet._core.codec import plans
 from rpcnet._types.annotations import (
     LEAF_TYPES,
     PLAIN_TYPES,
-    Description,
+    Annotation,
     Form,
     describe,
     fields_of,
@@ -73,7 +73,7 @@ class Planner:
 
     def __init__(self, conversions: Conversions) -> None:
         self._conversions = conversions
-        self._made: dict[Description, Plan] = {}
+        self._made: dict[Annotation, Plan] = {}
         self.cannot_decode = plans.Search(plans.stops_decoding)
         """Returns whether the codec declines to receive some part of a plan."""
         self.may_not_encode = plans.Search(lambda part: plans.stops_encoding(part) or isinstance(part, plans.Array))
@@ -83,7 +83,7 @@ class Planner:
         """Return the plan for an annotation that :func:`check_annotation` has accepted."""
         return functools.reduce(_checked, constraints_of(annotation), self.without_constraints(describe(annotation)))
 
-    def without_constraints(self, described: Description) -> Plan:
+    def without_constraints(self, described: Annotation) -> Plan:
         """Return the plan for an annotation, apart from the constraints on its outermost level."""
         if described not in self._made:
             self._made[described] = forward = plans.Forward()
@@ -97,7 +97,7 @@ class Planner:
         scalar: Plan = plans.AnyScalar()
         return functools.reduce(_checked, constraints_of(annotation), scalar)
 
-    def _make(self, described: Description) -> Plan:
+    def _make(self, described: Annotation) -> Plan:
         kind, arguments = described.type, described.arguments
         match described.form:
             case Form.ANY:
@@ -120,7 +120,7 @@ class Planner:
                 return plans.Choice([(value, cbor2.dumps(sent_literal(value))) for value in arguments])
         return self._composite(described)
 
-    def _composite(self, described: Description) -> Plan:
+    def _composite(self, described: Annotation) -> Plan:
         kind, arguments = described.type, described.arguments
         match described.form:
             case Form.LIST if kind in (list, collections.abc.Sequence):
@@ -144,7 +144,7 @@ class Planner:
         unpack = conversion.unpack
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
 
-    def _class(self, described: Description) -> Plan:
+    def _class(self, described: Annotation) -> Plan:
         cls, fields = described.type, fields_of(described)
         model = model_of(cls, fields)
         storage = self._storage(cls, model)
@@ -187,7 +187,7 @@ class Planner:
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
 
 
-def union_plan(described: Description, of: Callable[[Any, str | None], Plan]) -> Plan:
+def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> Plan:
     """Return the plan for a union, given a function that takes a member and its tag."""
     tags = union_tags(described.arguments)
     members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
@@ -214,7 +214,7 @@ def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
     return plans.Copying([*PLAIN_TYPES, *LEAF_TYPES, *enums], layouts, copied, difference, checkpoint)
 
 
-def _classes_of(described: Description) -> tuple[type, ...]:
+def _classes_of(described: Annotation) -> tuple[type, ...]:
     return (dict,) if is_typed_dict(described.type) else (described.type, *same_classes(described.type))
 
 
@@ -282,7 +282,7 @@ def _has_code(cls: type, model: Model) -> bool:
     return model.has_code or has_local_code or _has_hooks(cls)
 
 
-def _runs_code(part: Description) -> bool:
+def _runs_code(part: Annotation) -> bool:
     return part.form is Form.CLASS and _has_code(part.type, model_of(part.type, fields_of(part)))
 
 

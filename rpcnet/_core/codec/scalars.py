@@ -30,7 +30,7 @@ from typing import Any, cast
 
 import attrs
 
-from rpcnet._types.annotations import PLAIN_TYPES, Description, sent_literal, show
+from rpcnet._types.annotations import PLAIN_TYPES, Annotation, sent_literal, show
 from rpcnet._types.arrays import EncodedArray, TypedArray, is_array, make_array, make_or_keep_array, pack_array
 from rpcnet._types.constraints import Constraint
 from rpcnet._types.fields import UNSET_KEY
@@ -215,7 +215,7 @@ def _buffer(kind: type, make: Callable[[bytes | memoryview], Any]) -> Conversion
     return Conversion(frozenset(), pack, unpack)
 
 
-def array_conversion(described: Description) -> Conversion:
+def array_conversion(described: Annotation) -> Conversion:
     cls, (wanted,) = described.type, described.arguments
     name = cls.__name__
 
@@ -485,7 +485,7 @@ def enum_conversion(cls: type[enum.Enum]) -> Conversion:
     return Conversion(frozenset(), pack, unpack)
 
 
-def literal_conversion(described: Description) -> Conversion:
+def literal_conversion(described: Annotation) -> Conversion:
     sent = {(type(value), value): sent_literal(value) for value in described.arguments}
     read = {(type(plain), plain): value for (_, value), plain in sent.items()}
 

@@ -21,7 +21,7 @@ from typing import Any, cast
 import attrs
 
 from rpcnet._core.codec import plans
-from rpcnet._types.annotations import Description, Form, describe, fields_of
+from rpcnet._types.annotations import Annotation, Form, describe, fields_of
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.models import is_root_model
 
@@ -81,7 +81,7 @@ class SplitConversions(Conversions):
         """Return the conversion of keys and the elements of sets, which are compared and sorted as packed data."""
         return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
-    def _make(self, described: Description) -> Conversion:
+    def _make(self, described: Annotation) -> Conversion:
         made, plan = super()._make(described), self._planner.without_constraints(described)
         # Pieces have no arrays, whose elements do not count towards the size at which cbor.py stops writing.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
@@ -124,7 +124,7 @@ class SplitPlanner:
 
     def __init__(self, planner: Planner) -> None:
         self._planner = planner
-        self._made: dict[Description, Plan] = {}
+        self._made: dict[Annotation, Plan] = {}
 
     def of(self, annotation: Any, *, may_be_piece: bool = True) -> Plan:
         """Return the plan for an annotation. The Python codec checks its outermost constraints."""
@@ -138,7 +138,7 @@ class SplitPlanner:
             self._made[described] = forward.target = self._packed(described)
         return self._made[described]
 
-    def _packed(self, described: Description) -> Plan:
+    def _packed(self, described: Annotation) -> Plan:
         arguments = described.arguments
         match described.form:
             case Form.ARRAY:
@@ -160,7 +160,7 @@ class SplitPlanner:
                 return self._class(described)
         return plans.AnyScalar()
 
-    def _union(self, described: Description) -> Plan:
+    def _union(self, described: Annotation) -> Plan:
         def plan(member: Any, tag: str | None) -> Plan:
             if tag is None:
                 return self.of(member, may_be_piece=False)
@@ -168,13 +168,13 @@ class SplitPlanner:
 
         return union_plan(described, plan)
 
-    def _class(self, described: Description) -> Plan:
+    def _class(self, described: Annotation) -> Plan:
         fields = fields_of(described)
         planned = [_field(field.name, self.of(field.annotation)) for field in in_sent_order(fields)]
         return plans.Class((), [*planned, _field(UNSET_KEY, _list(plans.Plain(str)))], plans.Items())
 
 
-def _root(described: Description) -> Any:
+def _root(described: Annotation) -> Any:
     return described.arguments[0] if described.form is Form.CUSTOM else fields_of(described)["root"].annotation
 
 

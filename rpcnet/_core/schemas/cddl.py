@@ -23,10 +23,10 @@ from rpcnet._types.arrays import ELEMENTS
 
 from .scalar_types import SCALARS
 from .schema import (
-    FieldDescription,
-    MethodDescription,
-    NamedDescription,
-    TypeDescription,
+    FieldSchema,
+    MethodSchema,
+    NamedSchema,
+    TypeSchema,
     literal_value,
     read_description,
 )
@@ -81,7 +81,7 @@ class _Writer:
         self._named: list[str] = []
         self._own: dict[str, None] = {}
 
-    def method(self, method: MethodDescription) -> Iterator[str]:
+    def method(self, method: MethodSchema) -> Iterator[str]:
         types = _MethodTypes(self, method)
         name = self.fresh(method.full_name)
         doing = f", {'idempotent' if method.idempotent else 'not idempotent'}"
@@ -102,7 +102,7 @@ class _Writer:
         self._taken[name] = None
         return name
 
-    def named(self, method: MethodDescription, name: str) -> str:
+    def named(self, method: MethodSchema, name: str) -> str:
         """Return the name of the rule for a class or an enum, and write the rule if it is new."""
         meaning = _meaning(method, name)
         if meaning not in self._names:
@@ -112,7 +112,7 @@ class _Writer:
             self._named[place] = f"{rule} = {_MethodTypes(self, method).definition(method.definitions[name])}"
         return self._names[meaning]
 
-    def array(self, found: TypeDescription) -> str:
+    def array(self, found: TypeSchema) -> str:
         """Return the name of the rule for an array, and write the rule if it is new."""
         meaning = repr((found.elements, found.shape))
         if meaning not in self._names:
@@ -147,7 +147,7 @@ class _Writer:
 
 
 class _MethodTypes:
-    def __init__(self, writer: _Writer, method: MethodDescription) -> None:
+    def __init__(self, writer: _Writer, method: MethodSchema) -> None:
         self._writer = writer
         self._method = method
 
@@ -158,14 +158,14 @@ class _MethodTypes:
         least = max((number for number, one in enumerate(parameters, 1) if one.required), default=0)
         return "\n  / ".join(f"[{', '.join(entries[:count])}]" for count in range(least, len(entries) + 1))
 
-    def record(self, fields: tuple[FieldDescription, ...]) -> str:
+    def record(self, fields: tuple[FieldSchema, ...]) -> str:
         entries = [
             f"  {'' if field.required else '? '}{json.dumps(field.name, ensure_ascii=False)}: {self.of(field.type)},\n"
             for field in fields
         ]
         return f"{{\n{''.join(entries)}  * tstr => any,\n}}"
 
-    def definition(self, named: NamedDescription) -> str:
+    def definition(self, named: NamedSchema) -> str:
         if named.kind == "class":
             return self.record(named.fields)
         if named.kind == "enum":
@@ -173,7 +173,7 @@ class _MethodTypes:
         bits = (1 << mask_of(named).bit_length()) - 1
         return "integer" if named.open or not 0 < bits < 1 << 64 else f"0..{bits}"
 
-    def of(self, found: TypeDescription) -> str:
+    def of(self, found: TypeSchema) -> str:
         """Return a type as an expression."""
         items = list(map(self.of, found.items))
         match found.type:
@@ -207,7 +207,7 @@ def _elements(name: str) -> str:
     return f"#6.27([{'tstr' if has_unit else _value(name)}, {numbers}])"
 
 
-def _meaning(method: MethodDescription, name: str) -> str:
+def _meaning(method: MethodSchema, name: str) -> str:
     """Return a string that is equal for two definitions if they, and everything that they refer to, are equal."""
     reached: dict[str, str] = {}
     waiting = [name]

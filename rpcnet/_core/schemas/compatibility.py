@@ -28,7 +28,7 @@ from typing import Any
 import attrs
 
 from .scalar_types import SCALARS
-from .schema import ABSENT, FieldDescription, TypeDescription, read_description
+from .schema import ABSENT, FieldSchema, TypeSchema, read_description
 from .wire_forms import KINDS, Side, alternatives, flatten, mask_of, show, tag_of
 
 MAX_PROBLEMS = 20
@@ -101,15 +101,15 @@ def _compare(client: Side, server: Side) -> Changes:
     return Changes(problems, [] if problems else towards.warnings + back.warnings)
 
 
-def _is_plain_data(found: TypeDescription) -> bool:
+def _is_plain_data(found: TypeSchema) -> bool:
     return all(not one.tags and one.exact_type in _PLAIN_DATA for one in flatten(found))
 
 
-def _is_single(found: TypeDescription) -> bool:
+def _is_single(found: TypeSchema) -> bool:
     return found.type == "tuple" and len(found.items) <= 1
 
 
-def _is_array_compatible(written: TypeDescription, read: TypeDescription) -> bool:
+def _is_array_compatible(written: TypeSchema, read: TypeSchema) -> bool:
     has_elements = not read.elements or (written.elements and frozenset(read.elements).issuperset(written.elements))
     if read.shape is None or written.shape is None:
         return bool(has_elements) and read.shape is None
@@ -156,7 +156,7 @@ class _Comparison:
                     f"parameter {parameter.name!r} is required by the server, the client does not know it"
                 )
 
-    def compare(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+    def compare(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         if len(self.problems) >= MAX_PROBLEMS:
             return
         if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
@@ -165,7 +165,7 @@ class _Comparison:
             for one in alternatives(written):
                 self._alternative(path, one, read)
 
-    def _alternative(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _alternative(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         values = self._writer.finite(written)
         if values is not None:
             self._values(path, written, read, values)
@@ -178,7 +178,7 @@ class _Comparison:
             unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
             self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
 
-    def _values(self, path: str, written: TypeDescription, read: TypeDescription, values: tuple[Any, ...]) -> None:
+    def _values(self, path: str, written: TypeSchema, read: TypeSchema, values: tuple[Any, ...]) -> None:
         """Compare a type whose values can be listed."""
         if not all(self._reader.takes(read, value) for value in values):
             self._add_problem(f"{path}: {self._sides(written, read)}{self._unknown_members(written, read)}")
@@ -186,7 +186,7 @@ class _Comparison:
         for kind in dict.fromkeys(self._writer.kinds(written)):
             self._meaning(path, written, self._reader.readers(read, kind)[0])
 
-    def _unknown_members(self, written: TypeDescription, read: TypeDescription) -> str:
+    def _unknown_members(self, written: TypeSchema, read: TypeSchema) -> str:
         """Return the end of a sentence that names the members which the reader's enum lacks."""
         if written.type != "enum" or all(one.type != "enum" for one in alternatives(read)):
             return ""
@@ -194,7 +194,7 @@ class _Comparison:
         unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
         return f", which does not have {', '.join(unknown)[:_MAX_SHOWN]}" if unknown else ""
 
-    def _one(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _one(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         """Compare two types of the same kind, neither of them a union; return False if the types themselves differ."""
         kind = KINDS.get(read.exact_type)
         if kind == "list":
@@ -215,18 +215,18 @@ class _Comparison:
             self._meaning(path, written, read)
         return fits
 
-    def _is_flag_compatible(self, written: TypeDescription, read: TypeDescription) -> bool:
+    def _is_flag_compatible(self, written: TypeSchema, read: TypeSchema) -> bool:
         flag = self._writer.named(written)
         return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
 
-    def _meaning(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _meaning(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Compare two types of single values, if the reader accepts the encoding of the writer."""
         if written.type == read.type == "enum":
             self._members(path, written, read)
         elif written.exact_type != read.exact_type and not (_is_plain_data(written) and _is_plain_data(read)):
             self._retyped(path, written, read)
 
-    def _members(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _members(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Compare the members of two enums by their names."""
         if (written.name, read.name) in self._seen:
             return
@@ -241,7 +241,7 @@ class _Comparison:
                 arrives = f"{read.name}.{names[value]}" if value in names else f"{value!r:.60}, without a name,"
                 self._warn(f"{member} arrives as {arrives} at the {reader}")
 
-    def _lists(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _lists(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         if written.type == "tuple" and read.type == "tuple":
             if len(written.items) != len(read.items):
                 return False
@@ -257,7 +257,7 @@ class _Comparison:
             self.compare(f"{path}, {step}", one, read.items[0])
         return True
 
-    def _maps(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _maps(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         if written.type == "class" and read.type == "class":
             pair = written.name, read.name
             if pair not in self._seen:
@@ -278,7 +278,7 @@ class _Comparison:
             return all(self._reader.takes(names, field.name) for field in fields)
         return self._dict_as_class(path, written, read)
 
-    def _dict_as_class(self, path: str, written: TypeDescription, read: TypeDescription) -> bool:
+    def _dict_as_class(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         """Compare a dict with a class: any field may be missing, and any may be present whose name is a valid key."""
         fields = self._reader.named(read).fields
         if any(field.required for field in fields) or (
@@ -295,8 +295,8 @@ class _Comparison:
         self,
         path: str,
         name: str,
-        written: tuple[FieldDescription, ...],
-        read: tuple[FieldDescription, ...],
+        written: tuple[FieldSchema, ...],
+        read: tuple[FieldSchema, ...],
     ) -> None:
         sent = {field.name: field for field in written}
         for field in read:
@@ -321,17 +321,17 @@ class _Comparison:
             else:
                 self._warn(f"{step}, which ignores its value")
 
-    def _defaults(self, path: str, written: FieldDescription, read: FieldDescription) -> None:
+    def _defaults(self, path: str, written: FieldSchema, read: FieldSchema) -> None:
         """Compare the defaults of a value that the writer may leave out."""
         if not read.required and repr(written.default) != repr(read.default):
             ours, theirs = ("unknown" if one.default is ABSENT else f"{one.default!r:.60}" for one in (written, read))
             sides = f"{ours} at the {self._writer.who} and {theirs} at the {self._reader.who}"
             self._warn(f"{path}: its default is {sides}, whose default applies")
 
-    def _retyped(self, path: str, written: TypeDescription, read: TypeDescription) -> None:
+    def _retyped(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         self._warn(f"{path}: {self._sides(written, read)}")
 
-    def _sides(self, written: TypeDescription, read: TypeDescription) -> str:
+    def _sides(self, written: TypeSchema, read: TypeSchema) -> str:
         sent, taken = (show(one, as_sent=True)[:_MAX_SHOWN] for one in (written, read))
         return f"the {self._writer.who} sends {sent}, the {self._reader.who} reads {taken}"
 

@@ -39,10 +39,10 @@ from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefi
 
 from .schema import (
     ABSENT,
-    ErrorDescription,
-    FieldDescription,
-    MethodDescription,
-    TypeDescription,
+    ErrorSchema,
+    FieldSchema,
+    MethodSchema,
+    TypeSchema,
     describe_method,
     describe_service,
     read_description,
@@ -71,7 +71,7 @@ def schema_hash(description: Mapping[str, Any]) -> str:
 class _Canonicalizer:
     """Converts a description to its canonical form."""
 
-    def __init__(self, method: MethodDescription) -> None:
+    def __init__(self, method: MethodSchema) -> None:
         self._side = Side("", method)
         self._numbers: dict[str, int] = {}
 
@@ -85,15 +85,15 @@ class _Canonicalizer:
             "errors": {name: self._fields(error.fields) for name, error in sorted(method.errors.items())},
         }
 
-    def _fields(self, fields: Iterable[FieldDescription]) -> Any:
+    def _fields(self, fields: Iterable[FieldSchema]) -> Any:
         ordered = sorted(fields, key=lambda field: field.name)
         return list(map(self._field, ordered))
 
-    def _field(self, field: FieldDescription) -> Any:
+    def _field(self, field: FieldSchema) -> Any:
         default = [] if field.default is ABSENT else [repr(field.default)]
         return [field.name, field.required, self._type(field.type), *default]
 
-    def _type(self, found: TypeDescription) -> Any:
+    def _type(self, found: TypeSchema) -> Any:
         match found.type:
             case "class":
                 if found.name in self._numbers:
@@ -218,7 +218,7 @@ def described_service(description: Mapping[str, Any]) -> type:
     return contract
 
 
-def _shape(method: MethodDescription) -> Shape:
+def _shape(method: MethodSchema) -> Shape:
     shape = Shape(method.shape)
     index = method.requests_index
     has_requests = method.requests is not None and index is not None and 0 <= index <= len(method.parameters)
@@ -227,12 +227,12 @@ def _shape(method: MethodDescription) -> Shape:
     return shape
 
 
-def _parameter(field: FieldDescription) -> Parameter:
+def _parameter(field: FieldSchema) -> Parameter:
     default = None if field.default is ABSENT else field.default
     return Parameter(field.name, Any, Requirement.REQUIRED if field.required else default)
 
 
-def _error(name: str, described: ErrorDescription) -> type[ApplicationError] | None:
+def _error(name: str, described: ErrorSchema) -> type[ApplicationError] | None:
     names = [field.name for field in described.fields]
     if described.status not in Status.__members__ or not all(map(_is_plain, (name, *names))):
         return None

@@ -29,7 +29,7 @@ from rpcnet._core.codec.scalars import Conversion, Mismatch, is_closed_flag
 from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import (
     LEAF_TYPES,
-    Description,
+    Annotation,
     Form,
     class_fields,
     describe,
@@ -67,14 +67,14 @@ ABSENT = _Absent.ABSENT
 
 
 @attrs.frozen
-class TypeDescription:
+class TypeSchema:
     """A type, described by one word and its details."""
 
     type: str
     """The kind of type. Sets and tuples are sent as lists."""
     name: str = ""
     """For enums and classes: the name in the definitions."""
-    items: tuple[TypeDescription, ...] = ()
+    items: tuple[TypeSchema, ...] = ()
     """The component types.
 
     They are the element type of a list or a set, the type of each element of a tuple, the key and value types of a
@@ -116,11 +116,11 @@ class TypeDescription:
 
 
 @attrs.frozen
-class FieldDescription:
+class FieldSchema:
     """A parameter of a method, or a field of a class or of an error."""
 
     name: str
-    type: TypeDescription
+    type: TypeSchema
     required: bool
     """Whether it must be present."""
     default: Any = ABSENT
@@ -130,12 +130,12 @@ class FieldDescription:
 
 
 @attrs.frozen
-class NamedDescription:
+class NamedSchema:
     """A class or an enum."""
 
     kind: Literal["class", "enum", "flag"]
     """A flag is an enum whose values can be combined."""
-    fields: tuple[FieldDescription, ...] = ()
+    fields: tuple[FieldSchema, ...] = ()
     """For classes: the fields. The reader ignores other fields."""
     values: dict[str, int | str] = attrs.field(factory=dict)
     """For enums: the values by name; the values are sent."""
@@ -144,15 +144,15 @@ class NamedDescription:
 
 
 @attrs.frozen
-class ErrorDescription:
+class ErrorSchema:
     """A declared error."""
 
     status: str
-    fields: tuple[FieldDescription, ...] = ()
+    fields: tuple[FieldSchema, ...] = ()
 
 
 @attrs.frozen
-class MethodDescription:
+class MethodSchema:
     """A method."""
 
     name: str
@@ -162,19 +162,19 @@ class MethodDescription:
     """``unary``, ``server streaming``, ``client streaming`` or ``bidirectional``."""
     idempotent: bool
     """Whether a call may be repeated."""
-    parameters: tuple[FieldDescription, ...]
+    parameters: tuple[FieldSchema, ...]
     """The parameters that are sent as arguments, in order."""
-    result: TypeDescription
+    result: TypeSchema
     """The type of the result, or of one item if the result is a stream."""
-    requests: TypeDescription | None = None
+    requests: TypeSchema | None = None
     """The type of one item in the request stream."""
     requests_name: str = ""
     """The name of the parameter for the request stream."""
     requests_index: int | None = None
     """Its position among the arguments."""
-    errors: dict[str, ErrorDescription] = attrs.field(factory=dict)
+    errors: dict[str, ErrorSchema] = attrs.field(factory=dict)
     """The declared errors by name."""
-    definitions: dict[str, NamedDescription] = attrs.field(factory=dict)
+    definitions: dict[str, NamedSchema] = attrs.field(factory=dict)
     """The classes and enums by name."""
     key: KeyRule | None = None
     """Where calls have their key. It is not part of the hash, because it only affects where they go."""
@@ -186,7 +186,7 @@ class MethodDescription:
 
 
 def describe_method(definition: MethodDefinition) -> dict[str, Any]:
-    """Describe a method as JSON-compatible data; see :class:`MethodDescription`."""
+    """Describe a method as JSON-compatible data; see :class:`MethodSchema`."""
     described: dict[str, Any] = _plain(_Describer(_Shared()).method(definition))
     return described
 
@@ -198,7 +198,7 @@ def describe_service(definition: ServiceDefinition) -> dict[str, Any]:
     return {"name": definition.name, "version": definition.version, "methods": methods}
 
 
-def class_names(definition: ServiceDefinition) -> dict[Description, str]:
+def class_names(definition: ServiceDefinition) -> dict[Annotation, str]:
     """Return the name that the description of a service has for each class and enum."""
     shared = _Shared()
     for method in definition.methods.values():
@@ -206,12 +206,12 @@ def class_names(definition: ServiceDefinition) -> dict[Description, str]:
     return shared.names
 
 
-def describe_type(annotation: Any) -> TypeDescription:
+def describe_type(annotation: Any) -> TypeSchema:
     """Describe an annotation, without the definitions of its classes and enums."""
     return _Describer(_Shared()).read(annotation)
 
 
-def read_description(description: Mapping[str, Any]) -> MethodDescription:
+def read_description(description: Mapping[str, Any]) -> MethodSchema:
     """Read the description of a method, which may be untrusted.
 
     Raises:
@@ -228,7 +228,7 @@ def read_description(description: Mapping[str, Any]) -> MethodDescription:
     return read  # type: ignore[no-any-return]
 
 
-def _check_names(read: MethodDescription) -> None:
+def _check_names(read: MethodSchema) -> None:
     for inner in every_type(read):
         if inner.type in ("class", "enum"):
             named = read.definitions.get(inner.name)
@@ -240,10 +240,10 @@ def _check_names(read: MethodDescription) -> None:
 
 @functools.cache
 def _description_conversion() -> Conversion:
-    return Conversions(_MAX_DEPTH).of(MethodDescription)  # threads may share a conversion only once it is complete
+    return Conversions(_MAX_DEPTH).of(MethodSchema)  # threads may share a conversion only once it is complete
 
 
-def every_type(method: MethodDescription) -> Iterator[TypeDescription]:
+def every_type(method: MethodSchema) -> Iterator[TypeSchema]:
     """Yield every type in a description, including those in definitions and all component types."""
     fields = [*method.parameters]
     for error in method.errors.values():
@@ -299,10 +299,10 @@ def _omitted(default: Any) -> Any:
 class _Shared:
     """What the methods of a service have in common."""
 
-    names: dict[Description, str] = attrs.field(factory=dict)
+    names: dict[Annotation, str] = attrs.field(factory=dict)
     conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
     """For defaults. Compiling them again for each field would take minutes if many classes refer to each other."""
-    fields: dict[Description, tuple[FieldDescription, ...]] = attrs.field(factory=dict)
+    fields: dict[Annotation, tuple[FieldSchema, ...]] = attrs.field(factory=dict)
     """The fields of the classes that have been described, whose defaults need not be converted again."""
 
 
@@ -313,17 +313,17 @@ class _Describer:
         self._names = shared.names
         self._default = functools.partial(_default, shared.conversions)
         self._known = shared.fields
-        self._definitions: dict[str, NamedDescription] = {}
+        self._definitions: dict[str, NamedSchema] = {}
 
-    def method(self, definition: MethodDefinition) -> MethodDescription:
+    def method(self, definition: MethodDefinition) -> MethodSchema:
         parameters = tuple(map(self._parameter, definition.parameters))
         requests = None if definition.requests is None else self.read(definition.requests)
         result = self.read(definition.result)
         errors = {
-            error.__name__: ErrorDescription(error.status.name, self._fields(class_fields(error)))
+            error.__name__: ErrorSchema(error.status.name, self._fields(class_fields(error)))
             for error in definition.raises
         }
-        return MethodDescription(
+        return MethodSchema(
             name=definition.name,
             service=definition.service_name,
             shape=definition.shape.value,
@@ -338,38 +338,38 @@ class _Describer:
             key=definition.key,
         )
 
-    def read(self, annotation: Any, above: tuple[Description, ...] = ()) -> TypeDescription:
+    def read(self, annotation: Any, above: tuple[Annotation, ...] = ()) -> TypeSchema:
         """Describe an annotation, which is a part of the containers and unions in ``above``."""
         described = describe(annotation)
         members = map(describe, described.arguments) if described.form is Form.UNION else ()
         if any(one in above for one in (described, *members)):
-            return TypeDescription("any")
+            return TypeSchema("any")
         inner = functools.partial(self.read, above=(*above, described))
         match described.form:
             case Form.ANY:
-                return TypeDescription("any")
+                return TypeSchema("any")
             case Form.LEAF if described.type not in LEAF_TYPES:
-                return TypeDescription(wire_types(annotation)[0].__name__)
+                return TypeSchema(wire_types(annotation)[0].__name__)
             case Form.PLAIN | Form.LEAF:
                 word = "none" if described.type is type(None) else described.type.__name__.lower()
-                return TypeDescription("str", format=word) if word in _FORMATS else TypeDescription(word)
+                return TypeSchema("str", format=word) if word in _FORMATS else TypeSchema(word)
             case Form.BUFFER:
-                return TypeDescription("bytes")
+                return TypeSchema("bytes")
             case Form.ARRAY:
                 return _describe_array(described.arguments[0])
             case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
                 return inner(root_of(described))
             case Form.ENUM | Form.CLASS:
-                return TypeDescription(described.form.value, name=self._named(described))
+                return TypeSchema(described.form.value, name=self._named(described))
             case Form.LITERAL:
-                return TypeDescription("literal", values=tuple(map(_literal, map(sent_literal, described.arguments))))
+                return TypeSchema("literal", values=tuple(map(_literal, map(sent_literal, described.arguments))))
             case Form.UNION:
                 return _union(described, tuple(map(inner, described.arguments)))
             case form:
                 word = "list" if form is Form.RUN else form.value
-                return TypeDescription(word, items=tuple(map(inner, described.arguments)))
+                return TypeSchema(word, items=tuple(map(inner, described.arguments)))
 
-    def _named(self, described: Description) -> str:
+    def _named(self, described: Annotation) -> str:
         if described not in self._names:
             taken, number = dict.fromkeys(self._names.values()), 1
             self._names[described] = name = described.class_name
@@ -378,30 +378,28 @@ class _Describer:
                 self._names[described] = f"{name}_{number}"
         name = self._names[described]
         if name not in self._definitions:
-            self._definitions[name] = NamedDescription("class")  # a placeholder, for a class that contains itself
+            self._definitions[name] = NamedSchema("class")  # a placeholder, for a class that contains itself
             self._definitions[name] = self._define(described)
         return name
 
-    def _define(self, described: Description) -> NamedDescription:
+    def _define(self, described: Annotation) -> NamedSchema:
         cls = described.type
         if described.form is Form.CLASS:
             fields = self._known[described] = self._fields(fields_of(described), self._known.get(described, ()))
-            return NamedDescription("class", fields=fields)
+            return NamedSchema("class", fields=fields)
         values = {name: member.value for name, member in cls.__members__.items()}
         if not issubclass(cls, enum.Flag):
-            return NamedDescription("enum", values=values)
-        return NamedDescription("flag", values=values, open=not is_closed_flag(cls))
+            return NamedSchema("enum", values=values)
+        return NamedSchema("flag", values=values, open=not is_closed_flag(cls))
 
-    def _parameter(self, parameter: Parameter) -> FieldDescription:
+    def _parameter(self, parameter: Parameter) -> FieldSchema:
         default = parameter.default
         default_value = ABSENT if default is Requirement.REQUIRED else self._default(parameter.annotation, default)
-        return FieldDescription(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
+        return FieldSchema(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
 
-    def _fields(
-        self, fields: Mapping[str, Field], known: Sequence[FieldDescription] = ()
-    ) -> tuple[FieldDescription, ...]:
+    def _fields(self, fields: Mapping[str, Field], known: Sequence[FieldSchema] = ()) -> tuple[FieldSchema, ...]:
         return tuple(
-            FieldDescription(
+            FieldSchema(
                 field.name,
                 self.read(field.annotation),
                 required=not field.is_optional,
@@ -412,14 +410,14 @@ class _Describer:
         )
 
 
-def _union(described: Description, items: tuple[TypeDescription, ...]) -> TypeDescription:
+def _union(described: Annotation, items: tuple[TypeSchema, ...]) -> TypeSchema:
     tags = union_tags(described.arguments)
     names = tuple(tags.get(member, "") for member in described.arguments) if tags else ()
-    return TypeDescription("union", items=items, tags=names)
+    return TypeSchema("union", items=items, tags=names)
 
 
-def _describe_array(array: ArrayType) -> TypeDescription:
-    return TypeDescription("str", format="array", elements=array.elements, shape=array.shape)
+def _describe_array(array: ArrayType) -> TypeSchema:
+    return TypeSchema("str", format="array", elements=array.elements, shape=array.shape)
 
 
 def _default(conversions: Conversions, annotation: Any, default: Any) -> Any:

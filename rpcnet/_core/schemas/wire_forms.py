@@ -19,7 +19,7 @@ from rpcnet._core.codec.scalars import has_unknown_bits
 from rpcnet._types.arrays import show_shape
 
 from .scalar_types import SCALARS
-from .schema import MethodDescription, NamedDescription, TypeDescription, every_type, literal_value
+from .schema import MethodSchema, NamedSchema, TypeSchema, every_type, literal_value
 
 KINDS = {
     **{name: scalar.kind for name, scalar in SCALARS.items()},
@@ -36,17 +36,17 @@ class Side:
 
     who: str
     """``client`` or ``server``."""
-    method: MethodDescription
+    method: MethodSchema
 
-    def named(self, found: TypeDescription) -> NamedDescription:
+    def named(self, found: TypeSchema) -> NamedSchema:
         """Return the definition of a class or an enum."""
         return self.method.definitions[found.name]
 
-    def is_flag(self, found: TypeDescription) -> bool:
+    def is_flag(self, found: TypeSchema) -> bool:
         """Return whether a type is an enum whose values can be combined."""
         return found.type == "enum" and self.named(found).kind == "flag"
 
-    def finite(self, found: TypeDescription) -> tuple[Any, ...] | None:
+    def finite(self, found: TypeSchema) -> tuple[Any, ...] | None:
         """Return all values of a type as they are sent; None if they cannot be listed."""
         match found.type:
             case "none":
@@ -59,14 +59,14 @@ class Side:
                 return tuple(self.named(found).values.values())
         return None
 
-    def kinds(self, found: TypeDescription) -> list[str]:
+    def kinds(self, found: TypeSchema) -> list[str]:
         """Return the kinds of CBOR items that represent values of a type."""
         values = self.finite(found)
         if values is not None:
             return [VALUE_KINDS[type(value)] for value in values]
         return ["int" if self.is_flag(found) else KINDS[found.exact_type]]
 
-    def readers(self, found: TypeDescription, kind: str) -> list[TypeDescription]:
+    def readers(self, found: TypeSchema, kind: str) -> list[TypeSchema]:
         """Return the alternatives of a type that can read an item of this kind."""
         options = alternatives(found)
         chosen = [one for one in options if kind in self.kinds(one)]
@@ -74,12 +74,12 @@ class Side:
             return [one for one in options if one.type == "float"]
         return chosen
 
-    def takes(self, found: TypeDescription, value: Any) -> bool:
+    def takes(self, found: TypeSchema, value: Any) -> bool:
         """Return whether a type accepts a scalar value."""
         readers = self.readers(found, VALUE_KINDS[type(value)])
         return found.type == "any" or any(self._takes(one, value) for one in readers)
 
-    def _takes(self, found: TypeDescription, value: Any) -> bool:
+    def _takes(self, found: TypeSchema, value: Any) -> bool:
         values = self.finite(found)
         if values is not None:
             return any(type(value) is type(one) and value == one for one in values)
@@ -101,7 +101,7 @@ class Side:
             for found in every_type(self.method)
         )
 
-    def has_other_keys(self, found: TypeDescription, classes: Mapping[str, None]) -> bool:
+    def has_other_keys(self, found: TypeSchema, classes: Mapping[str, None]) -> bool:
         """Return whether values of a type may contain dicts with keys other than text and bytes.
 
         Args:
@@ -134,7 +134,7 @@ class Side:
         return found
 
 
-def flatten(found: TypeDescription) -> Iterator[TypeDescription]:
+def flatten(found: TypeSchema) -> Iterator[TypeSchema]:
     """Yield a type and all its component types, without the fields of classes."""
     waiting = [found]
     while waiting:
@@ -143,19 +143,19 @@ def flatten(found: TypeDescription) -> Iterator[TypeDescription]:
         waiting += one.items
 
 
-def alternatives(found: TypeDescription) -> Sequence[TypeDescription]:
+def alternatives(found: TypeSchema) -> Sequence[TypeSchema]:
     """Return the possible wire formats of a type; union members that are sent with a name are pairs."""
     if found.type != "union":
         return (found,)
     if not found.tags:
         return found.items
     return [
-        TypeDescription("tuple", items=(TypeDescription("literal", values=(tag,)), member)) if tag else member
+        TypeSchema("tuple", items=(TypeSchema("literal", values=(tag,)), member)) if tag else member
         for tag, member in zip(found.tags, found.items, strict=True)
     ]
 
 
-def tag_of(found: TypeDescription) -> str | None:
+def tag_of(found: TypeSchema) -> str | None:
     """Return the name in a pair of name and value; None if the type is not such a pair."""
     if found.type == "tuple" and len(found.items) == 2 and len(found.items[0].values) == 1:
         tag = found.items[0].values[0]
@@ -163,7 +163,7 @@ def tag_of(found: TypeDescription) -> str | None:
     return None
 
 
-def mask_of(flag: NamedDescription) -> int:
+def mask_of(flag: NamedSchema) -> int:
     """Return the bits that a flag defines."""
     mask = 0
     for value in flag.values.values():
@@ -171,11 +171,11 @@ def mask_of(flag: NamedDescription) -> int:
     return mask
 
 
-def _flag_takes(flag: NamedDescription, value: int) -> bool:
+def _flag_takes(flag: NamedSchema, value: int) -> bool:
     return flag.open or not has_unknown_bits(value, mask_of(flag))
 
 
-def show(found: TypeDescription, *, as_sent: bool = False) -> str:
+def show(found: TypeSchema, *, as_sent: bool = False) -> str:
     """Return a type as a Python annotation; with ``as_sent``, also say which values are sent with their names."""
     items = [show(item, as_sent=as_sent) for item in found.items]
     match found.exact_type:
@@ -196,7 +196,7 @@ def show(found: TypeDescription, *, as_sent: bool = False) -> str:
     return f"{found.type}[{', '.join(items)}]"
 
 
-def _show_array(found: TypeDescription) -> str:
+def _show_array(found: TypeSchema) -> str:
     details = [" | ".join(found.elements)] if found.elements else []
     if found.shape is not None:
         details.append(show_shape(found.shape))

@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager, nullcontext
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from rpcnet._asyncio.bridge import Bridge
+from rpcnet._asyncio.bridge import AsyncioBridge
 from rpcnet._asyncio.guest import Guest
 from rpcnet._asyncio.host import run_in_host
 from rpcnet._asyncio.nested import open_nested_loop
@@ -74,8 +74,8 @@ class AsyncioLoop:
         self.watch = LoopWatch(limit=math.inf)
         """Detects handlers that block the loop; the dispatcher replaces it."""
         self._user = user
-        self._outer: Bridge | None = current_bridge.get()
-        self._bridge: Bridge | None = None
+        self._outer: AsyncioBridge | None = current_bridge.get()
+        self._bridge: AsyncioBridge | None = None
 
     @property
     def is_open(self) -> bool:
@@ -83,7 +83,7 @@ class AsyncioLoop:
         return self._bridge is not None
 
     @property
-    def bridge(self) -> Bridge:
+    def bridge(self) -> AsyncioBridge:
         """The bridge to the loop.
 
         Raises:

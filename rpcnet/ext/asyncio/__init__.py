@@ -26,7 +26,7 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 import rpcnet
 from rpcnet._asyncio.bridge import running_loop
 from rpcnet._asyncio.guest import bridge_here
-from rpcnet._asyncio.managers import HostedBlock
+from rpcnet._asyncio.managers import BridgedBlock
 from rpcnet._asyncio.middleware import middleware
 from rpcnet._asyncio.timeouts import timeout
 from rpcnet._asyncio.views import call, shown
@@ -56,7 +56,7 @@ def _block(opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, A
     @functools.wraps(opener, updated=())
     def open_block(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:
         running_loop()
-        return HostedBlock(lambda: opener(*args, **kwargs), None, shown)
+        return BridgedBlock(lambda: opener(*args, **kwargs), None, shown)
 
     return open_block
 

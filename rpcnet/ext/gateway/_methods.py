@@ -13,7 +13,7 @@ from typing import Any
 
 import rpcnet
 from rpcnet._core.schemas.contracts import described_service
-from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.gateway_codec import JSON_FIELDS, JsonText, json_contract
 from rpcnet._json.older_nodes import json_service_of
 from rpcnet._json.requests import RequestReader
@@ -40,7 +40,7 @@ class Method:
     def __init__(
         self,
         cluster: rpcnet.ClusterClient,
-        description: MethodDescription,
+        description: MethodSchema,
         data: Mapping[str, Any],
         service: JsonService | None,
         style: Style,

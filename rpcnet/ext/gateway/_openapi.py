@@ -18,7 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from rpcnet._core.schemas.schema import ABSENT, FieldDescription
+from rpcnet._core.schemas.schema import ABSENT, FieldSchema
 from rpcnet._json.requests import is_json_in_query
 from rpcnet._json.schemas import Schema, adopt, choice_schema, key_of, object_schema, reference
 from rpcnet._json.styles import Style
@@ -171,7 +171,7 @@ class _Operation:
         detail = {"detail": object_schema(properties, list(properties), is_input=False)}
         return adopt(self._schemas, detail, reference("detail"), lambda _: key_of(f"{full_name}-Detail"))
 
-    def _query_parameter(self, field: FieldDescription) -> Schema:
+    def _query_parameter(self, field: FieldSchema) -> Schema:
         schema = self._adopted(self._json.parameters[field.name])
         form = {"content": {JSON: {"schema": schema}}} if is_json_in_query(field.type) else {"schema": schema}
         notes = {"description": schema["description"]} if "description" in schema else {}
@@ -185,7 +185,7 @@ class _Operation:
         return _with_gaps(schema, parameters) if self._method.is_of_older_node else schema
 
 
-def _with_gaps(schema: Schema, parameters: Iterable[FieldDescription]) -> Schema:
+def _with_gaps(schema: Schema, parameters: Iterable[FieldSchema]) -> Schema:
     """Add that an older node needs an argument whose default only it knows, if a later one is given."""
     needed: list[str] = []
     for field in parameters:

@@ -22,9 +22,9 @@ from typing import Any, Self
 from starlette.types import Message, Receive, Scope
 
 from rpcnet._asyncio.guest import bridge_here
-from rpcnet._asyncio.host import HostIterator
+from rpcnet._asyncio.host import CallerIterator
 from rpcnet._asyncio.views import View
-from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import Status
 
@@ -42,7 +42,7 @@ _CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
 """UTF-8, and ASCII as its subset."""
 
 
-def request_type(method: MethodDescription) -> str:
+def request_type(method: MethodSchema) -> str:
     """Return the content type of the requests for a method."""
     if method.requests is None:
         return JSON
@@ -228,13 +228,13 @@ class IncomingRequest:
 
 def _flattened(groups: AsyncIterable[list[Any]]) -> View:
     """Return a stream of the items in all groups, for a stub, which passes the target of a view on to Trio."""
-    return View(_Items(HostIterator(asyncio.get_running_loop(), groups)), bridge_here())
+    return View(_Items(CallerIterator(asyncio.get_running_loop(), groups)), bridge_here())
 
 
 class _Items:
     """Iterates in Trio over groups from asyncio. To cross between the two costs more than to convert a line."""
 
-    def __init__(self, groups: HostIterator[list[Any]]) -> None:
+    def __init__(self, groups: CallerIterator[list[Any]]) -> None:
         self._groups = groups
         self._left: deque[Any] = deque()
 

@@ -23,7 +23,7 @@ from typing import Any
 from starlette.responses import Response
 from starlette.types import Scope, Send
 
-from rpcnet._core.schemas.schema import MethodDescription
+from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet.errors import Internal
 from rpcnet.service import Shape
 
@@ -47,7 +47,7 @@ _UNCOMPRESSED = (b"content-encoding", b"identity")
 """Keeps middleware from compressing a download, which would remove its length and swallow ``_Unsendable``."""
 
 
-def response_type(method: MethodDescription) -> str:
+def response_type(method: MethodSchema) -> str:
     """Return the content type of the results of a method."""
     if not Shape(method.shape).streams_results:
         return JSON

@@ -46,9 +46,9 @@ def serving_metrics(gateway: Gateway, setting: str, bind: str) -> AbstractAsyncC
 
     Entering it raises ``ConfigError`` if the address is invalid, or cannot be bound.
     """
-    from rpcnet._asyncio.managers import HostedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
+    from rpcnet._asyncio.managers import BridgedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
 
-    return HostedBlock(lambda: _serving_in_trio(gateway, setting, bind), None, lambda url, _: url)
+    return BridgedBlock(lambda: _serving_in_trio(gateway, setting, bind), None, lambda url, _: url)
 
 
 @asynccontextmanager

@@ -32,9 +32,9 @@ from rpcnet import (
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.middleware import check_middleware
 
-from ._calls import TakenByCaller
-from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_loop
-from ._jobs import NEVER, TaskJob
+from ._calls import CallerIterator
+from ._clients import ClusterClient, Connection, OwnConnection, ServingNode, serving_bridge
+from ._jobs import NEVER, BridgedTask
 from ._scatter import ScatterResults, scatter
 
 __all__ = [
@@ -163,10 +163,12 @@ def save_file(
         return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
 
     with closing(OwnConnection(nullcontext, "no server")) as own:
-        loop = serving_loop() or own.opened(NEVER)[0]  # in its node's run, a transfer can replace one that has stalled
-        loop.check()
-        job = TaskJob(loop, "save_file", NEVER, save)
-        with TakenByCaller(job, blocks) as taken:
+        bridge = (
+            serving_bridge() or own.opened(NEVER)[0]
+        )  # in its node's run, a transfer can replace one that has stalled
+        bridge.check()
+        job = BridgedTask(bridge, "save_file", NEVER, save)
+        with CallerIterator(job, blocks) as taken:
             job.run()
         while not job.mailbox.empty():
             job.wait()

@@ -30,7 +30,7 @@ from rpcnet._services.thread_streams import is_in_memory, one_by_one
 from rpcnet.errors import CallCancelled
 from rpcnet.files import opened_file
 
-from ._jobs import Job, Loop, Mailbox, TaskJob
+from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge
 
 T = TypeVar("T")
 _END = object()
@@ -41,9 +41,9 @@ class UnaryCall(Job):
     """A call without streams and layers, whose arguments are encoded."""
 
     def __init__(
-        self, loop: Loop, remote: RemoteMethod, body: bytes, until: float, mailbox: Mailbox | None = None
+        self, bridge: ThreadBridge, remote: RemoteMethod, body: bytes, until: float, mailbox: Mailbox | None = None
     ) -> None:
-        super().__init__(loop, remote.name, until, mailbox)
+        super().__init__(bridge, remote.name, until, mailbox)
         self._remote = remote
         self._body = body
         self._attempt: Attempt[Any] | None = None
@@ -85,14 +85,14 @@ class UnaryCall(Job):
 
 
 def call_with_requests(
-    loop: Loop, remote: RemoteMethod, until: float, args: tuple[object, ...], kwargs: Mapping[str, object]
+    bridge: ThreadBridge, remote: RemoteMethod, until: float, args: tuple[object, ...], kwargs: Mapping[str, object]
 ) -> Any:
     """Call a method that takes a stream of requests and returns one result."""
     _, _, requests = remote.target.codec.split_requests(args, kwargs)
-    job = TaskJob(loop, remote.name, until, lambda: remote(*args, **kwargs))
+    job = BridgedTask(bridge, remote.name, until, lambda: remote(*args, **kwargs))
     if requests is None or not needs_calling_thread(requests):
         return job.run()
-    with TakenByCaller[object](job, requests) as taken:  # type: ignore[arg-type]
+    with CallerIterator[object](job, requests) as taken:  # type: ignore[arg-type]
         args = tuple(taken if value is requests else value for value in args)
         kwargs = {name: taken if value is requests else value for name, value in kwargs.items()}
         return job.run()
@@ -103,7 +103,7 @@ def needs_calling_thread(values: object) -> bool:
     return not (isinstance(values, AsyncIterable) or is_in_memory(values) or opened_file(values) is not None)
 
 
-class TakenByCaller(AsyncIterator[T]):
+class CallerIterator(AsyncIterator[T]):
     """An async iterator whose values are taken from a plain one by the thread that waits for a job.
 
     That thread uses it as a context manager, which closes the plain iterator if it was started.
@@ -142,14 +142,14 @@ class TakenByCaller(AsyncIterator[T]):
             self._value = next(self._iterator, _END)
         except Exception as error:  # noqa: BLE001 - raised in the task, so that the server learns of it
             self._error = error
-        self._job.loop.run_soon(taken.set)
+        self._job.bridge.run_soon(taken.set)
 
 
-class _StreamJob(Job):
+class BridgedBlock(Job):
     """Keeps a call with a stream of results open, and reads a chunk of them whenever the thread asks."""
 
-    def __init__(self, loop: Loop, remote: RemoteMethod, until: float, open_block: Callable[[], Any]) -> None:
-        super().__init__(loop, remote.name, until)
+    def __init__(self, bridge: ThreadBridge, remote: RemoteMethod, until: float, open_block: Callable[[], Any]) -> None:
+        super().__init__(bridge, remote.name, until)
         self._open_block = open_block
         self._request = trio.Event()
         self._is_leaving = False
@@ -205,7 +205,7 @@ class Stream(Generic[T]):
 
     def __init__(
         self,
-        bind: Callable[[], tuple[Loop, RemoteMethod, float]],
+        bind: Callable[[], tuple[ThreadBridge, RemoteMethod, float]],
         args: tuple[object, ...],
         kwargs: Mapping[str, object],
     ) -> None:
@@ -221,11 +221,11 @@ class Stream(Generic[T]):
         """
         if self._results is not None:
             raise RuntimeError("a stream can be entered once; call the method again")
-        loop, remote, until = self._bind()
-        job = _StreamJob(loop, remote, until, partial(remote, *self._args, **self._kwargs))
+        bridge, remote, until = self._bind()
+        job = BridgedBlock(bridge, remote, until, partial(remote, *self._args, **self._kwargs))
         self._results = _Results(job)
         try:
-            loop.submit(job)
+            bridge.submit(job)
             while not (job.is_accepted or job.is_over):
                 job.wait()
         except BaseException:
@@ -253,7 +253,7 @@ class Stream(Generic[T]):
 class _Results(Iterator[T]):
     """The results of an open :class:`Stream`."""
 
-    def __init__(self, job: _StreamJob) -> None:
+    def __init__(self, job: BridgedBlock) -> None:
         self._job = job
         self._is_left = False
 
@@ -268,8 +268,8 @@ class _Results(Iterator[T]):
         job = self._job
         if self._is_left:  # ending quietly would pass for the end of the stream
             raise RuntimeError(f"the results of {job.name} can only be read inside their block: `{_USAGE}`")
-        job.loop.check()
-        job.loop.run_soon(job.read)
+        job.bridge.check()
+        job.bridge.run_soon(job.read)
         while not (job.values or job.is_over):
             job.wait()
         if not job.values:
@@ -284,8 +284,8 @@ class _Results(Iterator[T]):
         """Leave the block; raise the error of the requests if the reader has not seen it."""
         job, self._is_left = self._job, True
         try:
-            if not (has_failed or job.loop.is_inherited):
-                job.loop.run_soon(job.leave)
+            if not (has_failed or job.bridge.is_inherited):
+                job.bridge.run_soon(job.leave)
                 while not job.is_over:
                     job.wait()
                 if not isinstance(job.error, CallTimeout):  # the reader has all that it wanted

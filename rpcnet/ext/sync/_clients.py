@@ -28,7 +28,7 @@ from rpcnet.selectors import Selector
 from rpcnet.service import MethodDefinition, Shape, contract_of_method, definition_of
 
 from ._calls import Stream, UnaryCall, call_with_requests
-from ._jobs import Loop, TaskJob, check_not_finalizing, deadline_after
+from ._jobs import BridgedTask, ThreadBridge, check_not_finalizing, deadline_after
 from ._threads import ClientThread, Opener, process
 
 _P = ParamSpec("_P")
@@ -41,7 +41,7 @@ _ANYBODY = Selector()
 class Source(Protocol):
     """Provides the async client or node behind a blocking client."""
 
-    def opened(self, until: float) -> tuple[Loop, Any]:
+    def opened(self, until: float) -> tuple[ThreadBridge, Any]:
         """Return its run and the client itself; connect if necessary."""
 
     def close(self) -> None:
@@ -72,7 +72,7 @@ class OwnConnection:
     def __getstate__(self) -> dict[str, object]:
         return vars(self) | {"_thread": None}
 
-    def opened(self, until: float) -> tuple[Loop, Any]:
+    def opened(self, until: float) -> tuple[ThreadBridge, Any]:
         thread = self._thread
         if thread is None or not thread.is_usable:
             check_not_finalizing()
@@ -103,10 +103,10 @@ class ServingNode:
     """
 
     def __init__(self, client: object) -> None:
-        loop = serving_loop()
-        if loop is None:
+        bridge = serving_bridge()
+        if bridge is None:
             raise RuntimeError("a plain handler cannot wait for a call in a simulation: write it with async def")
-        self._opened = loop, client
+        self._opened = bridge, client
 
     def __str__(self) -> str:
         return "this node"
@@ -114,19 +114,19 @@ class ServingNode:
     def __getstate__(self) -> NoReturn:
         raise TypeError("a client from current_node() belongs to its process and cannot be pickled")
 
-    def opened(self, until: float) -> tuple[Loop, Any]:
+    def opened(self, until: float) -> tuple[ThreadBridge, Any]:
         return self._opened
 
     def close(self) -> None:
         pass
 
 
-def serving_loop() -> Loop | None:
+def serving_bridge() -> ThreadBridge | None:
     """Return the run whose handler the current thread runs; None if there is none, or if it is simulated."""
     run = serving_run.get()
     if run is None or not run.has_real_threads:
         return None
-    return Loop(run.token, run.thread, run.pid)
+    return ThreadBridge(run.token, run.thread, run.pid)
 
 
 class _Binding:
@@ -169,21 +169,21 @@ class Method:
         shape = self.definition.shape
         if shape is not Shape.UNARY and shape.streams_results:
             return Stream(self.bind, args, kwargs)
-        loop, remote, until = self.bind()
+        bridge, remote, until = self.bind()
         if not remote.has_layers:
-            return UnaryCall(loop, remote, remote.target.keys.encode_arguments(args, kwargs), until).run()
-        return call_with_requests(loop, remote, until, args, kwargs)
+            return UnaryCall(bridge, remote, remote.target.keys.encode_arguments(args, kwargs), until).run()
+        return call_with_requests(bridge, remote, until, args, kwargs)
 
-    def bind(self) -> tuple[Loop, RemoteMethod, float]:
+    def bind(self) -> tuple[ThreadBridge, RemoteMethod, float]:
         """Begin a call: connect if necessary, and return the run, the async method and the deadline."""
         binding, latest = self._binding, self._latest
         until = deadline_after(binding.timeout)
-        loop, client = binding.source.opened(until)
-        loop.check()
+        bridge, client = binding.source.opened(until)
+        bridge.check()
         if latest is None or latest[0] is not client:
             remote = remote_method(getattr(binding.stub_of(client), self.definition.name))
             latest = self._latest = client, remote.narrowed(self._where)
-        return loop, latest[1], until
+        return bridge, latest[1], until
 
     def narrowed(self, where: Selector) -> Method:
         """Return the method restricted to nodes that match another selector as well.
@@ -268,9 +268,9 @@ class _Client:
     def _run(self, name: str, function: Callable[[Any], Any]) -> Any:
         """Run an async function that takes the async client."""
         until = deadline_after(self._timeout)
-        loop, client = self._source.opened(until)
-        loop.check()
-        return TaskJob(loop, name, until, partial(function, client)).run()
+        bridge, client = self._source.opened(until)
+        bridge.check()
+        return BridgedTask(bridge, name, until, partial(function, client)).run()
 
     def _stub(self, service: Callable[..., object], timeout: float | None, **options: Any) -> Any:
         definition = definition_of(service)

@@ -73,7 +73,7 @@ def next_wait(until: float) -> float:
     return min(left, _POLL_INTERVAL)
 
 
-class Loop:
+class ThreadBridge:
     """A Trio run, as other threads use it.
 
     Args:
@@ -154,14 +154,14 @@ class Job:
     """Something that a run does for a thread. Subclasses implement :meth:`start`.
 
     Args:
-        loop: the run.
+        bridge: the way into the run.
         name: what it does, for errors.
         until: its deadline.
         mailbox: wakes the thread; by default a new one.
     """
 
-    def __init__(self, loop: Loop, name: str, until: float, mailbox: Mailbox | None = None) -> None:
-        self.loop = loop
+    def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
+        self.bridge = bridge
         self.name = name
         self.until = until
         self.mailbox: Mailbox = mailbox or SimpleQueue()
@@ -176,7 +176,7 @@ class Job:
     def run(self) -> Any:
         """Start the job, wait for it and return its result. If the wait is interrupted, the job is cancelled."""
         try:
-            self.loop.submit(self)
+            self.bridge.submit(self)
             while not self.is_over:
                 self.wait()
         except BaseException:
@@ -200,9 +200,9 @@ class Job:
     def cancel(self) -> None:
         """Cancel the job, without waiting for that."""
         self.is_over = True
-        if not self.loop.is_inherited:
-            self.loop.run_soon(self.stop)
-            self.loop.wake()  # Ctrl-C may have interrupted `submit`, on which other threads rely
+        if not self.bridge.is_inherited:
+            self.bridge.run_soon(self.stop)
+            self.bridge.wake()  # Ctrl-C may have interrupted `submit`, on which other threads rely
 
     def result(self) -> Any:
         """Return the result of a job that is over, or raise its error."""
@@ -273,22 +273,22 @@ class Job:
 
     def _hide_foreign_deadline(self) -> None:
         served, run, make = served_call.get(), serving_run.get(), call_maker.get()
-        if served is not None and (run is None or run.token is not self.loop.token):
+        if served is not None and (run is None or run.token is not self.bridge.token):
             served_call.set(_ForeignCall(None if make is None else make(served)))
 
 
-class TaskJob(Job):
+class BridgedTask(Job):
     """A job that runs an async function."""
 
     def __init__(
         self,
-        loop: Loop,
+        bridge: ThreadBridge,
         name: str,
         until: float,
         function: Callable[[], Awaitable[object]],
         mailbox: Mailbox | None = None,
     ) -> None:
-        super().__init__(loop, name, until, mailbox)
+        super().__init__(bridge, name, until, mailbox)
         self._function = function
 
     def start(self) -> None:

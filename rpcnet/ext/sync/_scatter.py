@@ -28,7 +28,7 @@ from rpcnet.service import Shape
 
 from ._calls import UnaryCall
 from ._clients import Method
-from ._jobs import Job, Loop, Mailbox, TaskJob
+from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -96,15 +96,15 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
                 self._window.raise_error()
             else:
                 self._window.add(slot)
-                job.loop.submit(job)
+                job.bridge.submit(job)
 
-    def _job_for(self, slot: Slot, loop: Loop, remote: RemoteMethod, until: float) -> Job:
+    def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
         if not remote.has_layers:
             body = remote.target.keys.encode_arguments((*self._args, slot.item), self._kwargs)
-            return UnaryCall(loop, remote, body, until, self._mailbox)
+            return UnaryCall(bridge, remote, body, until, self._mailbox)
         arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
         call = partial(call_with, remote.watched(slot.watch), arguments)
-        return TaskJob(loop, remote.name, until, call, self._mailbox)
+        return BridgedTask(bridge, remote.name, until, call, self._mailbox)
 
     def _wait(self) -> tuple[Slot, Job]:
         """Wait for a call that the reader needs. An error that ends everything does not wait for its turn."""
@@ -115,7 +115,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             for slot, job in self._jobs.items():
                 if job.is_over and (job is first or not self._is_ordered or self._ends_all(job)):
                     return slot, job
-            first.loop.check()
+            first.bridge.check()
             first.wait()  # the mailbox is shared, and this job has the earliest deadline
 
     def _ends_all(self, job: Job) -> bool:

@@ -32,7 +32,7 @@ from rpcnet._net.udp.udp import HasDescriptor, RealEnvironment, UdpPort
 from rpcnet._util.trio_internals import forget_idle_threads
 from rpcnet.errors import ConfigError, JoinError, StatusError, Unavailable
 
-from ._jobs import Loop, closed_error, next_wait
+from ._jobs import ThreadBridge, closed_error, next_wait
 
 log = logging.getLogger("rpcnet.client")
 Opener = Callable[[], AbstractAsyncContextManager[Any]]
@@ -74,9 +74,9 @@ class ClientThread:
         self._environment = _RecordingEnvironment()
         self._scope = trio.CancelScope()
         self._settled = threading.Event()
-        self._loop: Loop | None = None
+        self._bridge: ThreadBridge | None = None
         self._task: trio.lowlevel.Task | None = None
-        self._opened: tuple[Loop, Any] | None = None
+        self._opened: tuple[ThreadBridge, Any] | None = None
         self._error: BaseException | None = None
         self._is_over = False
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet client", daemon=True)
@@ -95,7 +95,7 @@ class ClientThread:
         """Whether it is connecting or connected, in this process."""
         return not self._is_over and self._pid == os.getpid()
 
-    def opened(self, until: float) -> tuple[Loop, Any]:
+    def opened(self, until: float) -> tuple[ThreadBridge, Any]:
         """Wait until the block has been entered; return the run and the async client.
 
         Raises:
@@ -112,8 +112,8 @@ class ClientThread:
     def stop(self) -> None:
         """Close the client, without waiting."""
         self._is_over = True
-        if self._loop is not None:
-            self._loop.run_soon(self._scope.cancel)
+        if self._bridge is not None:
+            self._bridge.run_soon(self._scope.cancel)
 
     def join(self) -> None:
         """Wait until the thread has ended."""
@@ -134,21 +134,21 @@ class ClientThread:
 
     async def _stay(self) -> None:
         self._task = trio.lowlevel.current_task()  # through it, a forked child keeps the whole run
-        self._loop = loop = Loop(trio.lowlevel.current_trio_token(), threading.get_ident(), self._pid)
+        self._bridge = bridge = ThreadBridge(trio.lowlevel.current_trio_token(), threading.get_ident(), self._pid)
         if self._is_over:
             return
         set_environment(self._environment)
         with self._scope:
             async with self._opener() as client:
-                self._opened = loop, client
+                self._opened = bridge, client
                 self._settled.set()
                 await trio.sleep_forever()
 
     def pause(self, forked: threading.Event) -> None:
         """Stop the thread between two steps until an event is set."""
-        if self._loop is not None and not self._is_over and self._thread is not threading.current_thread():
+        if self._bridge is not None and not self._is_over and self._thread is not threading.current_thread():
             paused = threading.Event()
-            self._loop.run_soon(partial(_pause, paused, forked))
+            self._bridge.run_soon(partial(_pause, paused, forked))
             paused.wait(_PAUSE_TIMEOUT)
 
     def abandon(self) -> None:

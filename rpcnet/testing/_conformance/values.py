@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, cast
 from rpcnet._core.codec.copies import copied
 from rpcnet._types.annotations import (
     COLLECTIONS,
-    Description,
+    Annotation,
     Form,
     collection_maker,
     describe,
@@ -123,7 +123,7 @@ class Maker:
     def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
         """Return a strategy for instances of a class; some omit fields that have defaults."""
         required, others = {}, {}
-        for field in fields_of(Description(Form.CLASS, cls, arguments)).values():
+        for field in fields_of(Annotation(Form.CLASS, cls, arguments)).values():
             if not field.is_optional:
                 required[field.argument] = self.of(field.annotation, depth - 1)
             elif depth > 0 and field.argument is not None:
@@ -150,7 +150,7 @@ class Maker:
         except TypeError:  # not hashable
             return None
 
-    def _make(self, described: Description, depth: int) -> Any:
+    def _make(self, described: Annotation, depth: int) -> Any:
         st, arguments = self._st, described.arguments
         match described.form:
             case Form.ANY:
@@ -196,11 +196,11 @@ class Maker:
 
         return st.builds(build, st.sampled_from(elements), shapes, st.integers(0, 0xFFFF))
 
-    def _container(self, form: Form, described: Description, depth: int) -> Any:
+    def _container(self, form: Form, described: Annotation, depth: int) -> Any:
         st = self._st
         made = {Form.LIST: list, Form.RUN: tuple, Form.DICT: dict}.get(form, described.type)
         if described.type in COLLECTIONS:
-            return self._container(form, Description(form, made, described.arguments), depth).map(
+            return self._container(form, Annotation(form, made, described.arguments), depth).map(
                 collection_maker(described)
             )
         if depth <= 0:
@@ -369,7 +369,7 @@ def _each_difference(annotations: Sequence[Any], sent: Sequence[Any], read: Sequ
     return ""
 
 
-def _class_difference(described: Description, sent: Any, read: Any, place: str) -> str:
+def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -> str:
     if type(sent) is not type(read):
         return _told(place, sent, read)
     for name, field in fields_of(described).items():

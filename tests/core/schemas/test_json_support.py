@@ -13,7 +13,7 @@ import rpcnet
 from rpcnet._core.codec.bulky import BULKY_BYTES, is_bulky
 from rpcnet._core.codec.typed_arrays import ReceivedParts
 from rpcnet._core.schemas.contracts import contract_of
-from rpcnet._core.schemas.schema import TypeDescription, class_names, describe_service, describe_type
+from rpcnet._core.schemas.schema import TypeSchema, class_names, describe_service, describe_type
 from rpcnet.service import definition_of
 
 First, Second = (attrs.make_class("Item", {name: attrs.field(type=int)}) for name in "ab")
@@ -39,7 +39,7 @@ def test_classes_have_the_names_of_the_description():
     names = {one.type: name for one, name in class_names(definition).items()}
     assert names == {First: "Item", Second: "Item_2"}
     assert list(describe_service(definition)["methods"]["swap"]["definitions"]) == ["Item", "Item_2"]
-    assert describe_type(list[bytearray]) == TypeDescription("list", items=(TypeDescription("bytes"),))
+    assert describe_type(list[bytearray]) == TypeSchema("list", items=(TypeSchema("bytes"),))
 
 
 def test_a_method_keeps_its_docstring_and_the_metadata_of_its_annotations():

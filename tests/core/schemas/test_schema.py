@@ -238,8 +238,8 @@ SUBMIT = describe_method(definition_of(Printing).methods["submit"])
     [
         ({}, ".name: missing"),
         ({**SUBMIT, "shape": 7}, ".shape: expected str, got int"),
-        ({**SUBMIT, "result": {"type": "map"}}, ".result: TypeDescription rejects it: no type is called 'map'"),
-        ({**SUBMIT, "result": {"type": "list"}}, ".result: TypeDescription rejects it: list with 0 items"),
+        ({**SUBMIT, "result": {"type": "map"}}, ".result: TypeSchema rejects it: no type is called 'map'"),
+        ({**SUBMIT, "result": {"type": "list"}}, ".result: TypeSchema rejects it: list with 0 items"),
         ({**SUBMIT, "result": {"type": "int", "items": [{"type": "int"}]}}, "int with 1 items"),
         ({**SUBMIT, "result": {"type": "union", "items": [{"type": "int"}], "tags": ["", ""]}}, "1 items with 2 tags"),
         ({**SUBMIT, "result": {"type": "class", "name": "Book"}}, "no class is called 'Book'"),

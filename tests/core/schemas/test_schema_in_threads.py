@@ -24,7 +24,7 @@ def test_a_thread_reads_a_description_while_another_one_prepares_that(monkeypatc
     expected, make, meanwhile = read(), Conversions._make, []
 
     def make_after_another_thread(self, described):
-        if described.type is schema.MethodDescription and not meanwhile:
+        if described.type is schema.MethodSchema and not meanwhile:
             meanwhile.append(None)
             with ThreadPoolExecutor(1) as pool:
                 meanwhile.append(pool.submit(read).result())

@@ -290,7 +290,7 @@ def test_a_call_that_reaches_an_ended_run_fails(address):
     with sync.connect(address) as connection:
         loop, remote, until = connection.stub(Shop).double.bind()
     with pytest.raises(rpcnet.Unavailable, match="closed"):
-        sync._jobs.TaskJob(loop, remote.name, until, trio.sleep_forever).run()
+        sync._jobs.BridgedTask(loop, remote.name, until, trio.sleep_forever).run()
 
 
 def test_a_client_that_is_dropped_closes_but_not_while_a_stub_lives(address):
