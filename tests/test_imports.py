@@ -210,7 +210,7 @@ async def test_a_process_that_makes_a_blocking_call_imports_no_part_of_a_node_an
 
 
 def test_aioquic_is_imported_before_the_event_loop_runs_if_it_is_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RPCNET_ENGINE", "aioquic")
+    monkeypatch.setenv("RPCNET_ENGINE", '"aioquic"')  # Docker keeps the quotes of an env file
     assert "rpcnet._net.quic.python_engine.engine" in imported_by("import rpcnet\nrpcnet.connect")
 
 

@@ -60,7 +60,7 @@ _SEED_BYTES = 32
 
 log = logging.getLogger("rpcnet.quic")
 
-if os.environ.get(_VARIABLE) == "aioquic" or importlib.util.find_spec(_MODULE) is None:
+if read_variable(_VARIABLE) == "aioquic" or importlib.util.find_spec(_MODULE) is None:
     importlib.import_module("rpcnet._net.quic.python_engine.endpoint")  # now, and not while an event loop runs
 
 
