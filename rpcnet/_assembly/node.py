@@ -252,7 +252,8 @@ class NodeAssembly(ServerAssembly):
 
     def _find_node(self, name: str) -> NodeInfo | None:
         """Return a known node; None while this node starts, when others may already be connected to it."""
-        return self.registry.get(name)
+        snapshot = self.bus.latest(RegistrySnapshot)
+        return None if snapshot is None else snapshot.get(name)
 
     def _reported_loads(self) -> ReportedLoads:
         return self.bus.latest(ReportedLoads) or NO_REPORTS
