@@ -291,7 +291,7 @@ class ActiveCalls:
             return final
         if answer is error:
             return answer
-        if isinstance(answer, CallCancelled) and self._table.asyncio is not None and not self._table.asyncio.is_open:
+        if isinstance(answer, CallCancelled) and self._table.asyncio is not None and self._table.asyncio.is_ending:
             return Unavailable(_STOPPED)  # so that it can be repeated on another node
         if answer is None:
             call_id, name = f"{self._rng.getrandbits(48):012x}", running.handler.definition.full_name

@@ -48,8 +48,11 @@ class ServiceLifetimes:
     ) -> None:
         own = [lifetime for lifetime in map(_lifetime, services) if lifetime is not None]
         if table.loaded:
-            own = [table.loaded.running(), *own, table.loaded.closing_unused()]
+            own = [table.loaded.running(), self._reporting(), *own, table.loaded.closing_unused()]
         self._managers = [*([] if table.asyncio is None else [table.asyncio.open()]), *around, *own]
+        self._loop = table.asyncio
+        self._on_crash: Callable[[Exception], None] | None = None
+        """Set while all are entered, until a failure has been reported."""
         self._leaving, self._left = trio.Event(), trio.Event()
         self._task: trio.lowlevel.Task | None = None
 
@@ -121,6 +124,7 @@ class ServiceLifetimes:
                             await stack.enter_async_context(manager)
                             note_app_context()
                         are_entered = scope.shield = True
+                        self._on_crash = on_crash
                         task_status.started(None)
                         await self._leaving.wait()
                     except Exception as error:
@@ -128,6 +132,8 @@ class ServiceLifetimes:
                         failure = error
                         raise
                     finally:
+                        if self._loop is not None:
+                            self._loop.is_ending = True
                         scope.shield = True
                         scope.deadline = trio.current_time() + exit_timeout()
         except Exception as error:  # noqa: BLE001 - reported through the callback
@@ -138,10 +144,24 @@ class ServiceLifetimes:
         if failure is None:
             return
         if are_entered:
-            log.error("a service object has failed", exc_info=failure)
-            on_crash(_as_exception(failure))
+            self._report(failure)
         else:
             task_status.started(failure)
+
+    @asynccontextmanager
+    async def _reporting(self) -> AsyncGenerator[None, None]:
+        """Report a failure before the loaded values are closed: they wait for handlers, which only the report ends."""
+        try:
+            yield
+        except Exception as error:
+            self._report(error)
+            raise
+
+    def _report(self, failure: Exception) -> None:
+        on_crash, self._on_crash = self._on_crash, None
+        if on_crash is not None:
+            log.error("a service object has failed", exc_info=failure)
+            on_crash(_as_exception(failure))
 
 
 def _lifetime(service: object) -> AbstractAsyncContextManager[Any] | None:

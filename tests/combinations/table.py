@@ -82,6 +82,8 @@ ALWAYS = [
     "trio-none-none-asyncio-asyncio_node-download-large_array-over_limit-custom-native",
     # The end of a node looks like a cancellation.
     "trio-none-none-asyncio-node-unary-plain-failed_service-default-native",
+    # A node with a failed service goes on serving, because its loaded values are in use.
+    "trio-none-none-asyncio-node-upload-plain-failed_service-custom-native",
 ]
 """Faults that took more than two values to show."""
 

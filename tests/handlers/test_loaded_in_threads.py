@@ -1,4 +1,4 @@
-"""Loaded values and real threads."""
+"""Loaded values with real threads and sockets."""
 
 from __future__ import annotations
 
@@ -89,3 +89,47 @@ async def test_a_value_stays_open_for_a_thread_that_outlives_its_server():
         assert tenants.open == {"held"}
     finally:
         tenants.may_end.set()
+
+
+async def test_a_failed_service_ends_the_block_of_its_server_although_a_value_is_in_use():
+    is_held, block_has_ended = trio.Event(), trio.Event()
+
+    @rpcnet.service
+    class Fragile:
+        async def __aenter__(self):
+            self._block = trio.open_nursery()
+            (await self._block.__aenter__()).start_soon(self._fail)
+
+        async def __aexit__(self, *error):
+            return await self._block.__aexit__(*error)
+
+        async def _fail(self):
+            await is_held.wait()
+            raise KeyError("lost")
+
+        @rpcnet.loaded()
+        async def model(self):
+            return "model"
+
+        @rpcnet.rpc
+        async def hold(self) -> None:
+            async with self.model():
+                is_held.set()
+                await block_has_ended.wait()
+
+    async def call(address):
+        async with rpcnet.connect(address) as connection:
+            await connection.stub(Fragile).hold()
+
+    async def serve():
+        async with rpcnet.Server([Fragile()], drain_timeout=2 * PATIENCE) as server:
+            nursery.start_soon(call, server.address)
+            try:
+                await trio.sleep_forever()
+            finally:
+                block_has_ended.set()
+
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery:
+            with pytest.raises(rpcnet.NodeCrashed):
+                await serve()

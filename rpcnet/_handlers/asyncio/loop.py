@@ -73,14 +73,11 @@ class AsyncioLoop:
         """The queue of the handlers that are about to compute."""
         self.watch = LoopWatch(limit=math.inf)
         """Detects handlers that block the loop; the dispatcher replaces it."""
+        self.is_ending = False
+        """Whether the service objects are being left. After a failure, that cancels handlers before the node stops."""
         self._user = user
         self._outer: AsyncioBridge | None = current_bridge.get()
         self._bridge: AsyncioBridge | None = None
-
-    @property
-    def is_open(self) -> bool:
-        """Whether handlers can run. A service object that fails closes the loop before its node has stopped."""
-        return self._bridge is not None
 
     @property
     def bridge(self) -> AsyncioBridge:
