@@ -124,3 +124,8 @@ def test_wildcards_and_literals_are_recognized() -> None:
     assert not is_wildcard("any")
     assert is_literal("::1")
     assert not is_literal("localhost")
+
+
+def test_a_relay_is_not_the_address_of_a_node_and_its_password_is_not_shown():
+    with pytest.raises(ConfigError, match=r"address 'wss://relay\.example': is a relay, which only clients"):
+        parse_address("wss://user:secret@relay.example")

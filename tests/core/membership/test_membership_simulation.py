@@ -38,6 +38,7 @@ def test_twenty_nodes_that_join_through_one_seed_see_each_other(seed: int) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.untraced
 def test_two_hundred_nodes_that_start_at_the_same_moment_soon_know_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     decoded: Counter[str] = Counter()
 
