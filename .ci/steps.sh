@@ -3,6 +3,8 @@
 # After a failed step the others still run, so that one run shows every failure. The script then fails at its end.
 unset PYTHONDONTWRITEBYTECODE  # hundreds of tests start processes, which should not compile everything again
 if command -v cargo >/dev/null; then export RPCNET_BUILD_ENGINE=required; fi  # otherwise the tests would fall back to aioquic
+export PIP_COMPILE=0  # Python compiles what is imported, which is a small part of the installed packages
+export CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0  # nothing is debugged, or built twice
 export DEBIAN_FRONTEND=noninteractive
 records=$(mktemp -d)
 started=0  # background steps

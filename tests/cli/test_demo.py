@@ -112,7 +112,10 @@ async def test_the_demo_survives_the_killed_worker_and_prints_json(tree: Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize(
+    "number",
+    [signal.SIGINT, *(pytest.param(one, marks=pytest.mark.release) for one in (signal.SIGTERM, signal.SIGHUP))],
+)
 async def test_a_signal_ends_the_workers_before_the_demo(tree: Path, number: signal.Signals) -> None:
     with trio.fail_after(PATIENCE):
         async with running_demo(tree) as (process, pids):
