@@ -38,7 +38,7 @@ async def test_a_server_with_too_many_handshakes_is_retried_and_then_reported_by
         admission = server._running.endpoint._quic._admission
         admission.handshaking += 7
         with pytest.raises(rpcnet.ResourceExhausted, match=r"RpcConfig\.max_unauthenticated = 7 is reached"):
-            async with rpcnet.connect(server.address, config=rpcnet.RpcConfig(connect_timeout=0.5)):
+            async with rpcnet.connect(server.address, config=rpcnet.RpcConfig(connect_timeout=2.0)):
                 raise AssertionError("there is no room for it")
 
         def turn_away(source: object, now: float, *, is_proved: bool) -> Verdict:

@@ -159,7 +159,7 @@ async def test_a_client_leaves_a_relay_that_has_lost_its_cluster(monkeypatch):
     monkeypatch.setattr(server, "_CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(server, "_MAX_SILENT_CHECKS", 1 << 30)
     monkeypatch.setattr(members, "_GONE_SECONDS", 0)
-    monkeypatch.setattr(members, "_UNVERIFIED_SECONDS", 0)
+    monkeypatch.setattr(members, "_UNVERIFIED_SECONDS", 1)  # with 0, a member expires as it is confirmed
     config = rpcnet.RpcConfig(connect_timeout=PATIENCE, reconnect_max=0.2)
 
     async def serve(task_status):
