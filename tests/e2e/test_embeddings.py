@@ -55,6 +55,7 @@ def vectors():
     return dict(zip(TEXTS, np.array(json.loads(done.stdout)), strict=True))
 
 
+@pytest.mark.release
 def test_flask_and_curl_get_the_vectors_of_a_direct_run_while_a_worker_is_killed_and_all_reload(vectors):
     stop, answered = threading.Event(), threading.Semaphore(0)
 
