@@ -53,6 +53,9 @@ from .scatter_window import LatestResult, ScatterWindow, Slot
 from .stubs import RemoteMethod
 
 logger = logging.getLogger("rpcnet.client")
+_CALLS_PER_TURN = 32
+"""The calls that are sent together: half of the default window, so that workers answer one half while this process
+prepares the other. With a whole window, both sides wait for each other in turn."""
 _IN_THREAD = (
     "scatter runs a plain iterator in a thread; if it needs the event loop, pass an async generator or in_thread=False"
 )
@@ -184,7 +187,7 @@ class ManyCalls:
 
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
         async with iterating(values) as iterator:
-            window, left = self.window, CHUNK
+            window, left = self.window, _CALLS_PER_TURN
             deadline = None  # it can only change while this task waits, or while a generator runs
             async for value in iterator:
                 try:
@@ -203,7 +206,7 @@ class ManyCalls:
                     await trio.lowlevel.checkpoint()
                 while window.room <= 0:
                     await self._wait_for_capacity()
-                left, deadline = CHUNK, None
+                left, deadline = _CALLS_PER_TURN, None
 
     async def _wait_for_capacity(self) -> None:
         """Wait until a result has been read, or all calls have ended."""
