@@ -1,27 +1,29 @@
-"""rpcnet: distributed programs in the style of Trio.
+"""rpcnet serves Python classes on many processes and machines, and lets other programs call their methods.
 
-A node is an ``async with`` block. Inside the block, the process is a member of a cluster. A class is a service, and
-calling a method of its stub calls a worker:
+Calls have types, deadlines and failover. Nodes find each other by gossip and talk over encrypted QUIC, so there is no
+broker, head node or generated code. Services and callers can be blocking code, asyncio or Trio.
 
-    import trio
+A class is a service. ``rpcnet run greeter:Greeter`` serves this one, from the file ``greeter.py``:
+
     import rpcnet
 
     @rpcnet.service
     class Greeter:
         @rpcnet.rpc
-        async def hello(self, name: str) -> str:
+        def hello(self, name: str) -> str:
             return f"Hello, {name}!"
 
-    async def main() -> None:
-        async with rpcnet.Node("a", services=[Greeter()]) as a:
-            async with rpcnet.Node("b", seeds=[a.address]) as b:
-                print(await b.stub(Greeter).hello("world"))
+Calling a method of its stub calls a node that serves it:
 
-    trio.run(main)
+    import rpcnet.ext.sync
+    from greeter import Greeter
 
-Nodes find each other by gossip, detect failures, and make encrypted calls over QUIC, on one UDP port each. Deadlines
-are Trio's (``with trio.fail_after(0.5): ...``) and propagate to the handler, as does cancellation. A call that fails
-raises one :class:`StatusError`. ``async with node.events() as events`` subscribes to changes of the cluster.
+    greeter = rpcnet.ext.sync.connect_cluster(["127.0.0.1:7946"]).stub(Greeter, timeout=30)
+    print(greeter.hello("world"))
+
+Deadlines and cancellation propagate to the handler. A call that fails raises one :class:`RpcNetError`. A program is a
+member of the cluster inside the block ``async with rpcnet.Node(...)`` in Trio, or ``rpcnet.ext.asyncio.Node(...)`` in
+asyncio.
 """
 
 import gc
