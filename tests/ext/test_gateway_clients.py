@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from _gateway_processes import TOKEN, client_of, needs_program, posix, run, slow
 from _stepping import PATIENCE
 
 SOURCES, TOOLS = Path(__file__).parent / "generators", Path(sys.prefix, "generators")
+PAGE = Path(__file__).parents[2] / "docs" / "gateway-json.md"
 pytestmark = [slow, posix, pytest.mark.untraced]
 
 EXPECTED = {
@@ -98,29 +100,39 @@ export const baseUrl = "{url}", headers = {{ authorization: "Bearer {token}" }};
 """
 
 
+def output_of_typescript(url: str, folder: Path) -> str:
+    """Generate the types of a gateway, and compile and run ``client.ts``."""
+    generate, compile_ = (tool(name, "node_modules/.bin") for name in ("openapi-typescript", "tsc"))
+    save_document(url, folder)
+    shutil.copy(SOURCES / "package.json", folder)
+    (folder / "node_modules").symlink_to(TOOLS / "node_modules")
+    output_of(generate, "openapi.json", "-o", "api.ts", cwd=folder)
+    options = ("--strict", "--target", "es2022", "--module", "nodenext", "--types", "openapi-fetch")
+    output_of(compile_, *options, "client.ts", cwd=folder)
+    return output_of("node", "client.js", cwd=folder)
+
+
 @needs_program("node")
 def test_a_client_from_openapi_typescript(site, tmp_path):
-    generate, compile_ = (tool(name, "node_modules/.bin") for name in ("openapi-typescript", "tsc"))
     style, url = site
-    save_document(url, tmp_path)
-    for name in ("client.ts", "package.json"):
-        shutil.copy(SOURCES / name, tmp_path)
-    (tmp_path / "node_modules").symlink_to(TOOLS / "node_modules")
+    shutil.copy(SOURCES / "client.ts", tmp_path)
     (tmp_path / "style.ts").write_text(TYPESCRIPT_HEAD.format(url=url, token=TOKEN) + TYPESCRIPT_STYLES[style])
-    output_of(generate, "openapi.json", "-o", "api.ts", cwd=tmp_path)
-    output_of(
-        compile_,
-        "--strict",
-        "--target",
-        "es2022",
-        "--module",
-        "nodenext",
-        "--types",
-        "openapi-fetch",
-        "client.ts",
-        cwd=tmp_path,
-    )
-    assert json.loads(output_of("node", "client.js", cwd=tmp_path)) == EXPECTED
+    assert json.loads(output_of_typescript(url, tmp_path)) == EXPECTED
+
+
+@needs_program("node")
+def test_the_typescript_client_in_the_manual(tmp_path):
+    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE))
+    (tmp_path / "accounts.py").write_text(blocks["python"])
+    bind, prelude = ("--bind", "127.0.0.1:0"), f"import os; os.chdir({str(tmp_path)!r})"
+    with started("run", "accounts:Accounts", *bind, "--json", prelude=prelude) as (_, ready):
+        options = ("--expose", "Accounts", "--json-style", "fastapi", "--seed", json.loads(ready)["address"])
+        with started("gateway", *options, *bind) as (_, line):
+            url = line.split()[0]
+            with_token = f'"{url}", headers: {{ Authorization: "Bearer {TOKEN}" }}'
+            before, after = blocks["typescript"].split('"http://127.0.0.1:8080"')
+            (tmp_path / "client.ts").write_text(before + with_token + after)
+            assert output_of_typescript(url, tmp_path) == "Ann\n"
 
 
 PYTHON_STYLES = {
