@@ -13,10 +13,8 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import cliffs_clients
-import cliffs_codec
-import cliffs_start
-from cliffs_case import Case, Figures
+from cliff_cases import clients, codec, start
+from cliff_cases.case import Case, Figures
 from harness.certificates import make_certificates
 from harness.measure import Moment, machine, versions
 from harness.ordinary_calls import HOST
@@ -26,7 +24,7 @@ from ordinary import Bench
 
 from rpcnet._net.quic.engines import engine_name
 
-CASES: dict[str, Case] = cliffs_codec.CASES | cliffs_clients.CASES | cliffs_start.CASES
+CASES: dict[str, Case] = codec.CASES | clients.CASES | start.CASES
 HEAD = "| case | compared with | ratio | figures |\n| --- | --- | --- | --- |"
 
 

@@ -12,14 +12,13 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from pathlib import Path
 
 import attrs
 import trio
 from harness.measure import machine
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
-
+# isort: split
+# These are in tests/realnet, which importing ``harness`` adds to the path.
 from _flood import KINDS
 from _fork_server import ForkServer
 from _garbage import Figures, Plan, flooded

@@ -19,14 +19,13 @@ import random
 import signal
 import sys
 from collections import Counter
-from pathlib import Path
 
 import trio
 from harness.measure import machine
 from harness.windows import Sample, TooFewSamplesError, table
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "realnet"))
-
+# isort: split
+# These are in tests/realnet, which importing ``harness`` adds to the path.
 from _member_group import Member
 from _stage import Stage, member_processes, stage
 
@@ -125,12 +124,12 @@ class Soak:
 
     async def _sample(self, actor: Member) -> Sample:
         census, memory = await self._stage.ask(actor, "census"), await self._stage.ask(actor, "memory")
-        workers = sum(count for name, count in census["tasks"].items() if name.endswith("Dispatcher._work"))
+        handlers = sum(count for name, count in census["tasks"].items() if name.endswith("Dispatcher._work"))
         return Sample(
             blocks=census["blocks"],
             memory=memory["own_bytes"],
-            tasks=sum(census["tasks"].values()) - workers,
-            workers=workers,
+            tasks=sum(census["tasks"].values()) - handlers,
+            handlers=handlers,
             descriptors=census["descriptors"],
         )
 

@@ -25,13 +25,13 @@ import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
 import attrs
 import trio
 from harness.measure import versions
+from harness.messages import Item, Order, Row
 from harness.workloads import PEERS
 
 import rpcnet
@@ -72,37 +72,6 @@ CASES = (
 )
 Counter = Callable[[Case], int]
 """Returns the instructions of a case's calls."""
-
-
-@dataclass
-class Item:
-    """A line of an order."""
-
-    sku: str
-    quantity: int
-    price: float
-
-
-@dataclass
-class Order:
-    """An object with a list of objects and a small dictionary."""
-
-    number: int
-    customer: str
-    items: list[Item]
-    labels: dict[str, str]
-
-
-@dataclass
-class Row:
-    """An object with six fields."""
-
-    number: int
-    name: str
-    email: str
-    score: float
-    is_active: bool
-    visits: int
 
 
 def make_row(number: int) -> Row:

@@ -1,7 +1,7 @@
 """What worker processes gain for a handler that computes for 10 ms, and what they add to a call that does nothing.
 
 Run it with ``python benchmarks/worker_processes.py``. One node serves in its own process, and another one with two
-workers. The two take turns, and every result is checked. The table has medians.
+worker processes. The two take turns, and every result is checked. The table has medians.
 """
 
 from __future__ import annotations
@@ -62,16 +62,16 @@ async def measure(method: Callable[[int], Awaitable[int]], callers: int) -> tupl
     return len(durations) / (time.perf_counter() - begun), 1000 * statistics.median(durations)
 
 
-async def compare(alone: str, with_workers: str) -> None:
+async def compare(alone: str, with_pool: str) -> None:
     """Measure both nodes, and print the table."""
-    async with rpcnet.connect(alone) as first, rpcnet.connect(with_workers) as second:
+    async with rpcnet.connect(alone) as first, rpcnet.connect(with_pool) as second:
         stubs = (first.stub(Cruncher), second.stub(Cruncher))
-        await measure(stubs[1].compute, CALLERS)  # until all workers have started
+        await measure(stubs[1].compute, CALLERS)  # until all processes have started
         rates = [[(await measure(stub.compute, CALLERS))[0] for stub in stubs] for _ in range(ROUNDS)]
         times = [[(await measure(stub.echo, 1))[1] for stub in stubs] for _ in range(ROUNDS)]
     rate, latency = ([statistics.median(column) for column in zip(*rounds, strict=True)] for rounds in (rates, times))
     print(f"{platform.platform()}, {os.cpu_count()} processors, Python {platform.python_version()}")
-    print(f"| | one process | {WORKERS} workers | difference |\n| --- | --- | --- | --- |")
+    print(f"| | one process | {WORKERS} worker processes | difference |\n| --- | --- | --- | --- |")
     print(f"| calls per second of 10 ms each | {rate[0]:.0f} | {rate[1]:.0f} | {rate[1] / rate[0]:.2f} times |")
     print(f"| an empty call | {latency[0]:.2f} ms | {latency[1]:.2f} ms | {latency[1] - latency[0]:.2f} ms more |")
 
@@ -91,8 +91,8 @@ def serving(*options: str) -> Iterator[str]:
 def main() -> None:
     """Start both nodes, measure and print."""
     os.environ["RPCNET_SECRET"] = secrets.token_urlsafe(32)
-    with serving() as alone, serving("--workers", str(WORKERS)) as with_workers:
-        trio.run(compare, alone, with_workers)
+    with serving() as alone, serving("--workers", str(WORKERS)) as with_pool:
+        trio.run(compare, alone, with_pool)
 
 
 if __name__ == "__main__":

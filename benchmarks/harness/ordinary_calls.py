@@ -11,7 +11,6 @@ The rules of this file:
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import os
 import sys
@@ -25,6 +24,7 @@ from typing import Any, get_type_hints
 import attrs
 import pydantic
 
+from harness.messages import Item, Order, Row
 from harness.peering import Loop
 
 HOST = "127.0.0.1"
@@ -41,37 +41,6 @@ _LABELS = {"channel": "web", "region": "eu"}
 ROWS = [(n, f"user {n}", f"user{n}@example.org", n / 8, n % 2 == 0, n * 3) for n in range(1000)]
 
 
-@dataclasses.dataclass
-class Item:
-    """A line of an order."""
-
-    sku: str
-    quantity: int
-    price: float
-
-
-@dataclasses.dataclass
-class Order:
-    """An object with a list of objects and a small dictionary."""
-
-    number: int
-    customer: str
-    items: list[Item]
-    labels: dict[str, str]
-
-
-@dataclasses.dataclass
-class Row:
-    """An object with six fields."""
-
-    number: int
-    name: str
-    email: str
-    score: float
-    is_active: bool
-    visits: int
-
-
 @attrs.frozen
 class Classes:
     """The classes of the messages in one library, and how they are built."""
@@ -84,7 +53,7 @@ class Classes:
 
     @classmethod
     def defined_by(cls, define: Callable[[str, dict[str, Any]], type], *, needs_keywords: bool = False) -> Classes:
-        """Return classes like the dataclasses above, given a function that takes a name and the types of the fields."""
+        """Return classes like those of ``messages.py``, given a function of a name and the types of the fields."""
 
         def like(model: Any, **replaced: Any) -> Any:
             fields = get_type_hints(model)

@@ -32,8 +32,8 @@ class Sample:
     memory: int
     """Private memory in bytes."""
     tasks: int
-    """Excluding workers, of which up to 64 wait for calls."""
-    workers: int
+    """Excluding those that run handlers, of which up to 64 wait for calls."""
+    handlers: int
     descriptors: int
 
 

@@ -10,7 +10,7 @@ import pytest
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
 
 import cliffs
-from cliffs_case import Case, Row
+from cliff_cases.case import Case, Row
 
 
 def test_turns_alternate_and_their_medians_are_compared():

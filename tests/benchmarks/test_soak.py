@@ -12,17 +12,18 @@ from pathlib import Path
 import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "realnet"))
 
-from _work import Times
 from harness.windows import KINDS, Sample, TooFewSamplesError, table, windows
+
+# isort: split
+from _work import Times  # importing ``harness`` has added its folder to the path
 
 ALLOWED = {"memory": 3.0, "descriptors": 0}
 
 
 def held(memory: int = 30, descriptors: int = 13) -> Sample:
     """Return a sample; memory in MiB."""
-    return Sample(blocks=300_000, memory=memory << 20, tasks=20, workers=3, descriptors=descriptors)
+    return Sample(blocks=300_000, memory=memory << 20, tasks=20, handlers=3, descriptors=descriptors)
 
 
 def test_memory_used_during_warm_up_is_ignored() -> None:
@@ -50,9 +51,9 @@ def test_a_process_whose_memory_grows_too_much_is_reported(last: Sample) -> None
     assert told.startswith("n2")
 
 
-def test_growth_in_the_number_of_workers_is_accepted() -> None:
-    assert KINDS == ("blocks", "memory", "tasks", "workers", "descriptors")
-    many = Sample(blocks=300_000, memory=30 << 20, tasks=20, workers=64, descriptors=13)
+def test_growth_in_the_number_of_handler_tasks_is_accepted() -> None:
+    assert KINDS == ("blocks", "memory", "tasks", "handlers", "descriptors")
+    many = Sample(blocks=300_000, memory=30 << 20, tasks=20, handlers=64, descriptors=13)
     assert table({"n1": [held(), held(), many]}, 2, ALLOWED)[1]
 
 

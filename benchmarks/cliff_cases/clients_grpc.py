@@ -1,4 +1,4 @@
-"""The workloads of ``cliffs_clients.py`` with grpc.aio, protobuf and TLS. For files, the variant is their folder.
+"""The workloads of ``clients.py`` with grpc.aio, protobuf and TLS. For files, the variant is their folder.
 
 A file costs the same work on the disk as with rpcnet: threads read and write it in blocks of the same size, and the
 copy is synced and renamed.
@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from cliffs_clients_calls import FILE_BYTES, SOURCE, answered_with, are_right, items_of
 from google.protobuf.wrappers_pb2 import BoolValue, BytesValue, Int64Value
 from harness.ordinary_calls import HOST, TIMEOUT, Arguments, announce, call_in_tasks
 from harness.peering import AsyncioLoop
 from peers.ordinary_grpc import MESSAGES, pb
+
+from cliff_cases.clients_calls import FILE_BYTES, SOURCE, answered_with, are_right, items_of
 
 BLOCK_BYTES = 1023 << 10
 METHODS = {"generator": (pb.Item, BoolValue), "upload": (BytesValue, Int64Value)}

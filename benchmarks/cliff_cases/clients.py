@@ -13,8 +13,6 @@ import time
 from functools import partial
 from pathlib import Path
 
-from cliffs_case import Case, Figures, Measure, Row, calls
-from cliffs_clients_calls import FILE_BYTES, ITEMS, REQUESTS, SOURCE
 from harness.network import Side
 from harness.ordinary_calls import HOST
 from harness.ordinary_report import Candidate
@@ -23,9 +21,12 @@ from harness.workloads import LOOPBACK, RUST, Workload
 from ordinary import Bench
 from peers import rust_peer
 
+from cliff_cases.case import Case, Figures, Measure, Row, calls
+from cliff_cases.clients_calls import FILE_BYTES, ITEMS, REQUESTS, SOURCE
+
 _PROGRAMS = {
-    "rpcnet": ("cliffs_clients_rpcnet.py", ()),
-    "grpc": ("cliffs_clients_grpc.py", ("grpc", "google.protobuf")),
+    "rpcnet": ("cliff_cases/clients_rpcnet.py", ()),
+    "grpc": ("cliff_cases/clients_grpc.py", ("grpc", "google.protobuf")),
 }
 _IN_FLIGHT = (64, 512)
 _MEGABYTES = FILE_BYTES // 1_000_000

@@ -10,11 +10,12 @@ import subprocess
 import sys
 from functools import partial
 
-from cliffs_case import Case, Figures, Row
 from harness.ordinary_calls import HOST, KEY, value_of
 from harness.ordinary_report import CANDIDATES
 from harness.session import PeerFailed
 from ordinary import HERE, Bench, is_installed
+
+from cliff_cases.case import Case, Figures, Row
 
 STARTS = 5
 """The processes that are measured in a turn. One more runs before them, and writes the bytecode."""
@@ -29,7 +30,7 @@ def _start(name: str, bench: Bench, address: str) -> tuple[float, float]:
     """Return the processor time of one process until its exit, and the peak of its memory in MB."""
     environment = {**os.environ, "RPCNET_SECRET": bench.secret, "no_grpc_proxy": HOST}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    command = [sys.executable, HERE / "cliffs_first_call.py", name, bench.directory, address, KEY]
+    command = [sys.executable, HERE / "cliff_cases/first_call.py", name, bench.directory, address, KEY]
     before = _children_seconds()
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=False)
     seconds = _children_seconds() - before

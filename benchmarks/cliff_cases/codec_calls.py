@@ -1,4 +1,4 @@
-"""The program for ``cliffs_codec.py``: caller and handlers in asyncio. The variant is ``objects`` or ``arrays``."""
+"""The program for ``codec.py``: caller and handlers in asyncio. The variant is ``objects`` or ``arrays``."""
 
 import asyncio
 import dataclasses
@@ -8,6 +8,7 @@ from typing import Any, Self
 
 import attrs
 import pydantic
+from harness.messages import Order
 from harness.ordinary_calls import (
     DATACLASSES,
     KEY,
@@ -16,7 +17,6 @@ from harness.ordinary_calls import (
     WORKLOADS,
     Arguments,
     Classes,
-    Order,
     Workload,
     call_in_tasks,
     read_order,

@@ -1,7 +1,8 @@
 """The cases of ``cliffs.py`` for values that need code of the application, and arrays."""
 
-from cliffs_case import Case, Row, calls
 from harness.ordinary_report import Candidate
+
+from cliff_cases.case import Case, Row, calls
 
 _IN_FLIGHT = (1, 32)
 
@@ -15,7 +16,7 @@ def _case(variant: str, needs: tuple[str, ...], *pairs: tuple[str, str, str, str
         for title, workload, other_title, other in pairs
         for count in _IN_FLIGHT
     ]
-    return Case([calls("rpcnet", Candidate("", "cliffs_codec_calls.py", variant, needs), cells)], rows)
+    return Case([calls("rpcnet", Candidate("", "cliff_cases/codec_calls.py", variant, needs), cells)], rows)
 
 
 CASES = {

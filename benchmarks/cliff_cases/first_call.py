@@ -1,6 +1,6 @@
 """Makes one call, and prints its answer and the peak of the memory in bytes. It imports only what the call needs.
 
-``cliffs_first_call.py blocking|grpc DIRECTORY ADDRESS KEY``
+``first_call.py blocking|grpc DIRECTORY ADDRESS KEY``
 """
 
 # ruff: noqa: PLC0415 - the imports are what is measured

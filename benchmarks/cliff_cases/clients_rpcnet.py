@@ -1,4 +1,4 @@
-"""The workloads of ``cliffs_clients.py`` with rpcnet.
+"""The workloads of ``clients.py`` with rpcnet.
 
 The variant is ``trio`` for ``scatter``, which has no deadline, like the Rust crate. It is ``asyncio`` for streams of
 requests, and the folder of the source for files.
@@ -12,14 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import trio
-from cliffs_clients_calls import FILE_BYTES, ITEMS, LINES, PAYLOADS, SOURCE, answered_with, are_right, items_of
-from harness.ordinary_calls import DATACLASSES, TIMEOUT, Arguments, Item, call_in_tasks
+from harness.messages import Item
+from harness.ordinary_calls import DATACLASSES, TIMEOUT, Arguments, call_in_tasks
 from harness.peering import AsyncioLoop
 from peers.ordinary_rpcnet import serve
 from peers.rpcnet_peer import TrioLoop
 
 import rpcnet
 import rpcnet.ext.asyncio
+from cliff_cases.clients_calls import FILE_BYTES, ITEMS, LINES, PAYLOADS, SOURCE, answered_with, are_right, items_of
 
 
 @rpcnet.service

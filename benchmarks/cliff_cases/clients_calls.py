@@ -1,4 +1,4 @@
-"""The workloads of ``cliffs_clients.py``, for all libraries. Each call of one handles many items, or a whole file."""
+"""The workloads of ``clients.py``, for all libraries. Each call of one handles many items, or a whole file."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""The cases of ``cliffs.py``, and the programs that they start."""
