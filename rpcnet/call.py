@@ -192,7 +192,7 @@ class CallHost:
 def current_call() -> ServerCall:
     """Return the call that the current handler serves, with its caller, metadata and deadline.
 
-    Works in the handler, in tasks started by the handler, and in the worker thread of a plain ``def`` handler.
+    Works in the handler, in tasks started by the handler, and in the thread of a plain ``def`` handler.
 
     Raises:
         RuntimeError: no call is being served: this is not a handler, or the code runs inside :func:`detached`.

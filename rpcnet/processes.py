@@ -34,33 +34,33 @@ class ProcessStatistics:
     calls: int
     """Its calls in progress."""
     restarts: int
-    """How often the worker with this number was restarted because it ended or was stuck; reloads do not count."""
+    """How often the process with this number was restarted because it ended or was stuck; reloads do not count."""
 
 
 class ProcessPool:
     """An entry of ``services=`` whose handlers run in child processes: ``ProcessPool("shop:Orders", workers=4)``.
 
-    The node keeps one port, one name and one vote, and does not import the application. Each worker imports it, creates
-    its own service objects, and finds its number in the environment variable ``RPCNET_WORKER_INDEX``. A call goes to
-    the owner of its key, or else to the least busy worker. If a worker dies, only its calls fail, with
+    The node keeps one port, one name and one vote, and does not import the application. Each worker process imports it,
+    creates its own service objects, and finds its number in the environment variable ``RPCNET_WORKER_INDEX``. A call
+    goes to the owner of its key, or else to the least busy process. If a process dies, only its calls fail, with
     :class:`Unavailable`, and it is restarted.
 
-    Entering the node waits for the first worker. It raises ``NodeCrashed`` with the traceback if none can start, and
+    Entering the node waits for the first process. It raises ``NodeCrashed`` with the traceback if none can start, and
     ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.
 
     Args:
         app: ``"module:attribute"``, as for ``rpcnet run``: a service class, a service object, a sequence of these,
             or a function that returns one of these.
-        arguments: keyword arguments for the class or the function. Each worker gets a pickled copy of their values
+        arguments: keyword arguments for the class or the function. Each process gets a pickled copy of their values
             as they are now.
         workers: how many processes, at most 256; ``"auto"`` for one per processor that this process may use.
-        kill_after: seconds that a cancelled handler may go on, or a worker may start none of its waiting calls, before
-            it is replaced; infinity for no limit.
-        max_calls: calls after which a worker is replaced, as on a :meth:`reload`; None for no limit.
-        max_calls_jitter: each worker adds a random number up to this one to ``max_calls``.
-        max_memory_bytes: resident memory above which a worker is replaced in the same way; None for no limit.
-        middleware: ``"module:attribute"`` of a list of middleware that runs in the workers, around the handlers. The
-            node's own middleware runs in the node, where results are encoded.
+        kill_after: seconds that a cancelled handler may go on, or a process may start none of its waiting calls,
+            before it is replaced; infinity for no limit.
+        max_calls: calls after which a process is replaced, as on a :meth:`reload`; None for no limit.
+        max_calls_jitter: each process adds a random number up to this one to ``max_calls``.
+        max_memory_bytes: resident memory above which a process is replaced in the same way; None for no limit.
+        middleware: ``"module:attribute"`` of a list of middleware that runs in the worker processes, around the
+            handlers. The node's own middleware runs in the node, where results are encoded.
         client_middleware: the same for the calls that handlers make.
 
     Raises:
@@ -103,27 +103,27 @@ class ProcessPool:
         self.kill_after: float = kill_after
         """Seconds that a cancelled handler may go on."""
         self.max_calls: int | None = max_calls
-        """Calls after which a worker is replaced."""
+        """Calls after which a process is replaced."""
         self.max_calls_jitter: int = max_calls_jitter
-        """The most that a worker adds to that."""
+        """The most that a process adds to that."""
         self.max_memory_bytes: int | None = max_memory_bytes
-        """Resident memory above which a worker is replaced."""
+        """Resident memory above which a process is replaced."""
         self.middleware: str | None = middleware
-        """The name of the workers' middleware."""
+        """The name of the middleware in the worker processes."""
         self.client_middleware: str | None = client_middleware
         """The name of their client middleware."""
         self._arguments = _pickled({} if arguments is None else arguments)
         self._on_reload: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
-        """Return the application and the number of workers."""
+        """Return the application and the number of processes."""
         return f"rpcnet.ProcessPool({self.app!r}, workers={self.workers})"
 
     def reload(self) -> None:
-        """Start replacing the workers one by one with new processes, which import the application again.
+        """Start replacing the worker processes one by one with new ones, which import the application again.
 
-        A worker is stopped when its successor is ready and its own calls have finished, so no call fails. If a new
-        worker cannot start, or has another contract, that is logged and the old ones go on. Can be called from any
+        A process is stopped when its successor is ready and its own calls have finished, so no call fails. If a new
+        one cannot start, or has another contract, that is logged and the old ones go on. Can be called from any
         thread; does nothing while no node runs the pool.
         """
         for reload in tuple(self._on_reload):
@@ -141,10 +141,10 @@ def _pickled(arguments: object) -> bytes:
 
 def _check_name(argument: str, name: object) -> None:
     if not isinstance(name, str):
-        raise ConfigError(f"{argument} = {name!r}: must be a name that workers can import, as in 'shop.services:app'")
+        raise ConfigError(f"{argument} = {name!r}: must be an importable name, as in 'shop.services:app'")
     try:
         module, _ = split_name(name)
     except ApplicationConfigError as error:
         raise ConfigError(f"{argument} = {error}") from None
     if module == "__main__":
-        raise ConfigError(f"{argument} = {name!r}: workers cannot import __main__; use the name of its file instead")
+        raise ConfigError(f"{argument} = {name!r}: worker processes cannot import __main__; use the name of its file")

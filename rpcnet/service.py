@@ -157,16 +157,16 @@ def rpc(
     definition                                      call
     ==============================================  =================================================================
     ``async def f(self, n: int) -> int``            ``await stub.f(7)``
-    ``def f(self, n: int) -> int``                  ``await stub.f(7)``; it runs in a worker thread
+    ``def f(self, n: int) -> int``                  ``await stub.f(7)``; it runs in a thread
     ``async def f(self) -> AsyncIterator[int]``     ``async with stub.f() as values: async for value in values: ...``
-    ``def f(self) -> Iterator[int]``                the same; it runs in a worker thread
+    ``def f(self) -> Iterator[int]``                the same; it runs in a thread
     ``async def f(self, n: AsyncIterator[int])``    ``await stub.f(any_iterable)``, async or not
-    ``def f(self, n: Iterator[int])``               the same; it runs in a worker thread
+    ``def f(self, n: Iterator[int])``               the same; it runs in a thread
     ==============================================  =================================================================
 
     A stream is an async generator, or a function, ``async`` or not, that returns an async iterator. In a thread, it is
     a generator, or a function that returns an iterator. Callers see no difference. The method is called in the same way
-    on the service object itself; nothing is converted or sent then. In a worker thread, as in a plain handler, a plain
+    on the service object itself; nothing is converted or sent then. In another thread, as in a plain handler, a plain
     ``def`` of the object runs at once instead. A method with ``asyncio=True`` does not change: called on the object
     itself, it needs an asyncio loop.
 

@@ -188,11 +188,11 @@ class NodeAssembly(ServerAssembly):
         others = (node for node in self.registry.alive() if node.id != self.local.id)
         return any(service in node.services and is_ready(node, service) for node in others)
 
-    def _for_workers(self) -> dict[str, object]:
+    def _for_processes(self) -> dict[str, object]:
         host, port = parse_address(self.endpoint.address)
         local_host = ("::1" if ":" in host else "127.0.0.1") if is_wildcard(host) else host
         return {
-            **super()._for_workers(),
+            **super()._for_processes(),
             "id": self.local.id,
             "boot_id": self.local.boot_id,
             "services": self.table.service_names,

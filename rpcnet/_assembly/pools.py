@@ -29,7 +29,7 @@ from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed
 from rpcnet.processes import ProcessPool
 
-from .worker import services_of_pool
+from .worker_process import services_of_pool
 
 
 class ProcessPools:
@@ -55,7 +55,7 @@ class ProcessPools:
         is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
         self.pools = tuple(pools)
-        self.n_workers = sum(pool.workers for pool in self.pools)
+        self.n_processes = sum(pool.workers for pool in self.pools)
         self._table, self._owner, self._health = table, owner, health
         self._on_complete, self._is_ready_elsewhere = on_complete, is_ready_elsewhere
         self._supervisors: list[PoolSupervisor] = []
@@ -91,7 +91,7 @@ class ProcessPools:
                     pool,
                     name,
                     config,
-                    launcher=Launcher(pool.app, self.n_workers),
+                    launcher=Launcher(pool.app, self.n_processes),
                     about_node=about_node,
                     draining=draining,
                     on_described=self._serve,

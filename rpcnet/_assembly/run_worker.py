@@ -21,10 +21,10 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from rpcnet._assembly.worker import WorkerAssembly, services_of_pool
+from rpcnet._assembly.worker_process import WorkerProcessAssembly, services_of_pool
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.logs import printable, send_log
-from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket, message_of
+from rpcnet._handlers.processes.process_socket import Message, ProcessSocket, message_of
 from rpcnet._handlers.serving_loop import run_serving
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str]) -> int:
     app, descriptors = arguments[0], list(map(int, arguments[1:]))
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
-    sock, log_socket = (WorkerSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
+    sock, log_socket = (ProcessSocket(socket.socket(fileno=each), waits=True) for each in descriptors[:2])
     settings = _receive_settings(sock)
     if settings is None:
         return 1
@@ -66,9 +66,11 @@ def main(arguments: Sequence[str]) -> int:
     return 1
 
 
-async def _serve(app: str, found: object, settings: Mapping[str, Any], sock: WorkerSocket, claims: ClaimHolder) -> None:
+async def _serve(
+    app: str, found: object, settings: Mapping[str, Any], sock: ProcessSocket, claims: ClaimHolder
+) -> None:
     services = await services_of_pool(app, found, settings["arguments"])
-    assembly = WorkerAssembly(services, settings, sock, claims)
+    assembly = WorkerProcessAssembly(services, settings, sock, claims)
     start_default_log()
     await assembly.run()
 
@@ -91,7 +93,7 @@ def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
         log.warning(text, *traceback.extract_stack(limit=2)[0][:2])
 
 
-def _receive_settings(sock: WorkerSocket) -> Mapping[str, Any] | None:
+def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
     while (frames := sock.receive(waits=True)) is not None:
         if frames:
             settings: Mapping[str, Any] = message_of(frames[0])[1]

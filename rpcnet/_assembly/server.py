@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
-_CONNECTIONS_PER_WORKER = 32
+_CONNECTIONS_PER_PROCESS = 32
 """A worker process has two to its node, and those of crashed ones stay until they are idle."""
 
 
@@ -130,11 +130,11 @@ class ServerAssembly:
         served = [*self._services, *everywhere, *builtin]
         self.table = HandlerTable(served, config.rpc, host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
-        self._workers: ProcessPools | None = None
+        self._processes: ProcessPools | None = None
         if self.pools:
             from . import pools  # noqa: PLC0415 - most programs have none
 
-            self._workers = pools.ProcessPools(
+            self._processes = pools.ProcessPools(
                 self.pools,
                 self.table,
                 host,
@@ -275,8 +275,8 @@ class ServerAssembly:
                 await nursery.start(self.endpoint.run)
                 for name, make in self._tasks().items():
                     await nursery.start(self._supervise, name, make, on_crash)
-                if self._workers is not None:
-                    await self._workers.begin(self._for_workers())
+                if self._processes is not None:
+                    await self._processes.begin(self._for_processes())
                 await self._start_more(nursery)
                 self._has_started = True
                 task_status.started()
@@ -285,14 +285,14 @@ class ServerAssembly:
 
     async def _lifetimes(self) -> ServiceLifetimes:
         """Return what is entered before the first call; a simulation has no processes, so it loads their services."""
-        if self._workers is None:
+        if self._processes is None:
             return ServiceLifetimes(self._services, self.table)
         if hasattr(current_environment(), "usual_engine"):  # only simulated ones have it
-            loaded = await self._workers.load_here()
+            loaded = await self._processes.load_here()
             return ServiceLifetimes([*loaded, *self._services], self.table)
-        self.endpoint.reserve_connections(_CONNECTIONS_PER_WORKER * self._workers.n_workers)
-        workers = self._workers.running(self.name, self.config, self.endpoint.draining, self._for_workers())
-        return ServiceLifetimes(self._services, self.table, [workers])
+        self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
+        running = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
+        return ServiceLifetimes(self._services, self.table, [running])
 
     def _on_table_complete(self) -> None:
         """Take note of the services of the process pools."""
@@ -303,7 +303,7 @@ class ServerAssembly:
         """Return whether another node is ready for a service."""
         return False
 
-    def _for_workers(self) -> dict[str, object]:
+    def _for_processes(self) -> dict[str, object]:
         """Return what worker processes learn about this server."""
         return {"address": self.address}
 
@@ -402,9 +402,9 @@ class ServerAssembly:
         if self.endpoint.calls.meter is None:
             self.endpoint.calls.meter = self.table.new_meter()
 
-    async def metrics_of_workers(self) -> list[Part]:
+    async def metrics_of_processes(self) -> list[Part]:
         """Return the application's own metrics in the worker processes, if there are any."""
-        return [] if self._workers is None else await self._workers.app_metrics()
+        return [] if self._processes is None else await self._processes.app_metrics()
 
     def counters(self) -> dict[str, Any]:
         """Return the counters that servers and nodes have in common."""
@@ -422,6 +422,6 @@ class ServerAssembly:
             "processes": (),
             "served": self.table.metered(endpoint.calls.meter),
         }
-        if self._workers is not None:
-            self._workers.add_counters(counters)
+        if self._processes is not None:
+            self._processes.add_counters(counters)
         return counters

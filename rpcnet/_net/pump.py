@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* Reading is a role, not a task. The pump's own reader has it by default. While calls flow, the worker that runs the
+* Reading is a role, not a task. The pump's own reader has it by default. While calls flow, the task that runs the
   handlers takes it (``take_reading``) and gives it back (``release_reading``), so that a call needs no task switch
   between the socket, its handler and the answer.
 * Everything written since the last flush goes out together. A task that is about to sleep flushes; otherwise the
@@ -139,7 +139,7 @@ class PortPump:
         self.busy: bool = False
         """True while a task processes input and will flush afterwards; writers then need not wake the flusher."""
         self.on_calls: Callable[[], None] | None = None
-        """Called by the pump's own reader after a burst: the RPC server wakes a worker, which may take the role."""
+        """Called by the pump's own reader after a burst: the RPC server wakes a task, which may take the role."""
         self.answer_health: Callable[[bytes], bytes | None] = lambda _: None
         """Returns the answer to a health check that came as a datagram; None for no answer."""
         self.explain: Callable[[str], str] | None = getattr(port, "explain", None)
@@ -299,7 +299,7 @@ class PortPump:
             self._burst = max(_MIN_BURST, self._burst // 2)
 
     def take_reading(self) -> bool:
-        """Take the reading role if no worker has it; only its holder may call ``wait_and_read``."""
+        """Take the reading role if no handler task has it; only its holder may call ``wait_and_read``."""
         if self._reader_taken or self._parked_reader is None:
             return False
         self._reader_taken = True

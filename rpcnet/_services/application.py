@@ -169,10 +169,10 @@ async def make_services(spec: str, found: object, arguments: Mapping[str, object
     made = await make_application(spec, found, arguments)
     if not isinstance(made, list):
         raise ApplicationConfigError(
-            f"{spec}: is a {type(made).__name__}, but workers run services; put a ProcessPool among its services"
+            f"{spec}: is a {type(made).__name__}, but worker processes run services; give it a ProcessPool as a service"
         )
     if not all(map(_is_service, made)):
-        raise ApplicationConfigError(f"{spec}: contains a ProcessPool, but workers cannot have workers")
+        raise ApplicationConfigError(f"{spec}: contains a ProcessPool, but pools cannot be nested")
     return made
 
 

@@ -64,7 +64,7 @@ class Kind(enum.Enum):
     ASYNC = "async"
     """An ``async def``, an async generator, or a function that returns an async iterator; runs in Trio."""
     THREAD = "thread"
-    """A plain ``def``, which may be a generator; runs in a worker thread."""
+    """A plain ``def``, which may be a generator; runs in a thread."""
     ASYNCIO = "asyncio"
     """The same in a service with ``asyncio=True``, or marked with ``@rpc(asyncio=True)``; runs in an asyncio task."""
 

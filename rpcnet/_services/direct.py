@@ -3,7 +3,7 @@
 The rules of this file:
 
 * Decorated methods are used in the same way on a stub and on the service object: a plain ``def`` is awaited, and runs
-  in a worker thread; a method that returns a stream is entered with ``async with``.
+  in a thread; a method that returns a stream is entered with ``async with``.
 * The generator of a stream runs in its own task, one step for each requested item. So it may keep scopes and nurseries
   open across its yields, and a reader that stops waiting for an item can ask again.
 * A plain generator runs in a thread, also one step for each requested item. A plain function that reads a stream can be
@@ -11,8 +11,8 @@ The rules of this file:
 * Leaving the block ends the generator: a running step is cancelled, then the generator is closed, within
   ``CLOSE_TIMEOUT``. Errors are raised without a group, in place of the next item.
 * In an asyncio task, an async generator runs in the task of its reader, and a plain function in a thread of asyncio.
-* Code in a worker thread cannot await, so for it a plain function runs at once, as if it were not decorated. In the
-  main thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
+* Code in a thread without a loop cannot await, so for it a plain function runs at once, as if it were not decorated. In
+  the main thread, a call without an event loop returns a coroutine, because ``asyncio.run`` may be about to start one.
 * The wrapper keeps the original function, which the server runs.
 """
 

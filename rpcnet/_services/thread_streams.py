@@ -1,4 +1,4 @@
-"""Streams between Trio tasks and plain functions, which run in worker threads.
+"""Streams between Trio tasks and plain functions, which run in threads.
 
 The rules of this file:
 

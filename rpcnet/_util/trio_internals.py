@@ -267,7 +267,7 @@ def threads_started_by(start: Callable[..., None]) -> Iterator[None]:
         _threads.start_thread_soon = before
 
 
-def worker_state(check_cancelled: Callable[[], None], token: object) -> dict[str, Any]:
+def thread_state(check_cancelled: Callable[[], None], token: object) -> dict[str, Any]:
     """Return what ``trio.from_thread`` needs in a thread that works for the current task.
 
     Args:
@@ -289,8 +289,8 @@ def runs_inline() -> bool:
     return token is not None and trio.lowlevel.in_trio_task() and token is trio.lowlevel.current_trio_token()
 
 
-def set_worker_state(state: Mapping[str, Any]) -> None:
-    """Make the current thread a worker with a state from :func:`worker_state`; an empty state undoes this."""
+def set_thread_state(state: Mapping[str, Any]) -> None:
+    """Let the current thread work for a task, given its :func:`thread_state`; an empty state undoes this."""
     data = vars(_threads.PARENT_TASK_DATA)
     data.clear()
     data.update(state)
@@ -301,7 +301,7 @@ def set_worker_state(state: Mapping[str, Any]) -> None:
 
 @contextmanager
 def seeded_scheduler(seed: int) -> Iterator[None]:
-    """Let a seed determine the order in which Trio runs each batch of runnable tasks, inside the block."""
+    """Let a seed determine the order in which Trio runs the runnable tasks, inside the block."""
     before, state = _run._ALLOW_DETERMINISTIC_SCHEDULING, _run._r.getstate()
     _run._ALLOW_DETERMINISTIC_SCHEDULING = True
     _run._r.seed(seed)

@@ -79,7 +79,7 @@ def members_table(
             member.load,
             *(() if calls is None else _rates(calls.of_worker(member.id))),
             milliseconds(member.rtt),
-            *(_workers(processes.get(member.id, ())) if processes else ()),
+            *(_process_counts(processes.get(member.id, ())) if processes else ()),
             duration(member.age),
             listed(member.tags),
             " ".join(member.services),
@@ -88,8 +88,8 @@ def members_table(
     return shown
 
 
-def _workers(processes: Sequence[Mapping[str, Any]]) -> tuple[object, object]:
-    """Return how many workers of a node are ready, out of all, and their restarts; empty if it has none."""
+def _process_counts(processes: Sequence[Mapping[str, Any]]) -> tuple[object, object]:
+    """Return how many worker processes of a node are ready, out of all, and their restarts; empty if it has none."""
     restarts = {(process["pool"], process["index"]): process["restarts"] for process in processes}
     ready = sum(process["state"] == "ready" for process in processes)
     return (f"{ready}/{len(restarts)}", sum(restarts.values())) if processes else ("", "")

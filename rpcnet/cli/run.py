@@ -43,10 +43,10 @@ from rpcnet._services.application import (
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
 from ._options import pairs
+from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
 from ._settings import arguments_in
-from ._worker_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 
 if sys.platform == "win32":
     import msvcrt
@@ -91,7 +91,7 @@ def run(
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
     after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
 
-    With --workers, only the workers import MODULE, and SIGHUP replaces them one by one without a failed call.
+    With --workers, only worker processes import MODULE, and SIGHUP replaces them one by one without a failed call.
 
     --reload is for development, and needs the extra [reload].
     """
@@ -111,14 +111,14 @@ def run(
 
 
 def _load(application: str, arguments: Mapping[str, object], workers: str | None, limits: Mapping[str, Any]) -> object:
-    """Import the application, or return a pool of workers that will."""
+    """Import the application, or return a pool whose processes will."""
     given = {name: value for name, value in limits.items() if value is not None}
     if workers is None:
         for name in given:
             flag = name.removesuffix("_bytes").replace("_", "-")
             raise ApplicationConfigError(f"--{flag}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
-    search_current_directory()  # workers get the path of their node
+    search_current_directory()  # worker processes get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
     return rpcnet.ProcessPool(application, arguments=arguments, workers=count, **given)
 

@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* Trio runs each batch of runnable tasks in random order. During a run, the seed determines this order.
+* Trio runs the runnable tasks in random order. During a run, the seed determines this order.
 * A scenario that waits for something that never happens is ended after ``limit`` virtual seconds, with an error that
   says so. A scenario that keeps time from advancing, or does not return to Trio, is ended by the watchdog.
 * Errors are raised without an exception group, with a note on how to reproduce the run and where its trace is.

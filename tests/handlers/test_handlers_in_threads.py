@@ -1,4 +1,4 @@
-"""Plain functions run in worker threads: these tests use real threads and events, and never sleep."""
+"""Plain functions run in threads: these tests use real threads and events, and never sleep."""
 
 from __future__ import annotations
 

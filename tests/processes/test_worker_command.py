@@ -117,7 +117,7 @@ async def test_top_and_info_show_the_workers_and_their_restarts():
     ("arguments", "code", "message"),
     [
         (["_worker_apps:Work", "--workers", "1"], 1, 'raise RuntimeError("no model")\nRuntimeError: no model'),
-        (["_worker_apps:node", "--workers", "1"], 2, "is a Node, but workers run services"),
+        (["_worker_apps:node", "--workers", "1"], 2, "is a Node, but worker processes run services"),
         (["_worker_apps:Work", "--workers", "many"], 2, "workers = 'many': must be 'auto' or a whole number"),
         (["_worker_apps:Work", "--kill-after", "1"], 2, "--kill-after: needs --workers"),
     ],

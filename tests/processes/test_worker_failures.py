@@ -14,7 +14,7 @@ from _worker_apps import Work
 import rpcnet
 from rpcnet._handlers.processes import supervisor
 from rpcnet._handlers.processes.process import WorkerProcess
-from rpcnet._handlers.processes.worker_socket import Message
+from rpcnet._handlers.processes.process_socket import Message
 
 pytestmark = [needs_workers, pytest.mark.slow]
 
@@ -297,7 +297,7 @@ async def test_a_reload_that_fails_leaves_the_workers_running(signs, caplog, cau
         old = pids(node)
         (signs / cause).touch()
         pool.reload()
-        await until(lambda: "has stopped; the remaining workers keep running" in caplog.text)
+        await until(lambda: "has stopped; the remaining processes keep running" in caplog.text)
         assert message in caplog.text
         assert pids(node) == old == [(await work.who())[1]]
 

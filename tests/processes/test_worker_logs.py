@@ -13,7 +13,7 @@ import pytest
 from _pools import needs_workers
 
 from rpcnet._handlers.processes import logs
-from rpcnet._handlers.processes.worker_socket import WorkerSocket, message_of
+from rpcnet._handlers.processes.process_socket import ProcessSocket, message_of
 from rpcnet._util.default_log import set_default_log, start_default_log
 
 pytestmark = needs_workers
@@ -37,8 +37,8 @@ def passed_on(caplog):
 
     def pass_on():
         sent = caplog.records[-1]
-        logs._Sender(WorkerSocket(theirs, waits=True)).handle(sent)
-        [frame] = WorkerSocket(ours, waits=False).receive()
+        logs._Sender(ProcessSocket(theirs, waits=True)).handle(sent)
+        [frame] = ProcessSocket(ours, waits=False).receive()
         logs.log_received(message_of(frame)[1])
         assert caplog.records[-1] is not sent
         return sent, caplog.records[-1]

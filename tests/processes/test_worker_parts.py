@@ -19,7 +19,7 @@ from _pki import Files, root
 from rpcnet._core.calls.framing import RESULT
 from rpcnet._handlers.processes import reaper
 from rpcnet._handlers.processes.claims import ClaimHolder, ClaimIssuer
-from rpcnet._handlers.processes.worker_socket import WorkerSocket
+from rpcnet._handlers.processes.process_socket import ProcessSocket
 from rpcnet._net.security.identity import export_security, import_security
 from rpcnet.testing import run
 
@@ -27,9 +27,9 @@ from rpcnet.testing import run
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"app": Work}, "app = <class .*: must be a name that workers can import"),
+        ({"app": Work}, "app = <class .*: must be an importable name"),
         ({"app": "shop"}, "app = 'shop': write 'module:attribute'"),
-        ({"app": "__main__:Shop"}, "workers cannot import __main__"),
+        ({"app": "__main__:Shop"}, "worker processes cannot import __main__"),
         ({"workers": 0}, "workers = 0: must be 'auto' or a whole number from 1 to 256"),
         ({"workers": 257}, "workers = 257"),
         ({"workers": True}, "workers = True"),
@@ -37,7 +37,7 @@ from rpcnet.testing import run
         ({"max_calls": 0}, "max_calls = 0: must be a whole number above 0"),
         ({"max_memory_bytes": "1G"}, "max_memory_bytes = '1G': must be a whole number"),
         ({"max_calls_jitter": 5}, "max_calls_jitter = 5: .* needs max_calls"),
-        ({"middleware": [print]}, "middleware = .*: must be a name"),
+        ({"middleware": [print]}, "middleware = .*: must be an importable name"),
     ],
 )
 def test_a_pool_checks_its_arguments(arguments, message):
@@ -62,7 +62,7 @@ def test_a_simulated_cluster_runs_the_handlers_in_the_node(signs):
     ("app", "error", "message"),
     [
         ("Nothing", rpcnet.ConfigError, "has no attribute 'Nothing'"),
-        ("pool", rpcnet.ConfigError, "workers cannot have workers"),
+        ("pool", rpcnet.ConfigError, "pools cannot be nested"),
         ("changing", rpcnet.NodeCrashed, "(?s)has failed:.*KeyError: 'WORKER_TEST_FOLDER'"),
     ],
 )
@@ -103,7 +103,7 @@ async def test_a_channel_sends_what_its_socket_did_not_take_and_survives_the_end
     bodies, received = [os.urandom(size) for size in (10, 3 << 20, 0, 70_000)], []
     ours, theirs = socket.socketpair()
     with ours, theirs, trio.fail_after(PATIENCE):
-        sender, receiver = WorkerSocket(ours, waits=False), WorkerSocket(theirs, waits=False)
+        sender, receiver = ProcessSocket(ours, waits=False), ProcessSocket(theirs, waits=False)
         for body in bodies:
             sender.send(RESULT, 1, body=body)
         assert sender.unsent_bytes

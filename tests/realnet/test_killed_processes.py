@@ -173,7 +173,7 @@ class Scene:
 
 
 def tasks(census: dict[str, Any]) -> int:
-    """Count the tasks except worker tasks, of which some stay and wait for calls."""
+    """Count the tasks except handler tasks, of which some stay and wait for calls."""
     return sum(count for name, count in census["tasks"].items() if not name.endswith("Dispatcher._work"))
 
 

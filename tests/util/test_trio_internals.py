@@ -100,11 +100,11 @@ async def test_the_start_of_threads_can_be_replaced():
 
 async def test_any_thread_can_act_as_a_worker_of_a_task():
     checks = []
-    internals.set_worker_state(internals.worker_state(lambda: checks.append(1), trio.lowlevel.current_trio_token()))
+    internals.set_thread_state(internals.thread_state(lambda: checks.append(1), trio.lowlevel.current_trio_token()))
     try:
         trio.from_thread.check_cancelled()
     finally:
-        internals.set_worker_state({})
+        internals.set_thread_state({})
     assert checks == [1]
     with pytest.raises(RuntimeError):
         trio.from_thread.check_cancelled()
@@ -167,18 +167,18 @@ def test_a_forgotten_thread_gets_no_work(monkeypatch):
     assert not trio._core._thread_cache.THREAD_CACHE._idle_workers
 
 
-async def test_only_a_worker_state_in_the_thread_of_its_own_run_is_inline():
+async def test_only_a_thread_state_in_the_thread_of_its_own_run_is_inline():
     async def in_another_run():
         return internals.runs_inline()
 
     assert not internals.runs_inline()
     assert not await trio.to_thread.run_sync(internals.runs_inline)
     assert not await trio.to_thread.run_sync(trio.run, in_another_run)
-    internals.set_worker_state(internals.worker_state(bool, trio.lowlevel.current_trio_token()))
+    internals.set_thread_state(internals.thread_state(bool, trio.lowlevel.current_trio_token()))
     try:
         assert internals.runs_inline()
     finally:
-        internals.set_worker_state({})
+        internals.set_thread_state({})
 
 
 async def test_only_a_thread_that_a_task_waits_for_is_a_worker():

@@ -18,7 +18,7 @@ Loaded = Mapping[str, LoadedStatistics]
 
 
 def read_batches(reported: Mapping[str, Mapping[str, Any]]) -> Batches:
-    """Return the statistics that a worker has sent."""
+    """Return the statistics that a worker process has sent."""
     return {
         name: BatchStatistics(**{**fields, "sizes": tuple(fields["sizes"]), "waits": tuple(fields["waits"])})
         for name, fields in reported.items()
@@ -26,7 +26,7 @@ def read_batches(reported: Mapping[str, Mapping[str, Any]]) -> Batches:
 
 
 def without_waiting(batches: Batches) -> Batches:
-    """Return what remains of the statistics of a worker that has ended."""
+    """Return what remains of the statistics of a worker process that has ended."""
     return {name: attrs.evolve(statistics, waiting=0) for name, statistics in batches.items()}
 
 

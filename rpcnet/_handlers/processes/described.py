@@ -23,7 +23,7 @@ Described = Mapping[str, Any]
 
 
 def describe(definition: ServiceDefinition) -> Described:
-    """Describe a service that this worker runs."""
+    """Describe a service that this worker process runs."""
     allow = {name: str(method.allow) for name, method in definition.methods.items() if method.allow is not None}
     json = {style.value: describe_json(definition, style) for style in Style}
     return {
@@ -57,7 +57,7 @@ def definition_from(described: Described) -> ServiceDefinition:
 
 
 def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[str]:
-    """Return the methods in which two workers differ for the node or its callers."""
+    """Return the methods in which two worker processes differ for the node or its callers."""
     old, new = _methods(served) | _periodic(served), _methods(offered) | _periodic(offered)
     return sorted(name for name in old | new if old.get(name) != new.get(name))
 

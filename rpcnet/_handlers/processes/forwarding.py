@@ -29,8 +29,8 @@ from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape
 
 from .process import NotStarted, WorkerProcess
+from .process_socket import CallHeader
 from .supervisor import PoolSupervisor
-from .worker_socket import CallHeader
 
 T = TypeVar("T")
 _plain = str.__str__
@@ -40,7 +40,7 @@ _plain = str.__str__
 class _Attempt(NamedTuple):
     """A call in one worker process."""
 
-    worker: WorkerProcess
+    process: WorkerProcess
     stream: CallStream
 
 
@@ -106,27 +106,27 @@ class Forwarder:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
     def _send_now(self, call: IncomingCall) -> _Attempt | None:
-        worker = self._pool.choose_now(self._method.service_name, call.affinity)
-        return None if worker is None else self._send_to(worker, call)
+        process = self._pool.choose_now(self._method.service_name, call.affinity)
+        return None if process is None else self._send_to(process, call)
 
     async def _send(self, call: IncomingCall) -> _Attempt:
-        worker = await self._pool.choose(self._method.service_name, call.affinity)
-        attempt = self._send_to(worker, call)
+        process = await self._pool.choose(self._method.service_name, call.affinity)
+        attempt = self._send_to(process, call)
         if attempt is None:
-            raise ResourceExhausted(f"the node is full: too many calls wait for {worker}", never_ran=True)
+            raise ResourceExhausted(f"the node is full: too many calls wait for {process}", never_ran=True)
         return attempt
 
-    def _send_to(self, worker: WorkerProcess, call: IncomingCall) -> _Attempt | None:
+    def _send_to(self, process: WorkerProcess, call: IncomingCall) -> _Attempt | None:
         service, room = self._method.service_name, self._config.max_request_bytes
-        stream = worker.start_call(service, self._number, partial(self._header, call), call.body, room)
+        stream = process.start_call(service, self._number, partial(self._header, call), call.body, room)
         if stream is None:
             return None
         if call.affinity is not None:
-            worker.note_keyed_call()
-        return _Attempt(worker, stream)
+            process.note_keyed_call()
+        return _Attempt(process, stream)
 
     async def _finish(self, call: IncomingCall, attempt: _Attempt) -> bytes:
-        worker, stream = attempt
+        process, stream = attempt
         try:
             if self._method.shape is not Shape.UNARY:
                 await stream.wait_accepted()
@@ -136,7 +136,7 @@ class Forwarder:
         finally:
             stream.finish()
             if not stream.has_ended:
-                worker.cancel(stream)
+                process.cancel(stream)
                 call.forwarded = stream  # if middleware has given up, its answer does not wait
                 if call.is_cancelled or trio.current_time() >= call.deadline:
                     with trio.CancelScope(shield=True), suppress(RpcNetError):
@@ -156,16 +156,16 @@ class Forwarder:
             session.wants_tracebacks,
         )
 
-    async def _relay(self, call: IncomingCall, worker: CallStream) -> None:
+    async def _relay(self, call: IncomingCall, callee: CallStream) -> None:
         """Pass values on in both directions, until the worker process has ended the call."""
         has_requests = self._method.shape.streams_requests
         caller = call.open_stream(self._config.stream_window_bytes if has_requests else 0)
         failure: RpcNetError | None = None
         async with trio.open_nursery() as nursery:
             if has_requests:
-                nursery.start_soon(_relay_requests, caller, worker)
+                nursery.start_soon(_relay_requests, caller, callee)
             try:
-                await _copy(worker, caller)
+                await _copy(callee, caller)
             except RpcNetError as error:  # raised again below, outside the nursery and its group
                 failure = error
             nursery.cancel_scope.cancel()
@@ -173,13 +173,13 @@ class Forwarder:
             raise failure
 
 
-async def _relay_requests(caller: CallStream, worker: CallStream) -> None:
+async def _relay_requests(caller: CallStream, callee: CallStream) -> None:
     try:
-        await _copy(caller, worker)
+        await _copy(caller, callee)
     except StatusError as error:
-        worker.send_error(error)
+        callee.send_error(error)
     else:
-        worker.send_end()
+        callee.send_end()
 
 
 async def _copy(source: CallStream, sink: CallStream) -> None:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from rpcnet._util.processors import usable_processors
 
 _MAIN = "rpcnet._assembly.run_worker"
+"""A running node still starts this module after an upgrade has replaced the files of rpcnet."""
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 """OpenBLAS, MKL, BLIS, numexpr and PyTorch read the first, unless a variable of their own is set."""
 
@@ -41,12 +42,12 @@ class Launcher:
 
     Args:
         app: the name of the application.
-        n_workers: the number of worker processes in all pools of the node.
+        n_processes: the number of worker processes in all pools of the node.
     """
 
-    def __init__(self, app: str, n_workers: int) -> None:
+    def __init__(self, app: str, n_processes: int) -> None:
         self._app = app
-        self._threads = max(1, usable_processors() // n_workers)
+        self._threads = max(1, usable_processors() // n_processes)
         self._link: tuple[Path, Path] | None = None
         """The working directory through a symbolic link, and where that pointed at first."""
         with contextlib.suppress(KeyError, OSError):

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * A record is sent by the thread that logs it, on a socket of its own, so that it is not lost in a crash.
-* An application that configures logging in the worker gets what it has configured, and nothing is sent.
+* An application that configures logging in the worker process gets what it has configured, and nothing is sent.
 * The node does not import the application. So the fields of a record keep their types if these are common ones of the
   standard library, and anything else becomes text.
 * An exception arrives as one with the same name, text, causes and traceback, but without local variables.
@@ -28,7 +28,7 @@ from uuid import UUID
 from rpcnet._util.default_log import set_default_log, standard_error_handler
 from rpcnet._util.logs import LogFields
 
-from .worker_socket import Message, WorkerSocket
+from .process_socket import Message, ProcessSocket
 
 _SCALARS = (type(None), bool, int, float, str, bytes, Decimal, UUID, PosixPath, dt.date, dt.timedelta)
 _COLLECTIONS = (list, tuple, set, frozenset)
@@ -42,7 +42,7 @@ def log_levels() -> dict[str, int]:
     return {**levels, logging.root.name: logging.root.level}
 
 
-def send_log(sock: WorkerSocket, levels: Mapping[str, int]) -> None:
+def send_log(sock: ProcessSocket, levels: Mapping[str, int]) -> None:
     """Send the records of this process to its node; ``start_default_log`` must follow."""
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
@@ -50,7 +50,7 @@ def send_log(sock: WorkerSocket, levels: Mapping[str, int]) -> None:
 
 
 def log_received(pickled: bytes) -> None:
-    """Pass a record of a worker to the handlers of this process."""
+    """Pass a record of a worker process to the handlers of this process."""
     fields, described = pickle.loads(pickled)  # noqa: S301 - from a child of this process, with the same rights
     if described is not None:
         error = described.rebuilt()
@@ -59,7 +59,7 @@ def log_received(pickled: bytes) -> None:
 
 
 class _Sender(logging.Handler):
-    def __init__(self, sock: WorkerSocket) -> None:
+    def __init__(self, sock: ProcessSocket) -> None:
         super().__init__()
         self._socket, self._pid = sock, os.getpid()
         self.addFilter(LogFields())

@@ -38,7 +38,7 @@ from .claims import ClaimIssuer
 from .counters import Batches, Loaded, read_batches
 from .launching import Launch
 from .logs import log_received
-from .worker_socket import CallHeader, Message, WorkerSocket, message_of
+from .process_socket import CallHeader, Message, ProcessSocket, message_of
 
 _CALL_IDS = 1 << 32
 _EXIT_TIMEOUT = 5.0
@@ -75,7 +75,7 @@ class WorkerProcess:
         self._window = window
         self._on_message = on_message
         self._process: trio.Process | None = None
-        self._socket: WorkerSocket
+        self._socket: ProcessSocket
         self._claims: ClaimIssuer
         self._n_taken_back = self._last_keyed = 0
         self._progress = (0, False)
@@ -123,7 +123,7 @@ class WorkerProcess:
 
     def __str__(self) -> str:
         """Return its name for the log and for errors."""
-        return f"worker {self.index} of {self.app}" + ("" if self.pid is None else f" (pid {self.pid})")
+        return f"worker process {self.index} of {self.app}" + ("" if self.pid is None else f" (pid {self.pid})")
 
     @property
     def pid(self) -> int | None:
@@ -172,12 +172,12 @@ class WorkerProcess:
                     self._socket.receive_rest(self._take)
                 self._end(code)
 
-    async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, WorkerSocket]:
+    async def _spawn(self, launch: Launch, stack: contextlib.ExitStack) -> tuple[trio.Process, ProcessSocket]:
         with contextlib.ExitStack() as inherited:
             sockets, descriptors = [], []
             for _ in ("calls", "log"):
                 ours, theirs = socket.socketpair()
-                sockets.append(WorkerSocket(stack.enter_context(ours), waits=False))
+                sockets.append(ProcessSocket(stack.enter_context(ours), waits=False))
                 descriptors.append(inherited.enter_context(theirs).fileno())
             self._socket, self._claims = sockets[0], ClaimIssuer()
             stack.callback(self._claims.close)
@@ -188,7 +188,7 @@ class WorkerProcess:
             )
         return self._process, sockets[1]
 
-    async def _receive(self, sock: WorkerSocket) -> None:
+    async def _receive(self, sock: ProcessSocket) -> None:
         try:
             await sock.keep_receiving(self._take)
         except ProtocolError as error:

@@ -1,6 +1,6 @@
 """A small program that kills the worker processes of a node that has died, even of ``kill -9``.
 
-A worker cannot do that itself while a handler holds the GIL, and ``PR_SET_PDEATHSIG`` exists only on Linux, fires when
+They cannot do that themselves while a handler holds the GIL, and ``PR_SET_PDEATHSIG`` exists only on Linux, fires when
 the spawning thread ends, and misses the processes that a handler has started.
 
 Its argument is the node's process id. Each line of its input is the id of a process group to kill, or the negative id

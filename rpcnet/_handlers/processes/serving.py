@@ -33,8 +33,8 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, StatusError, Unavailable
 
 from .claims import ClaimHolder
+from .process_socket import CallHeader, Message, ProcessSocket, message_of
 from .wear import Wear
-from .worker_socket import CallHeader, Message, WorkerSocket, message_of
 
 _REPORT_INTERVAL = 0.25
 
@@ -44,7 +44,7 @@ class ForwardedSession:
 
     heard_at = 0.0  # only the node measures the latency of calls
 
-    def __init__(self, server: WorkerServer, header: CallHeader) -> None:
+    def __init__(self, server: ProcessServer, header: CallHeader) -> None:
         self._server = server
         self.header = header
         self.peer_name, self.peer_id, self.peer_address = header.peer_name, header.peer_id, header.peer_address
@@ -80,7 +80,7 @@ def header_of(call: IncomingCall) -> CallHeader:
 class _SocketPump:
     """The ``Pump`` of a worker process: the dispatcher's leader may read, and answers need no flush."""
 
-    def __init__(self, sock: WorkerSocket, take: Callable[[list[Frame]], None]) -> None:
+    def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
         self._socket, self._take = sock, take
         self._reader = trio.lowlevel.ParkingLot()
         self._is_offered = False
@@ -114,7 +114,7 @@ class _SocketPump:
         pass
 
 
-class WorkerServer:
+class ProcessServer:
     """Serves the calls that a node passes on.
 
     Args:
@@ -128,7 +128,7 @@ class WorkerServer:
 
     def __init__(
         self,
-        sock: WorkerSocket,
+        sock: ProcessSocket,
         claims: ClaimHolder,
         table: HandlerTable,
         config: RpcConfig,
@@ -195,7 +195,7 @@ class WorkerServer:
 
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
         if not self._claims.take(header_of(call).claim):
-            raise Unavailable("the node has given the call to another worker")
+            raise Unavailable("the node has given the call to another worker process")
         self._wear.count_call()
 
     def _take_all(self, frames: list[Frame]) -> None:
@@ -231,7 +231,7 @@ class WorkerServer:
         """Return this side's end of a streaming call."""
         return self._socket.open_stream(call_id, credit=self._config.stream_window_bytes, window=window)
 
-    def end(self, call: IncomingCall) -> WorkerSocket:
+    def end(self, call: IncomingCall) -> ProcessSocket:
         """Forget a call, and return the socket for its answer."""
         del self._calls[call.call_id]
         self._claims.drop(header_of(call).claim)

@@ -2,20 +2,20 @@
 
 The rules of this file:
 
-* The first worker that has entered its services defines the methods that the node serves. Callers keep them for as long
-  as they are connected, so a later worker with other methods counts as one that could not start.
-* A worker that ends is restarted, after a pause that doubles while workers end soon after their start.
-* If no worker can start, the node does not start. Later, it crashes when all have failed to start several times.
-* On a reload, a worker is only stopped when its successor is ready. It then finishes its calls, however long they take,
-  unless its successor is replaced too.
-* A worker whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
-* A call goes to the worker with the fewest calls. A worker that starts none of its waiting calls is stalled: it gets no
+* The first process that has entered its services defines the methods that the node serves. Callers keep them for as
+  long as they are connected, so a later process with other methods counts as one that could not start.
+* A process that ends is restarted, after a pause that doubles while processes end soon after their start.
+* If no process can start, the node does not start. Later, it crashes when all have failed to start several times.
+* On a reload, a process is only stopped when its successor is ready. It then finishes its calls, however long they
+  take, unless its successor is replaced too.
+* A process whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
+* A call goes to the process with the fewest calls. One that starts none of its waiting calls is stalled: it gets no
   more, and those that wait go to others.
-* A call with a key goes to the first worker in the key's order that is not crowded. It bears with a short stall,
+* A call with a key goes to the first process in the key's order that is not crowded. It bears with a short stall,
   because what it needs is in that process.
-* After a second it is frozen, and does not count as ready. If no worker is left, the waiting calls go back to their
-  callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
-* A worker that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
+* After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
+  their callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
+* A process that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
   like one that is worn out. That waits until its predecessor has ended, so that it fails no call either.
 """
 
@@ -51,12 +51,12 @@ from .described import Described, changes
 from .launching import Launcher
 from .logs import log_levels
 from .process import State, WorkerProcess, spawn
-from .worker_socket import Message
+from .process_socket import Message
 
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
 _LONG_STALL = 1.0
-"""Seconds after which calls leave a stalled worker even for one that has a backlog of its own."""
+"""Seconds after which calls leave a stalled process even for one that has a backlog of its own."""
 _GIVE_BACK_AFTER = 2.0
 """Seconds after which they leave the node; by then, callers have heard that it is not ready."""
 _WARNING_INTERVAL = 60.0
@@ -67,7 +67,7 @@ _MAX_FAILED_STARTS = 5
 
 @attrs.define(eq=False)
 class _Slot:
-    """The place of one worker, which processes fill one after another."""
+    """A number in the pool, which processes fill one after another."""
 
     index: int
     current: WorkerProcess | None = None
@@ -87,14 +87,14 @@ class _Slot:
 
 
 class PoolSupervisor:
-    """The running workers of one pool on one node.
+    """The running worker processes of one pool on one node.
 
     Args:
         settings: those of the pool.
         name: of the node.
         config: its settings.
-        launcher: says how to start a worker.
-        about_node: what a worker needs to know before it enters its services.
+        launcher: says how to start a process.
+        about_node: what a process needs to know before it enters its services.
         draining: set when the node rejects new calls.
         on_described: called once with the services, before the node starts.
         set_ready: takes whether a service is ready, and its name.
@@ -133,7 +133,7 @@ class PoolSupervisor:
         self._logged_failure = ""
 
     def statistics(self) -> list[ProcessStatistics]:
-        """Return the state of each process, and of each worker that has none."""
+        """Return the state of each process, and of each slot that has none."""
         found = []
         for slot in self._slots:
             down = ProcessStatistics(
@@ -147,7 +147,7 @@ class PoolSupervisor:
         return found
 
     def waiting_calls(self) -> Counter[str]:
-        """Return by service how many calls wait for a worker or inside one."""
+        """Return by service how many calls wait for a process or inside one."""
         return sum((process.waiting_calls() for process in self._processes), +self._waiting)
 
     def batches(self) -> Batches:
@@ -159,7 +159,7 @@ class PoolSupervisor:
         return total_loaded([process.loaded for process in self._processes], [self._ended_loaded])
 
     async def fetch_metrics(self) -> None:
-        """Update :meth:`metrics`, as far as the workers answer in time. A checkpoint."""
+        """Update :meth:`metrics`, as far as the processes answer in time. A checkpoint."""
         with trio.move_on_after(COLLECT_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for process in self._processes:
@@ -178,16 +178,16 @@ class PoolSupervisor:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncGenerator[None, None]:
-        """Start the workers, wait until one has entered its services, and stop all of them after the block.
+        """Start the processes, wait until one has entered its services, and stop all of them after the block.
 
         Raises:
             ConfigError: the application does not exist, or cannot be served.
-            NodeCrashed: no worker could start; the message has the traceback.
+            NodeCrashed: no process could start; the message has the traceback.
         """
         outcome: Exception | None = None
         async with _reaper() as reap, trio.open_nursery() as nursery:
             for slot in self._slots:
-                nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker {slot.index}")
+                nursery.start_soon(self._keep_filled, slot, nursery, reap, name=f"rpcnet worker process {slot.index}")
             for task in (self._watch, self._replace_on_request, self._drain_with_node):
                 nursery.start_soon(task)
             try:
@@ -212,7 +212,7 @@ class PoolSupervisor:
         return ConfigError(process.failure) if process.is_misconfigured else NodeCrashed(f"{process} {process.failure}")
 
     async def begin(self, node: Mapping[str, object]) -> None:
-        """Tell the workers that the node runs, and wait until one is ready or has failed. A checkpoint.
+        """Tell the processes that the node runs, and wait until one is ready or has failed. A checkpoint.
 
         Args:
             node: the argument of ``Message.NODE_RUNS``.
@@ -273,7 +273,7 @@ class PoolSupervisor:
                 process.tell(Message.DRAIN)
         self._note_change()
 
-    # --- the life of a worker
+    # --- the life of a process
 
     @enable_ki_protection
     async def _keep_filled(self, slot: _Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
@@ -376,7 +376,7 @@ class PoolSupervisor:
     # --- replacing
 
     def reload(self) -> None:
-        """Replace the workers one by one, in the background."""
+        """Replace the processes one by one, in the background."""
         self._wants_reload, self._logged_failure = True, ""
         for process in self._processes:  # a successor has older code, and its start may hang
             if not process.has_entered and self._slots[process.index].is_serving:
@@ -391,7 +391,7 @@ class PoolSupervisor:
             self._changes.unpark_all()
 
     def _slot_to_renew(self) -> _Slot | None:
-        """Return the slot of the oldest worker that needs a successor and can have one."""
+        """Return the slot of the oldest process that needs a successor and can have one."""
         for process in self._processes:
             slot = self._slots[process.index]
             if process.needs_successor and process.state is State.READY and slot.previous not in self._processes:
@@ -400,7 +400,7 @@ class PoolSupervisor:
 
     @enable_ki_protection
     async def _replace_on_request(self) -> None:
-        """Replace one worker at a time, so that there is memory for its successor."""
+        """Replace one process at a time, so that there is memory for its successor."""
         while True:
             await self._until(lambda: self._node is not None and (self._wants_reload or bool(self._slot_to_renew())))
             if self._wants_reload:
@@ -416,9 +416,9 @@ class PoolSupervisor:
             if self._wants_reload:
                 return
             if not has_worked:
-                log.error("the reload of %s has stopped; the remaining workers keep running", self.settings.app)
+                log.error("the reload of %s has stopped; the remaining processes keep running", self.settings.app)
                 return
-        log.info("the workers of %s were reloaded", self.settings.app)
+        log.info("the worker processes of %s were reloaded", self.settings.app)
 
     async def _replace(self, slot: _Slot) -> bool:
         """Start a new process in a slot, and return whether that has worked."""
@@ -434,23 +434,23 @@ class PoolSupervisor:
     # --- calls
 
     async def choose(self, service: str, affinity: Affinity | None = None) -> WorkerProcess:
-        """Return the worker for a call. A checkpoint only if it has to wait for one.
+        """Return the process for a call. A checkpoint only if it has to wait for one.
 
         Raises:
             Unavailable: none became ready in time.
         """
         if process := self.choose_now(service, affinity):
             return process
-        process = await self._wait_for_worker(service)
+        process = await self._wait_for_process(service)
         return self.choose_now(service, affinity) or process
 
     def choose_now(self, service: str, affinity: Affinity | None = None) -> WorkerProcess | None:
-        """Return the worker for a call; None if none is ready."""
+        """Return the process for a call; None if none is ready."""
         process = (affinity and self._owner(service, *affinity)) or self._least_busy(service)
         return None if process is None else self._count_call(process)
 
     def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
-        """Return the worker for a call with a key; None if each is down, not ready, or has long been stalled."""
+        """Return the process for a call with a key; None if each is down, not ready, or has long been stalled."""
         able = [
             process
             for index in process_order(key_slot, len(self._slots))
@@ -468,7 +468,7 @@ class PoolSupervisor:
             self._idle.unpark()
         return process
 
-    async def _wait_for_worker(self, service: str) -> WorkerProcess:
+    async def _wait_for_process(self, service: str) -> WorkerProcess:
         timeout = self.config.rpc.queue_timeout
         self._waiting[service] += 1
         try:
@@ -495,7 +495,7 @@ class PoolSupervisor:
 
     @enable_ki_protection
     async def _watch(self) -> None:
-        """Check the workers regularly, as long as there are calls or one of them is stopping."""
+        """Check the processes regularly, as long as there are calls or one of them is stopping."""
         while True:
             calls = self._calls
             await trio.sleep(_CHECK_INTERVAL)

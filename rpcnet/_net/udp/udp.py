@@ -438,7 +438,7 @@ class RealEnvironment:
     async def run_in_thread(
         self, function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None
     ) -> T:
-        """Run a function in a worker thread and return its result. A checkpoint.
+        """Run a function in a thread and return its result. A checkpoint.
 
         Cancelling waits until the function has returned, which can call ``trio.from_thread.check_cancelled()``.
         """

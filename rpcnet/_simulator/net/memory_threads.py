@@ -31,7 +31,7 @@ import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
 from rpcnet._util.threads import Portal, turn_portal
-from rpcnet._util.trio_internals import set_worker_state, threads_started_by, worker_state
+from rpcnet._util.trio_internals import set_thread_state, thread_state, threads_started_by
 
 T = TypeVar("T")
 _WHY = (
@@ -128,7 +128,7 @@ async def run_in_turns(
                     await trio.sleep(seconds())
             except trio.Cancelled as killed:  # its node has crashed
                 answer = Error(killed)
-            portal.answers.put((worker_state(await _cancellation_check(), _NoToken()), answer))
+            portal.answers.put((thread_state(await _cancellation_check(), _NoToken()), answer))
             asked = portal.asked.get()  # the turn of the thread: meanwhile, the event loop stands still
             if isinstance(asked, Outcome):
                 result: T = asked.unwrap()
@@ -159,7 +159,7 @@ class _TurnPortal:
             self._wait()
             return function()
         finally:
-            set_worker_state({})
+            set_thread_state({})
 
     def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         async def asked() -> T:
@@ -177,7 +177,7 @@ class _TurnPortal:
 
     def _wait(self) -> Any:
         data, answer = self.answers.get()
-        set_worker_state(data)
+        set_thread_state(data)
         return answer.unwrap()
 
 
@@ -198,14 +198,14 @@ async def _cancellation_check() -> Callable[[], None]:
 
 @contextmanager
 def _as_in_thread(check_cancelled: Callable[[], None]) -> Iterator[None]:
-    set_worker_state(worker_state(check_cancelled, trio.lowlevel.current_trio_token()))
+    set_thread_state(thread_state(check_cancelled, trio.lowlevel.current_trio_token()))
     try:
         yield
     except RuntimeError as error:
         _explain(error)
         raise
     finally:
-        set_worker_state({})
+        set_thread_state({})
 
 
 def _called(function: Callable[..., T], *args: Any) -> T:

@@ -1,4 +1,4 @@
-"""Lets requests wait for a worker, so that they can wake a pool that has been scaled to zero."""
+"""Lets requests wait for a worker, so that they can wake a service that has been scaled to zero."""
 
 from __future__ import annotations
 

@@ -167,13 +167,13 @@ async def _gather(
 ) -> list[Family]:
     """Return the metrics of a registry, of the application in this process, and of the worker processes."""
     of_app = (own and await own.collect()) or []
-    parts = await node._assembly.metrics_of_workers()  # noqa: SLF001 - the extension is part of the package
+    parts = await node._assembly.metrics_of_processes()  # noqa: SLF001 - the extension is part of the package
     here = list(registry.collect())
     exported = {family.name for family in here}
     here += [family for family in of_app if family.name not in exported]
-    in_workers = {family.name for _, families in parts for family in families}
-    shared = [app_metrics.Family.of(family) for family in here if family.name in in_workers]
-    gathered = [family for family in here if family.name not in in_workers]
+    in_processes = {family.name for _, families in parts for family in families}
+    shared = [app_metrics.Family.of(family) for family in here if family.name in in_processes]
+    gathered = [family for family in here if family.name not in in_processes]
     for name, documentation, kind, unit, samples in app_metrics.merged([*parts, ({}, shared)]):
         gathered.append(Family(name, documentation, kind, unit))
         for sample, labels, value in samples:

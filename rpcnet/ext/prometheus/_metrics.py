@@ -148,15 +148,15 @@ def _dropped(statistics: Statistics) -> dict[str, int]:
     }
 
 
-def _worker_states(statistics: Statistics) -> Reading:
+def _process_states(statistics: Statistics) -> Reading:
     counts = Counter((process.pool, process.state) for process in statistics.processes)
     pools = dict.fromkeys(process.pool for process in statistics.processes)
     return [((pool, state), counts[pool, state]) for pool in pools for state in PROCESS_STATES]
 
 
-def _worker_calls(statistics: Statistics) -> Reading:
+def _process_calls(statistics: Statistics) -> Reading:
     calls = Counter[tuple[str, str]]()
-    for process in statistics.processes:  # a worker that is being replaced has two
+    for process in statistics.processes:  # during a replacement, two have the same index
         calls[process.pool, str(process.index)] += process.calls
     return calls.items()
 
@@ -248,11 +248,11 @@ COMMON: tuple[Metric[Statistics], ...] = (
         ("result",),
     ),
     Metric("rpcnet_task_restarts_total", "Restarts of internal tasks after a failure.", _each(_restarts), ("task",)),
-    Metric("rpcnet_worker_processes", "Worker processes, by pool and state.", _worker_states, ("pool", "state")),
+    Metric("rpcnet_worker_processes", "Worker processes, by pool and state.", _process_states, ("pool", "state")),
     Metric(
         "rpcnet_worker_calls_in_flight",
         "Calls in progress in each worker process.",
-        _worker_calls,
+        _process_calls,
         ("pool", "worker"),
     ),
     Metric(

@@ -18,9 +18,9 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.described import describe
-from rpcnet._handlers.processes.serving import WorkerServer, header_of
+from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
+from rpcnet._handlers.processes.serving import ProcessServer, header_of
 from rpcnet._handlers.processes.wear import Wear
-from rpcnet._handlers.processes.worker_socket import Message, WorkerSocket
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -46,7 +46,7 @@ async def services_of_pool(app: str, found: object, arguments: bytes) -> list[ob
     return await make_services(app, found, converted_arguments(app, found, given))
 
 
-class WorkerNode:
+class ParentNode:
     """What ``current_node()`` is in a worker process: the parts of a node that a handler can use from there."""
 
     name: str
@@ -76,7 +76,7 @@ class WorkerNode:
         raise AttributeError(f"in a worker process, the node has no {name!r}, only {offered}")
 
 
-class _WorkerCall(ServerCall):
+class _ForwardedCall(ServerCall):
     @property
     def peer(self) -> Peer:
         """The caller."""
@@ -85,9 +85,9 @@ class _WorkerCall(ServerCall):
 
 
 @attrs.frozen(eq=False)
-class _WorkerHost(CallHost):
+class _ProcessCallHost(CallHost):
     def call_of(self, call: IncomingCall, handler: Handler) -> ServerCall:
-        return _WorkerCall(self, call, handler)
+        return _ForwardedCall(self, call, handler)
 
     def tags_of(self, call: IncomingCall) -> Mapping[str, str]:
         return header_of(call).peer_tags
@@ -96,7 +96,7 @@ class _WorkerHost(CallHost):
         return True  # the node has checked that
 
 
-class WorkerAssembly:
+class WorkerProcessAssembly:
     """The parts of a worker process.
 
     Args:
@@ -107,7 +107,7 @@ class WorkerAssembly:
     """
 
     def __init__(
-        self, services: Sequence[object], settings: Mapping[str, Any], sock: WorkerSocket, claims: ClaimHolder
+        self, services: Sequence[object], settings: Mapping[str, Any], sock: ProcessSocket, claims: ClaimHolder
     ) -> None:
         self._services, self._socket = services, sock
         self._name = settings["name"]
@@ -116,14 +116,14 @@ class WorkerAssembly:
         self._client_middleware = check_middleware(import_list(settings["client_middleware"]), "client_middleware")
         self._draining, self._node_runs = trio.Event(), trio.Event()
         self._health = HealthState(lambda: self._draining)
-        self._node = WorkerNode(self._health)
+        self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
-        host = _WorkerHost(self._node, lambda _: None, lambda: self._draining, config)
+        host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config)
         self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
         self._health.know(self._table.service_names)
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
-        self._server = WorkerServer(sock, claims, self._table, config, self._take, wear=wear)
+        self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
         self._metrics, self._metrics_wanted = AppMetrics(), trio.Semaphore(0)
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None

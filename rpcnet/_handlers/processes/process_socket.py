@@ -37,13 +37,13 @@ class Message(enum.IntEnum):
     """The messages about a worker process, in the order of its life."""
 
     START = 0
-    """To the worker: what to load, and its limits."""
+    """To the worker process: what to load, and its limits."""
     FAILED = 1
     """To the node: whether a setting is to blame, and the traceback or the reason."""
     ENTERED = 2
     """To the node: the descriptions of the services, which have been entered."""
     NODE_RUNS = 3
-    """To the worker: the node's name and address, and what a client needs."""
+    """To the worker process: the node's name and address, and what a client needs."""
     READY = 4
     """To the node: the worker process takes calls."""
     HEALTH = 5
@@ -53,13 +53,13 @@ class Message(enum.IntEnum):
     COUNTERS = 7
     """To the node: the waiting calls, the statistics of batches, the calls that own one, and the loaded values."""
     DRAIN = 8
-    """To the worker: no further calls follow."""
+    """To the worker process: no further calls follow."""
     STOP = 9
-    """To the worker: leave the services and exit."""
+    """To the worker process: leave the services and exit."""
     WORN_OUT = 10
     """To the node: why the worker process should be replaced, and whether that deserves a warning."""
     METRICS = 11
-    """To the worker: a request. To the node: the application's metrics, or None; also before it leaves the services."""
+    """To the worker process: a request. To the node: the application's metrics, or None; also before it stops."""
 
 
 class CallHeader(NamedTuple):
@@ -96,7 +96,7 @@ def message_of(frame: Frame) -> tuple[Message, Any]:
     return Message(frame.a), cbor2.loads(bytes(frame.body))
 
 
-class WorkerSocket:
+class ProcessSocket:
     """One end of the socket pair.
 
     Args:

@@ -35,12 +35,14 @@ KillAfterOption = Annotated[
         envvar="RPCNET_KILL_AFTER",
         metavar="SECONDS",
         show_default="30",
-        help="How long a cancelled handler may go on, or a worker may be blocked, before it is replaced.",
+        help="How long a cancelled handler may go on, or a worker process may be blocked, before it is replaced.",
     ),
 ]
 MaxCallsOption = Annotated[
     int | None,
-    typer.Option("--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Replace a worker after so many calls."),
+    typer.Option(
+        "--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Replace a worker process after so many calls."
+    ),
 ]
 MaxCallsJitterOption = Annotated[
     int | None,
@@ -48,7 +50,7 @@ MaxCallsJitterOption = Annotated[
         "--max-calls-jitter",
         envvar="RPCNET_MAX_CALLS_JITTER",
         metavar="N",
-        help="Add a random number up to this one to each worker's --max-calls.",
+        help="Add a random number up to this one to --max-calls, for each worker process.",
     ),
 ]
 MaxMemoryOption = Annotated[
@@ -58,6 +60,6 @@ MaxMemoryOption = Annotated[
         envvar="RPCNET_MAX_MEMORY",
         metavar="SIZE",
         parser=_read_size,
-        help="Replace a worker whose resident memory is above this size, as in 512M or 1.5G.",
+        help="Replace a worker process whose resident memory is above this size, as in 512M or 1.5G.",
     ),
 ]
