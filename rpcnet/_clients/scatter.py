@@ -199,6 +199,8 @@ class ManyCalls:
                     deadline = self._caller.deadline()
                 window.add(slot)
                 self._begin(slot, deadline)
+                if window.has_failed:  # the cancellation would only arrive at the next checkpoint
+                    return
                 left -= 1
                 if window.room > 0 and left:
                     continue

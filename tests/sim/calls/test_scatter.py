@@ -140,6 +140,23 @@ def test_the_first_error_cancels_the_other_calls_and_is_raised_by_the_reader(
     play(scenario)
 
 
+def test_nothing_is_taken_or_called_after_an_item_that_cannot_be_sent() -> None:
+    async def scenario(shop: Shop) -> None:
+        async def one_by_one(keys: Iterator[Any]) -> AsyncIterator[Any]:
+            for key in keys:
+                yield key
+
+        for items_of in (iter, one_by_one):
+            keys = iter(["before", 7, "after"])
+            async with rpcnet.scatter(workshop(shop).once, items_of(keys)) as results:
+                with pytest.raises(rpcnet.InvalidArgument):
+                    await anext(results)
+            await trio.sleep(1)
+            assert (shop.diary.begun["after"], list(keys)) == (0, ["after"])
+
+    simulate(scenario)
+
+
 def test_errors_can_be_returned_in_place_of_results() -> None:
     async def scenario(shop: Shop) -> None:
         items: list[Any] = [1, -2, "three", 4]
