@@ -37,7 +37,7 @@ import trio
 from trio.lowlevel import ParkingLot
 
 from rpcnet._core.codec.bulky import Bulky, is_bulky
-from rpcnet._net.rpc.codec_threads import encode_in_thread
+from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, converting_at_source, each_of, iterating
 from rpcnet._services.thread_streams import is_in_memory, may_move_to_thread, values_from_thread
 from rpcnet._util.blocks import AsyncOnlyStream
@@ -170,17 +170,17 @@ class ManyCalls:
         return self._slot_for(item, may_block=True)
 
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
-        """Return the slot of an item, with what its call needs; raise ``Bulky`` if that needs a thread."""
+        """Return the slot of an item, with what its call needs, or with a function that leaves this to a thread."""
         slot, needs_copy = Slot(item), self._has_layers and not self._is_in_memory
         if needs_copy and not may_block and has_bulky_arguments(self.remote, ((*self._args, item), self._kwargs)):
-            raise Bulky
+            return Slot(item, prepare=prepare_encoding(self._slot_in_thread, item))
         try:
             if not self._has_layers:
                 slot.request = self._target.keys.encode_arguments((*self._args, item), self._kwargs, may_block)
             elif needs_copy:
                 slot.arguments = snapshot(self.remote, (item,), {}, fixed=(self._args, self._kwargs))
         except Bulky:
-            raise
+            slot.prepare = prepare_encoding(self._slot_in_thread, item)
         except Exception as error:  # noqa: BLE001 - the reader gets it
             slot.error = error
         return slot
@@ -190,11 +190,10 @@ class ManyCalls:
             window, left = self.window, _CALLS_PER_TURN
             deadline = None  # it can only change while this task waits, or while a generator runs
             async for value in iterator:
-                try:
-                    slot = slot_for(value)
-                except Bulky:
-                    slot, deadline = await encode_in_thread(self._slot_in_thread, value), None
-                    slot.item = value  # instead of its copy
+                slot = slot_for(value)
+                if slot.prepare is not None:
+                    item, slot, deadline = slot.item, await slot.prepare(), None
+                    slot.item = item  # instead of its copy
                 if deadline is None or not self._is_in_memory:
                     deadline = self._caller.deadline()
                 window.add(slot)

@@ -10,7 +10,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 import attrs
@@ -33,6 +33,8 @@ class Slot:
     """The encoded arguments, if the call needs no middleware or hedging."""
     arguments: Callable[[], Arguments] | None = None
     """Otherwise, returns the arguments; None if they cannot have changed."""
+    prepare: Callable[[], Awaitable[Slot]] | None = None
+    """If the arguments are bulky, returns the slot that replaces this one, from a thread."""
     error: Exception | None = None
     """Why the item cannot be sent."""
     is_done: bool = False

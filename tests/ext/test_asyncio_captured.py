@@ -12,6 +12,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from _asyncio_loops import run_in
+from rpcnet._core.codec.bulky import BULKY_ELEMENTS
 
 
 @rpcnet.service
@@ -98,6 +99,23 @@ def test_asyncio_callers_get_their_own_results(middleware):
             found = {kind: await asyncio.gather(*map(getattr(caller, kind), USERS)) for kind in KINDS}
             found["scatter"] = await asyncio.gather(*(scatter(caller, user) for user in USERS))
         assert found == dict.fromkeys(found, USERS)
+
+    run_in("asyncio", main)
+
+
+@layers
+def test_scatter_sends_a_bulky_item_as_it_was_and_returns_the_item_itself(middleware):
+    order = dict.fromkeys(map(str, range(BULKY_ELEMENTS)), 0) | {"user": 1}
+
+    async def orders():
+        asyncio.get_running_loop().call_soon(order.update, {"user": 2})
+        yield order
+
+    async def main():
+        async with rpcnet.ext.asyncio.Node(services=[Till()]) as node:
+            till = rpcnet.ext.asyncio.ClusterClient(node, middleware=middleware).stub(Till)
+            async with rpcnet.ext.asyncio.scatter(till.charge, orders()) as results:
+                assert (await anext(results), results.item is order) == (1, True)
 
     run_in("asyncio", main)
 
