@@ -18,6 +18,7 @@ import trio
 from outcome import Error, Outcome, Value, capture
 
 from rpcnet._net.rpc.stream_values import TAKEN
+from rpcnet._services.direct import close_iterator
 from rpcnet._util.trio_internals import AsyncioWait
 from rpcnet.errors import CallCancelled
 
@@ -147,16 +148,18 @@ class CallerIterator(Generic[T]):
             async for value in iterator:
                 if self._is_closed:  # it has caught its cancellation
                     break
-                if (answer := self.on_yield(value)) is not TAKEN:
+                try:
+                    if (answer := self.on_yield(value)) is TAKEN:
+                        continue
                     self._set_answer(Value(answer))
-                    await self._wanted.wait()
-                    self._wanted.clear()
+                except Exception as error:  # noqa: BLE001 - Trio raises it, and limits the time for closing
+                    self._set_answer(Error(error))
+                await self._wanted.wait()
+                self._wanted.clear()
         finally:
-            close = getattr(iterator, "aclose", None)
-            if close is not None:
-                if self._is_closed and self._task is not None:
-                    self._task.uncancel()  # since Python 3.13, a task group would cancel the generator's cleanup again
-                await close()
+            if self._is_closed and self._task is not None:
+                self._task.uncancel()  # since Python 3.13, a task group would cancel the generator's cleanup again
+            await close_iterator(iterator)
 
     def _end(self, task: asyncio.Task[None]) -> None:
         error = CallCancelled("the asyncio task was cancelled") if task.cancelled() else task.exception()

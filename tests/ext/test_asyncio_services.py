@@ -261,6 +261,58 @@ async def test_requests_that_fail_after_some_values_do_not_look_complete(last: o
         assert await ending is not None
 
 
+@pytest.mark.parametrize(
+    ("request_", "error"),
+    [(7, rpcnet.InvalidArgument), ("x" * 100_000, rpcnet.ResourceExhausted)],
+    ids=["type", "size"],
+)
+@in_loops("asyncio")
+async def test_a_request_that_cannot_be_sent_fails_its_call_whatever_the_cleanup_of_its_generator_does(
+    request_: object, error: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def with_group() -> AsyncIterator[Any]:
+        async with asyncio.TaskGroup():
+            yield request_
+
+    async def with_endless_cleanup() -> AsyncIterator[Any]:
+        try:
+            yield request_
+        finally:
+            await released.wait()
+
+    monkeypatch.setattr("rpcnet._net.rpc.stream_values.CLOSE_TIMEOUT", 0.01)
+    released = asyncio.Event()
+    async with serving(Shop(), config=rpcnet.RpcConfig(max_message_bytes=1 << 16)) as stub:
+        for words in (with_group, with_endless_cleanup):
+            with pytest.raises(error):
+                async with stub.echo(words()) as echoes:
+                    await anext(echoes)
+        released.set()
+
+
+@in_loops("asyncio")
+async def test_a_task_that_fails_while_its_generator_is_suspended_is_raised_as_an_ordinary_group() -> None:
+    async def fail() -> None:
+        await is_suspended.wait()
+        raise KeyError("mine")
+
+    async def numbers() -> AsyncIterator[int]:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+                is_suspended.set()
+                yield 1
+        finally:
+            is_closed.set()
+
+    is_suspended, is_closed = asyncio.Event(), asyncio.Event()
+    async with serving(Shop()) as stub, aio.scatter(stub.double, numbers(), concurrency=1) as results:
+        await is_closed.wait()
+        assert await anext(results) == 2
+        with pytest.RaisesGroup(KeyError):
+            await anext(results)
+
+
 @in_loops("asyncio")
 async def test_a_generator_of_requests_that_catches_its_cancellation_is_closed() -> None:
     async def numbers() -> AsyncIterator[int]:
