@@ -124,6 +124,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     def _collect(self, slot: Slot, job: Job) -> None:
         """Pass the outcome of a call to the window, or raise the error that ends everything."""
         if self._ends_all(job):
+            self._close()  # also for an error that is not an Exception: a job raises it once, and then returns None
             job.result()
         if isinstance(job, UnaryCall):
             slot.peer = job.peer

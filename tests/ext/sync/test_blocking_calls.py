@@ -495,6 +495,19 @@ def test_an_error_ends_scatter_without_waiting_for_its_turn(stub, item, error):
         next(results)
 
 
+def test_no_result_of_scatter_follows_an_exit_in_a_middleware(address):
+    async def leave(_call, _proceed):
+        sys.exit(1)
+
+    with (
+        sync.connect(address, middleware=[leave]) as connection,
+        sync.scatter(connection.stub(Shop).double, [1]) as results,
+    ):
+        with pytest.raises(SystemExit):
+            next(results)
+        assert list(results) == []
+
+
 def test_scatter_can_return_errors(stub):
     with sync.scatter(stub.double, [1, -1, "one", 2], return_errors=True) as results:
         assert [type(result) for result in results] == [int, rpcnet.NotFound, rpcnet.InvalidArgument, int]
