@@ -12,6 +12,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from _asyncio_loops import run_in
+from rpcnet.testing import run
 
 
 @rpcnet.service
@@ -83,6 +84,40 @@ async def test_results_whose_block_was_left_cannot_be_passed_on_as_complete():
         with pytest.raises(rpcnet.Aborted, match="inside its block"):
             await connection.stub(Store).replace(numbers)
     assert [] not in store.endings
+
+
+async def never_closing(values):
+    try:
+        for value in values:
+            yield value
+    finally:
+        await trio.sleep_forever()
+
+
+@rpcnet.service
+class Careless:
+    @rpcnet.rpc
+    async def count(self) -> AsyncIterator[int]:
+        return never_closing([1, "two", 3])
+
+
+def test_values_whose_generator_takes_too_long_to_close_do_not_look_complete():
+    async def scenario(cluster):
+        store = Store()
+        async with (
+            rpcnet.Server([store, Careless()], security=cluster.security) as server,
+            rpcnet.connect(server.address, security=cluster.security) as connection,
+        ):
+            with pytest.raises(rpcnet.InvalidArgument):
+                await connection.stub(Store).replace(never_closing([1, "two", 3]))
+            await store.has_ended.wait()
+            assert store.endings == [rpcnet.InvalidArgument]
+            async with connection.stub(Careless).count() as numbers:
+                assert await anext(numbers) == 1
+                with pytest.raises(rpcnet.Internal):
+                    await anext(numbers)
+
+    run(scenario)
 
 
 def test_an_asyncio_generator_that_is_cancelled_between_two_values_fails_its_call():

@@ -299,12 +299,21 @@ def _unchanged(body: bytes, /, *, may_block: bool = True) -> bytes:  # noqa: ARG
 async def iterating(values: AsyncIterable[T]) -> AsyncGenerator[AsyncIterator[T], None]:
     """Iterate over values of the application, and close their iterator however the block ends."""
     iterator = values.__aiter__()
-    # The scope is opened before the first step: a generator may keep its own scopes open across yields, and a scope
-    # opened only for closing would be nested inside them.
-    with trio.CancelScope() as scope:
-        try:
-            yield iterator
-        finally:
-            scope.shield = True
-            scope.deadline = trio.current_time() + CLOSE_TIMEOUT
-            await close_iterator(iterator)
+    failures: list[BaseException] = []
+    try:
+        # The scope is opened before the first step: a generator may keep its own scopes open across yields, and a scope
+        # opened only for closing would be nested inside them.
+        with trio.CancelScope() as scope:
+            try:
+                yield iterator
+            except BaseException as error:
+                failures.append(error)
+                raise
+            finally:
+                scope.shield = True
+                scope.deadline = trio.current_time() + CLOSE_TIMEOUT
+                await close_iterator(iterator)
+        if failures:  # closing has timed out, which must not hide that the values are incomplete
+            raise failures[0]
+    finally:
+        failures.clear()  # the traceback refers to this frame
