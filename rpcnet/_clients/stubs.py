@@ -135,6 +135,10 @@ class RemoteMethod(functools.partial[Any], CallableFromAsyncio):
     As a partial function it is called without a frame of its own, and ``inspect`` sees whether it is async.
     """
 
+    __name__: str
+    """The name of the method, which decorators and logs expect of a function."""
+    __qualname__: str
+    """The same as ``name``."""
     caller: Caller[Any]
     """Chooses the peer."""
     target: Target
@@ -150,6 +154,7 @@ class RemoteMethod(functools.partial[Any], CallableFromAsyncio):
         call, has_layers = caller_of(caller, target, config), caller.has_layers(target)
         method = cls(_also_for_asyncio(call, target) if has_layers else call)
         method.caller, method.target, method.config, method.has_layers = caller, target, config, has_layers
+        method.__name__, method.__qualname__ = target.name[1], target.full_name
         return method
 
     def __repr__(self) -> str:

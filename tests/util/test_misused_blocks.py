@@ -71,3 +71,10 @@ async def test_a_forgotten_await_is_reported_with_the_name_of_the_method() -> No
                 client.stub(Feed).latest()
                 gc.collect()
             assert [str(warning.message) for warning in caught] == ["coroutine 'Feed.latest' was never awaited"]
+
+
+async def test_the_methods_of_a_stub_have_names_for_decorators_and_logs() -> None:
+    async with rpcnet.Node("a", services=[Feed()], security=SECURITY, client_middleware=[proceed]) as node:
+        for stub in (rpcnet.ClusterClient(node).stub(Feed), node.stub(Feed)):
+            assert (stub.latest.__name__, stub.latest.__qualname__) == ("latest", "Feed.latest")
+            assert (stub.news.__name__, stub.news.__qualname__) == ("news", "Feed.news")
