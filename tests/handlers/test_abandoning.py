@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncIterator
 from typing import Any, Self
 
@@ -13,6 +14,7 @@ import trio
 import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet._handlers import abandoning
+from rpcnet._handlers.turns import LONG_STEP
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 PATIENCE = 30
@@ -173,13 +175,15 @@ async def test_a_service_object_that_does_not_exit_is_abandoned(how: str, caplog
 @rpcnet.service
 class Under:
     def __init__(self) -> None:
-        self.begun, self.caught = asyncio.Event(), asyncio.Event()
+        self.begun, self.caught, self.stepped = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     @rpcnet.rpc(asyncio=True)
     async def catch(self) -> None:
         self.begun.set()
         while True:
             try:
+                time.sleep(2 * LONG_STEP)  # noqa: ASYNC251 - such a handler takes turns with the node
+                self.stepped.set()
                 await asyncio.sleep(0.01)
             except asyncio.CancelledError:
                 self.caught.set()
@@ -198,6 +202,9 @@ def test_an_asyncio_task_that_catches_its_cancellation_is_abandoned(caplog: pyte
         with pytest.raises(rpcnet.Unavailable):
             await call
         assert service.caught.is_set()
+        for _ in range(3):  # it goes on without its node
+            service.stepped.clear()
+            await asyncio.wait_for(service.stepped.wait(), PATIENCE)
 
     loop = asyncio.SelectorEventLoop()
     loop.run_until_complete(main())

@@ -14,7 +14,7 @@ import asyncio
 import functools
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import copy_context
 from typing import Any, TypeVar
 
@@ -33,7 +33,7 @@ from rpcnet._handlers.turns import Turns, pause
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import current_bridge
 from rpcnet._util.middleware import Call, Proceed
-from rpcnet.errors import Unavailable
+from rpcnet.errors import RpcNetError, Unavailable
 
 T = TypeVar("T")
 
@@ -57,7 +57,8 @@ class AsyncioTurns(Turns):
             return
         async with self._queue:
             if self._needs_pause:
-                await self._loop.bridge.run(lambda _: pause())
+                with suppress(RpcNetError, RuntimeError):  # the node has ended, and has abandoned the handler
+                    await self._loop.bridge.run(lambda _: pause())
                 self._needs_pause = False
 
 
