@@ -53,10 +53,11 @@ cover-core:
 	$(BIN)/python -m coverage combine --quiet
 	$(BIN)/python -m coverage report --include='rpcnet/_core/*' --fail-under=100
 
+# Some tests run earlier releases from temporary folders, which do not count.
 cover-rest:
 	$(BIN)/python -m coverage run --omit='*/rpcnet/_core/*' $(ALL) --ignore=tests/core $(ARGS)
 	$(BIN)/python -m coverage combine --quiet --append
-	$(BIN)/python -m coverage report --omit="rpcnet/_core/*$$($(NATIVE) || echo ',$(NATIVE_FILE)')" --fail-under=95
+	$(BIN)/python -m coverage report --include='rpcnet/*' --omit="rpcnet/_core/*$$($(NATIVE) || echo ',$(NATIVE_FILE)')" --fail-under=95
 
 # The build of torch on PyPI needs gigabytes of CUDA. The other packages come from .venv, so Python's version must match.
 test-torch: prepare ## Test tensors and the chat example, with the CPU build of torch from conda-forge
