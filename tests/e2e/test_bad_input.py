@@ -56,6 +56,7 @@ async def pelt(
     target: rpcnet.Node, friend: rpcnet.Node, datagrams: list[bytes], to: tuple[str, int] | None = None
 ) -> None:
     """Send datagrams to a node from an unknown address, with valid calls in between."""
+    resets = target.statistics().quic.resets
     with socket.socket(type=socket.SOCK_DGRAM) as stranger:
         for start in range(0, len(datagrams), CHUNK):
             for datagram in datagrams[start : start + CHUNK]:
@@ -68,7 +69,9 @@ async def pelt(
                 replies.append(stranger.recv(65536))
             except BlockingIOError:
                 break
-    assert [reply for reply in replies if reply[1:5] != bytes(4)] == []  # version negotiation is the only reply
+    # One random id in 65,536 passes for that of an earlier process, and gets a reset. The key depends on the port.
+    others = [reply for reply in replies if reply[1:5] != bytes(4)]  # than version negotiation
+    assert len(others) == target.statistics().quic.resets - resets <= 2
 
 
 def every_first_byte(rng: random.Random) -> Iterator[bytes]:
