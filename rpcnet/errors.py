@@ -17,7 +17,7 @@ import enum
 import types
 import typing
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, dataclass_transform
+from typing import TYPE_CHECKING, Any, ClassVar, dataclass_transform
 
 import attrs
 
@@ -289,7 +289,8 @@ class ApplicationError(StatusError):
     """
 
     status: ClassVar[Status] = Status.FAILED_PRECONDITION
-    message = _Message()
+    if not TYPE_CHECKING:  # for type checkers, it stays a str
+        message = _Message()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         if type(self) is ApplicationError:
@@ -325,14 +326,15 @@ class ApplicationError(StatusError):
         status: object = cls.status
         if not isinstance(status, Status) or status is Status.OK:
             raise ConfigError(f"{cls.__name__}.status = {status!r}: must be a Status other than OK")
+        made: Any = cls  # type checkers allow no changes to a class
         for name, annotation in _kept_parameters(cls).items():
-            cls.__annotations__ = {**own_annotations(cls), name: annotation}
+            made.__annotations__ = {**own_annotations(cls), name: annotation}
             setattr(cls, name, attrs.field(init=False, default=None))
         has_own_repr = "__repr__" in vars(cls)
         attrs.define(cls, slots=False, init=False, eq=False, auto_exc=False, getstate_setstate=False)
         if not has_own_repr:
-            cls.__repr__ = _without_large_fields(cls.__repr__)  # type: ignore[method-assign, assignment]
-        cls.__attrs_init__.__qualname__ = cls.__qualname__  # type: ignore[attr-defined] # for TypeErrors about calls
+            made.__repr__ = _without_large_fields(made.__repr__)
+        made.__attrs_init__.__qualname__ = cls.__qualname__  # for TypeErrors about calls
         for field in _fields(cls):
             if field.name in _RESERVED:
                 raise ConfigError(f"{cls.__name__}.{field.name}: every error has an attribute of this name")

@@ -39,7 +39,7 @@ class BridgedTask(Generic[T]):
         self._scope = trio.CancelScope(deadline=deadline)
         self._is_cancelled = False
         self._waiter: asyncio.Future[None] | None = None
-        self.has_reported = False
+        self.has_reported: bool = False
         """Whether the task has reached the point for which its starter waits."""
         self.outcome: Outcome[T] | None = None
         """The result or error, once the task has ended."""

@@ -40,8 +40,7 @@ class Attempt(PendingCall, Generic[P]):
 
     def succeed(self, result: bytes) -> None:
         self.end(None)
-        self.result = result
-        self._deliver()
+        super().succeed(result)
 
     def fail(self, error: RpcNetError) -> None:
         self.end(status_of(error))

@@ -45,10 +45,10 @@ class Keys:
 
     def __init__(self, codec: MethodCodec, fixed: str | None) -> None:
         self._codec = codec
-        self.fixed = fixed
+        self.fixed: str | None = fixed
         self.rule: KeyRule | None = None
-        self.spill_over = DEFAULT_SPILL_OVER
-        self.are_used = fixed is not None
+        self.spill_over: int = DEFAULT_SPILL_OVER
+        self.are_used: bool = fixed is not None
         """Whether any call may have a key."""
         self.encode_arguments: Callable[..., bytes] = codec.encode_arguments
         """Works like the method of the codec."""

@@ -74,7 +74,8 @@ class ManyCalls:
     def __init__(
         self, remote: RemoteMethod, window: ScatterWindow, fixed: partial[Any] | None, *, in_thread: bool | None = None
     ) -> None:
-        self.remote, self.window = remote, window
+        self.remote: RemoteMethod = remote
+        self.window: ScatterWindow = window
         self._caller, self._target, self._decode = remote.caller, remote.target, remote.target.codec.decode_result
         self._args, self._kwargs = ((), {}) if fixed is None else (fixed.args, fixed.keywords)
         self._in_thread = in_thread

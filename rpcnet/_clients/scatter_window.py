@@ -67,12 +67,12 @@ class ScatterWindow:
 
     def __init__(self, concurrency: int, *, ordered: bool, return_errors: bool) -> None:
         self._is_ordered = ordered
-        self.returns_errors = return_errors
+        self.returns_errors: bool = return_errors
         self._slots: deque[Slot] = deque()  # the next to be read comes first; unless ordered, only finished ones
         self._error: Exception | None = None
-        self.room = concurrency
+        self.room: int = concurrency
         """How many more items may be added."""
-        self.has_failed = False
+        self.has_failed: bool = False
         """Whether an error has ended everything."""
         self.latest: Slot | None = None
         """The item that the reader has taken last."""

@@ -30,7 +30,7 @@ class WakeUps:
     """
 
     def __init__(self) -> None:
-        self.start = 0.0
+        self.start: float = 0.0
         """One of these times: when a probe is due. It may be past or future."""
         self.step = _USUAL_STEP
         """Seconds between them."""

@@ -141,7 +141,7 @@ class Encoding(Capture[bytes]):
 
     def __init__(self, codec: MethodCodec) -> None:
         self._codec = codec
-        self.is_stream = codec.definition.shape.streams_results
+        self.is_stream: bool = codec.definition.shape.streams_results
         """Whether the results are a stream, so that the answer only marks its end."""
 
     def _result(self, call: IncomingCall, held: list[object], may_block: bool) -> bytes:  # noqa: FBT001 - inherited

@@ -173,7 +173,7 @@ class CpuTime:
     """Counts the processor time of some functions, in seconds."""
 
     def __init__(self) -> None:
-        self.seconds = 0.0
+        self.seconds: float = 0.0
 
     def measured(self, function: Callable[P, None]) -> Callable[P, None]:
         """Return a function that does the same and is counted."""
@@ -201,11 +201,11 @@ class Bus:
         self._receivers: dict[type[ClusterEvent], list[Mailbox]] = {}
         self._snapshots: dict[type, Any] = {}
         self.latest: Latest = self._snapshots.get  # a method of its own would cost every call some time
-        self.membership_time = CpuTime()
+        self.membership_time: CpuTime = CpuTime()
         """The processor time of membership and the failure detector."""
-        self.changes = CommandChannel()
+        self.changes: CommandChannel = CommandChannel()
         """Commands to membership that are processed immediately."""
-        self.broadcasts = CommandChannel()
+        self.broadcasts: CommandChannel = CommandChannel()
         """Commands to membership that wait until gossip can carry more: events and queries of the application."""
 
     def mailbox(self, owner: str, *kinds: type[ClusterEvent]) -> Mailbox:

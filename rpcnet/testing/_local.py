@@ -39,7 +39,7 @@ class _Nodes:
             raise rpcnet.ConfigError(f"count = {count!r}: must be a whole number from 1")
         if not callable(services):
             raise rpcnet.ConfigError("services: must be a function, as in services=lambda name: [Greeter()]")
-        self.services = [list(services(f"n{index}")) for index in range(count)]
+        self.services: list[list[object]] = [list(services(f"n{index}")) for index in range(count)]
         self.options = options
         self.nodes: list[rpcnet.Node] = []
         self.addresses: list[str] = []

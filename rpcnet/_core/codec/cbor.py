@@ -160,14 +160,14 @@ class MessageSizer:
     __slots__ = ("encoded_bytes", "is_for_bulky", "max_bytes", "max_count", "tally")
 
     def __init__(self, max_bytes: int) -> None:
-        self.max_bytes = max_bytes
-        self.tally = Tally()
+        self.max_bytes: int = max_bytes
+        self.tally: Tally = Tally()
         """The approximate number of values that the current thread has converted so far."""
-        self.encoded_bytes = Tally()
+        self.encoded_bytes: Tally = Tally()
         """The size of the values that it has turned into :class:`Encoded`."""
-        self.max_count = sys.maxsize
+        self.max_count: int = sys.maxsize
         """A conversion raises ``Bulky`` instead of counting beyond this."""
-        self.is_for_bulky = False
+        self.is_for_bulky: bool = False
         """Whether conversions run in a thread. They copy each container then, because other tasks may change it."""
 
     def encode(self, packed: Any, *, may_change: bool = True) -> bytes:

@@ -76,7 +76,7 @@ class Conversions:
     def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
         self.lists_unset = lists_unset
         self.max_depth = max_depth
-        self.sizer = MessageSizer(max_bytes)
+        self.sizer: MessageSizer = MessageSizer(max_bytes)
         """Measures the packed data."""
         self._copier: Copier = COPIER
         self._made: dict[Any, Conversion] = {}

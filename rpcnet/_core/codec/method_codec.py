@@ -234,7 +234,7 @@ class MethodCodec:
 
     def message_of(self, error: ApplicationError) -> str:
         """Return the message to send with a declared error."""
-        return cast(str, error.message)
+        return error.message
 
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
         """Return the declared error with this name, fields and message; None if the fields do not match."""

@@ -210,6 +210,10 @@ class QuicLink(_LinkState):
         "peer_name",
         "progress",
     )
+    # pyright wants the types of inherited attributes again where a subclass sets them.
+    acked: bool
+    has_shrunk: bool
+    closing: tuple[int, str] | None
 
     def __init__(
         self,
@@ -440,7 +444,7 @@ class EndpointIdentity(Generic[C_co]):
         """Issues and verifies certificates."""
         self.credentials: Credentials | None = None
         """The credentials that were used last."""
-        self.generation = 0
+        self.generation: int = 0
         """Changes when keys, certificates or authorities do, and tickets become invalid."""
         self.wall_clock = wall_clock
         self._name = name

@@ -452,7 +452,7 @@ class ClientSession(Session):
     def link_data(self, link: QuicLink, stream_id: int, data: bytes, end: bool) -> None:  # noqa: FBT001
         """Process bytes of a stream, and record the server's load from the last answer among them."""
         if stream_id in self._lanes and not end and self.failure is None and self._closed is None:
-            self.heard_at = self._pump.now
+            self.heard_at: float = self._pump.now
             data = self._take_results(stream_id, data)
             if data:
                 super().link_data(link, stream_id, data, end)

@@ -89,7 +89,7 @@ class Workers:
     """
 
     def __init__(self, names: Iterable[str], root: Path) -> None:
-        self.secret = secrets.token_urlsafe(32)
+        self.secret: str = secrets.token_urlsafe(32)
         """The secret of the cluster."""
         self._root = root
         self._processes = {name: _spawn() for name in names}
