@@ -26,7 +26,8 @@ ONE_BUILD = {
 """Installs from the sources share the compiled dependencies, and do not optimise. Only `make wheels` does."""
 WITHOUT_RUST = {"PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("cargo", path=each))}
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
-NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "gateway", "media"}
+NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "interop", "media", "embeddings", "chat-model"}
+"""The extras for work on rpcnet, and for its examples."""
 EXTRAS = {
     "cli": "from rpcnet.cli.app import app",
     "asyncio": "import asyncio, rpcnet.ext.asyncio as rpc\n"
@@ -34,6 +35,8 @@ EXTRAS = {
     "dns": "import rpcnet\nrpcnet.Node('a', seeds=['dns://members:7946'])",
     "mdns": "from rpcnet.ext.mdns import LocalNetwork\nLocalNetwork('shop')",
     "numpy": "import numpy",
+    "arrow": "from rpcnet.ext.arrow import Table",
+    "gateway": "import rpcnet.ext.gateway._server",
     "testing": "from rpcnet.testing import strategies, run\nasync def main(cluster): await cluster.start(2)\nrun(main)",
     "dashboard": "import rpcnet._dashboard.server",
     "relay": "import rpcnet._net.relay.port",
