@@ -513,6 +513,16 @@ def test_annotations_may_name_what_is_not_defined_yet(is_postponed: bool) -> Non
         service(names["Wrong"])
 
 
+def test_assigned_annotations_pass_through_a_decorator() -> None:
+    def get(self, key):
+        return key
+
+    get.__annotations__ = {"key": int, "return": str}
+    made = service(type("Made", (), {"get": rpc(forwarded(get))}))
+    method = definition_of(made).methods["get"]
+    assert (method.parameters[0].annotation, method.result) == (int, str)
+
+
 # --- decorators
 
 
