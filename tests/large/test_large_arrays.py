@@ -42,9 +42,14 @@ async def test_arrays_of_100_megabytes_are_copied_at_most_once_on_each_side(addr
         stub = connection.stub(Arrays)
         values = np.ones(COUNT, np.float32)
         before, theirs = own_peak(), await stub.peak()
+        values.flags.writeable = False
         with trio.fail_after(300):
             assert await stub.total(values) == COUNT
         assert own_peak() - before < MARGIN
+        values.flags.writeable = True  # now the caller could change it, so it is copied
+        with trio.fail_after(300):
+            assert await stub.total(values) == COUNT
+        assert own_peak() - before < SIZE + MARGIN
         assert await stub.peak() - theirs < SIZE + MARGIN
         del values
         with trio.fail_after(300):
