@@ -1,6 +1,6 @@
 """Settings for all tests: Hypothesis draws the same examples in every run, so that failures are reproducible.
 
-``make test`` passes ``--short``, which has to stay below five minutes on two cores. It leaves out
+``make test`` passes ``--short``, which has to stay near five minutes on two cores. It leaves out
 
 * tests marked ``slow``. Mark a test that takes more than half a second of CPU time, or one set of its parameters with
   ``pytest.param(..., marks=pytest.mark.slow)``, unless nothing faster covers the same feature;
