@@ -56,7 +56,6 @@ async def pelt(
     target: rpcnet.Node, friend: rpcnet.Node, datagrams: list[bytes], to: tuple[str, int] | None = None
 ) -> None:
     """Send datagrams to a node from an unknown address, with valid calls in between."""
-    resets = target.statistics().quic.resets
     with socket.socket(type=socket.SOCK_DGRAM) as stranger:
         for start in range(0, len(datagrams), CHUNK):
             for datagram in datagrams[start : start + CHUNK]:
@@ -69,9 +68,7 @@ async def pelt(
                 replies.append(stranger.recv(65536))
             except BlockingIOError:
                 break
-    # One random id in 65,536 passes for that of an earlier process, and gets a reset. The key depends on the port.
-    others = [reply for reply in replies if reply[1:5] != bytes(4)]  # than version negotiation
-    assert len(others) == target.statistics().quic.resets - resets <= 2
+    assert [reply for reply in replies if reply[1:5] != bytes(4)] == []  # version negotiation is the only reply
 
 
 def every_first_byte(rng: random.Random) -> Iterator[bytes]:
@@ -98,6 +95,9 @@ async def test_garbage_is_counted_and_changes_nothing() -> None:
         async with node("target") as target, node("friend", target.address) as friend:
             await target.registry.wait_for(2)
             assert await friend.stub(Peer, node="target").who() == "target"
+            # One random id in 65,536 passes for that of an earlier process at this port, and rightly gets a reset.
+            resets = target._running.endpoint._quic._resets
+            garbage = [datagram for datagram in garbage if resets.answer(datagram) is None]
             links = target.statistics().quic.links
             before = refused(target)
             await pelt(target, friend, garbage)
