@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import inspect
 import types
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
@@ -67,6 +68,8 @@ def remote_method(method: object, stub_of: StubMaker | None = None) -> RemoteMet
         raise ConfigError(f"{name} is a method of a local object: pass the method of the class, or of a stub")
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"method = {method!r:.100}: must be a method of a service, as in Hashing.digest")
+    if isinstance(inner := inspect.unwrap(method), RemoteMethod):
+        raise ConfigError(f"a wrapper around {inner.name} would not run: pass the stub's method, and use middleware")
     contract = contract_of_method(method)
     if stub_of is None:
         raise ConfigError(

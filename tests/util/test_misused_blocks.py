@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import inspect
 import warnings
@@ -78,3 +79,10 @@ async def test_the_methods_of_a_stub_have_names_for_decorators_and_logs() -> Non
         for stub in (rpcnet.ClusterClient(node).stub(Feed), node.stub(Feed)):
             assert (stub.latest.__name__, stub.latest.__qualname__) == ("latest", "Feed.latest")
             assert (stub.news.__name__, stub.news.__qualname__) == ("news", "Feed.news")
+
+
+async def test_scatter_refuses_a_wrapper_that_it_would_skip() -> None:
+    async with rpcnet.Node("a", services=[Feed()], security=SECURITY) as node:
+        wrapper = functools.wraps(node.stub(Feed).latest)(lambda: None)
+        with pytest.raises(rpcnet.ConfigError, match=r"a wrapper around Feed\.latest would not run"):
+            rpcnet.scatter(wrapper, [])
