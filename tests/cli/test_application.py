@@ -179,7 +179,7 @@ def test_a_module_that_cannot_be_imported_shows_its_own_traceback_only(
     assert text.splitlines()[-1] == last
     assert str(tmp_path / "_broken.py") in text
     assert "importlib" not in text
-    assert "_application.py" not in text
+    assert import_application.__code__.co_filename not in text
 
 
 async def test_ctrl_c_in_user_code_ends_the_process() -> None:

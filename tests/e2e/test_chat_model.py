@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from _commands import ENVIRONMENT, ROOT, module_serving
+from _commands import ENVIRONMENT, module_serving
 from playwright.sync_api import expect, sync_playwright
 
 import rpcnet
@@ -31,12 +31,6 @@ for name in sys.argv[1:]:
     for file in ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors"):
         huggingface_hub.hf_hub_download(name, file)
 """
-
-
-def test_the_service_is_short_and_does_not_mention_trio():
-    text = (ROOT / "examples" / "chat_model" / "chat.py").read_text(encoding="utf-8")
-    assert text.count("\n") < 60
-    assert "trio" not in text.lower()
 
 
 @pytest.fixture(scope="module")

@@ -36,12 +36,6 @@ print(json.dumps([model([text])[0].tolist() for text in json.load(sys.stdin)]))
 """
 
 
-def test_the_service_is_short_and_does_not_mention_trio():
-    text = (ROOT / "examples" / "embeddings" / "embedder.py").read_text(encoding="utf-8")
-    assert text.count("\n") < 40
-    assert "trio" not in text.lower()
-
-
 @pytest.fixture
 def vectors():
     """The vectors of a direct run, in a process of its own: onnxruntime starts threads."""

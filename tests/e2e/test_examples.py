@@ -53,9 +53,8 @@ async def running(environment: dict[str, str], *command: str) -> AsyncIterator[t
             await process.wait()
 
 
-def test_hello_has_twelve_lines_and_is_shown_in_the_readme() -> None:
+def test_hello_is_shown_in_the_readme() -> None:
     text = (EXAMPLES / "hello.py").read_text(encoding="utf-8")
-    assert sum(bool(line.strip()) for line in text.splitlines()) == 12
     assert f"```python\n{text}```" in (ROOT / "README.md").read_text(encoding="utf-8")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import tracemalloc
 
 import attrs
 import pytest
@@ -198,16 +198,21 @@ def test_unique_selectors_do_not_grow_a_snapshot_indefinitely() -> None:
     assert len(snapshot._selected) <= 256
 
 
-def test_a_join_costs_the_same_in_a_cluster_of_any_size() -> None:
-    def seconds(count: int) -> float:
-        joins = [NodeJoined(node=node(f"n{number}"), at=0.0) for number in range(count)]
-        machine, begun = RegistryMachine(), time.process_time()
-        for join in joins:
-            machine.apply(join)
-            machine.snapshot()
-        return time.process_time() - begun
+def test_a_join_does_not_copy_the_whole_registry() -> None:
+    def allocated_bytes(count: int) -> int:
+        machine = registry(*(node(f"n{number}") for number in range(count)))
+        snapshots = [machine.snapshot()]
+        joins = [NodeJoined(node=node(f"new{number}"), at=0.0) for number in range(100)]
+        tracemalloc.start()
+        try:
+            for join in joins:
+                machine.apply(join)
+                snapshots.append(machine.snapshot())
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
 
-    assert min(seconds(3000) for _ in range(3)) < 30 * min(seconds(300) for _ in range(3))
+    assert allocated_bytes(3000) < 3 * allocated_bytes(300)
 
 
 def test_a_snapshot_that_is_read_late_shows_its_own_time() -> None:
