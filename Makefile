@@ -9,7 +9,11 @@ CONSTRAINTS ?= constraints.txt
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet
 # The engine is built by its own rule, in parallel with pip.
 INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CONSTRAINTS)) --editable
-PYTEST := $(BIN)/python -m pytest -n 2 --dist worksteal
+# Many tests wait for processes and timers, so it takes three at a time to keep two cores busy.
+JOBS ?= $(shell $(PYTHON) -c 'import os; print(max(3, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()))')
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
+# Hundreds of tests start processes, which would otherwise compile every module again.
+unexport PYTHONDONTWRITEBYTECODE
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
 .PHONY: help demo quick test test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
@@ -38,8 +42,7 @@ test: prepare ## Run all tests except the slow ones
 # Without the native engine, the file that uses it does not count.
 NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
-# Many slow tests wait for processes and timers, so three at a time keep two cores busy.
-ALL := -m pytest -n 3 --dist worksteal --native-simulations
+ALL = -m pytest -n $(JOBS) --dist worksteal --native-simulations
 test-all: prepare $(VENV)/.installed-interop $(VENV)/.installed-generators ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase

@@ -41,6 +41,7 @@ from _left_behind import (  # noqa: F401 - hooks
     pytest_runtest_teardown,
 )
 from _machine import clean_environment
+from _progress import Progress
 from rpcnet._net.quic.engines import engine_name
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -58,6 +59,9 @@ SHORT_SEEDS = 1
 USUAL_SEEDS = 3
 SHORT_EXAMPLES = 10
 WHOLE_RUNS = {"docs", "e2e", "examples"}
+LONG_RUNS = {"large", "packages", "realnet"}
+LONG_TIMEOUT = 3600
+"""Seconds for a test in ``LONG_RUNS``, or one marked ``release``. pyproject.toml has the limit for all others."""
 CORE = Path(__file__).with_name("core")
 SIMULATIONS = Path(__file__).with_name("sim")
 
@@ -75,26 +79,22 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = tempfile.TemporaryDirectory(prefix="rpcnet-tests-")
     config.add_cleanup(folder.cleanup)
     os.environ["XDG_DATA_HOME"] = folder.name
-
-
-def is_slow(item: pytest.Item) -> bool:
-    """Return whether the short run omits a test."""
-    if item.get_closest_marker("slow") is not None:
-        return True
-    call = getattr(item, "callspec", None)
-    return call is not None and isinstance(call.params.get("seed"), int) and call.indices["seed"] >= SHORT_SEEDS
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Progress(config))
 
 
 def mark_further_seeds(items: list[pytest.Item]) -> None:
-    """Leave all but the first seeds of each test to releases."""
-    usual: dict[str, set[int]] = {}
+    """Leave all but the first seeds of each test to longer runs. Other parameters keep all their values."""
+    seen: dict[str, list[int]] = {}
     for item in items:
         seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
-        if isinstance(seed, int) and not item.path.is_relative_to(CORE):
-            seeds = usual.setdefault(item.nodeid.partition("[")[0], set())
-            if len(seeds) < USUAL_SEEDS:
-                seeds.add(seed)
-            elif seed not in seeds:
+        if isinstance(seed, int):
+            seeds = seen.setdefault(item.nodeid.partition("[")[0], [])
+            if seed not in seeds:
+                seeds.append(seed)
+            if seed not in seeds[:SHORT_SEEDS]:
+                item.add_marker("slow")
+            if seed not in seeds[:USUAL_SEEDS] and not item.path.is_relative_to(CORE):
                 item.add_marker("release")
 
 
@@ -110,11 +110,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_whole_run = item.path.parent.name in WHOLE_RUNS or item.path.is_relative_to(SIMULATIONS)
         if is_whole_run and item.get_closest_marker("traced") is None:
             item.add_marker("untraced")
+        if item.path.parent.name in LONG_RUNS or item.get_closest_marker("release") is not None:
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
     mark_further_seeds(items)
     if not config.getoption("--release"):
         leave_out(config, items, lambda item: item.get_closest_marker("release") is not None)
     if config.getoption("--short"):
-        leave_out(config, items, is_slow)
+        leave_out(config, items, lambda item: item.get_closest_marker("slow") is not None)
         for item in items:
             draw_fewer_examples(getattr(item, "obj", None))
 

@@ -40,7 +40,11 @@ pub unsafe extern "C" fn PyInit__native() -> usize {
 }
 """
 
-pytestmark = [pytest.mark.untraced, pytest.mark.skipif(sys.platform == "win32", reason="uses the names of POSIX")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.untraced,
+    pytest.mark.skipif(sys.platform == "win32", reason="uses the names of POSIX"),
+]
 needs_cargo = pytest.mark.skipif(shutil.which("cargo") is None, reason="needs cargo")
 
 
@@ -91,7 +95,6 @@ def test_a_wheel_contains_the_new_engine_and_serves_all_later_pythons(project: P
 
 
 @needs_cargo
-@pytest.mark.slow
 def test_a_wheel_contains_the_licence_notices_of_the_crates(project: Path) -> None:
     files = {
         "Cargo.toml": MANIFEST + 'dependencies = { part = { path = "part" } }',
@@ -112,7 +115,6 @@ def test_a_wheel_contains_the_licence_notices_of_the_crates(project: Path) -> No
 
 
 @needs_cargo
-@pytest.mark.slow
 def test_a_wheel_is_built_even_if_the_notices_cannot_be_collected(project: Path) -> None:
     cargo = project / "bin" / "cargo"
     cargo.parent.mkdir()
@@ -126,14 +128,12 @@ def test_without_cargo_the_wheel_is_pure_and_says_why(project: Path) -> None:
     assert reason_in_wheel(project, PATH="") == "cargo was not on the PATH"
 
 
-@pytest.mark.slow
 def test_the_build_can_be_turned_off(project: Path) -> None:
     assert reason_in_wheel(project, RPCNET_BUILD_ENGINE="off") == "RPCNET_BUILD_ENGINE was 'off'"
     assert [file.name for file in (project / "engine" / "target").iterdir()] == ["left"]
 
 
 @needs_cargo
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "text", "reason"),
     [
@@ -149,7 +149,6 @@ def test_after_a_failed_build_the_wheel_is_pure_and_says_why(project: Path, file
     assert reason_in_wheel(project).startswith(reason)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "message"),
     [
@@ -164,7 +163,6 @@ def test_no_wheel_is_built_against_the_variable(project: Path, value: str, messa
     assert not list(project.glob("dist/*.whl"))
 
 
-@pytest.mark.slow
 def test_the_source_distribution_has_the_sources_of_the_engine_and_nothing_built(project: Path) -> None:
     assert python(project, "-m", "hatchling", "build", "--target", "sdist").returncode == 0
     with tarfile.open(next(project.glob("dist/*.tar.gz"))) as archive:

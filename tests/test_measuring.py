@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from coverage import CoverageData
 
 MEASURED = """\
@@ -53,6 +54,7 @@ def test_chosen():
 """
 
 
+@pytest.mark.slow
 def test_untraced_tests_and_unselected_complete_runs_are_not_counted(tmp_path: Path) -> None:
     shutil.copy(Path(__file__).with_name("conftest.py"), tmp_path)
     (tmp_path / "pytest.ini").write_text("[pytest]")  # not the settings of a folder above

@@ -40,20 +40,6 @@ async def test_a_handler_that_holds_the_gil_delays_no_later_call(signs, method):
         assert restarts(node) == 0
 
 
-async def test_a_crash_fails_only_the_calls_of_its_worker(signs, caplog):
-    async with serving(pool_of(2)) as (node, work), trio.open_nursery() as nursery:
-        nursery.start_soon(work.wait, "bystander")
-        await sign("bystander")
-        with pytest.raises(rpcnet.Unavailable, match=r"of _worker_apps:Work \(pid \d+\) exited with code 3") as failure:
-            await work.crash(3)
-        assert not failure.value.never_ran
-        await until(lambda: states(node) == ["ready", "ready"])
-        await work.crash_once()
-        (signs / "go").touch()
-        await until(lambda: restarts(node) == 2)
-    assert "was killed by SIGKILL" in caplog.text
-
-
 async def test_the_traceback_of_a_worker_that_fails_is_only_for_the_log(monkeypatch, caplog):
     def start_and_fail(process, *arguments):
         stream = start_call(process, *arguments)

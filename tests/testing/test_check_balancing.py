@@ -223,6 +223,7 @@ BROKEN: dict[type[Base], str] = {
 
 
 @pytest.mark.parametrize("kind", BROKEN, ids=lambda kind: kind.__name__)
+@pytest.mark.timeout(method="thread")  # the check needs SIGALRM itself
 def test_a_broken_strategy_is_reported_with_its_rule(kind: type[Base], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rpcnet.testing._conformance.common.PATIENCE", 0.05 if kind is TriesForEver else 60.0)
     with pytest.raises(AssertionError, match=BROKEN[kind]):

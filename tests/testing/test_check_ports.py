@@ -72,6 +72,7 @@ async def test_a_port_that_counts_unread_datagrams_is_reported(autojump_clock: M
             await check_datagram_port(binding(environment, Bounded))
 
 
+@pytest.mark.timeout(method="thread")  # the check needs SIGALRM itself
 async def test_a_port_that_waits_in_a_plain_function_is_interrupted(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
