@@ -1,0 +1,83 @@
+"""Keep credentials out of stack traces.
+
+Error reporters such as Sentry send the variables of every frame: their reprs, and the content of plain containers. They
+do so for a traceback, and for the live stack of a handler or of a log record.
+
+The rules of this file:
+
+* A credential is in a :class:`Hidden`, or in an attribute that no repr shows, whenever its function waits, logs or runs
+  code of the application.
+* A function that has a plain credential in a variable and may raise is called through :func:`hides_variables`.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, MutableMapping
+from traceback import clear_frames
+from typing import Any, Generic, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Hidden(Generic[T_co]):
+    """A value that no repr shows."""
+
+    __slots__ = ("_value",)
+
+    def __init__(self, value: T_co) -> None:
+        self._value = value
+
+    def reveal(self) -> T_co:
+        """Return the value. Pass it on without assigning it to a variable."""
+        return self._value
+
+    def __repr__(self) -> str:
+        return "<hidden>"
+
+
+def hides_variables(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a plain function, so that the tracebacks of its errors have no variables from there on."""
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        bound, handled = Hidden(functools.partial(function, *args, **kwargs)), sys.exception()
+        del args, kwargs
+        try:
+            return bound.reveal()()
+        except BaseException as error:
+            clear_variables(error, until=handled)
+            raise
+
+    return call
+
+
+def clear_variables(error: BaseException | None, *, until: BaseException | None = None) -> None:
+    """Clear the finished frames of an error and its causes, up to the one that the caller was already handling."""
+    seen = {id(until)}
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        clear_frames(error.__traceback__)
+        if error.__suppress_context__:
+            error.__context__ = None  # a UnicodeError has the whole text in its repr
+        error = error.__cause__ or error.__context__
+
+
+class _HiddenHeader(bytes):
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<hidden>"
+
+
+def hide_authorization(scope: MutableMapping[str, Any]) -> None:
+    """Keep the header ``Authorization`` out of the repr of an ASGI scope. Its value stays the same for readers."""
+    headers = scope["headers"]
+    if not isinstance(headers, list):
+        headers = scope["headers"] = list(headers)
+    for index, (name, value) in enumerate(headers):
+        if name == b"authorization":
+            headers[index] = (name, _HiddenHeader(value))  # in place, because the frames above have the same list
