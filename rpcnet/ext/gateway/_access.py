@@ -25,6 +25,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rpcnet._core.addresses import is_literal
+from rpcnet._util.hidden import hide_authorization
 from rpcnet.errors import ConfigError, Status
 
 from ._docs import PAGE, page
@@ -108,6 +109,8 @@ class Guard:
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Answer an HTTP request."""
+        if self._digest is not None:
+            hide_authorization(scope)
         has_deadline = False
 
         def send_with_headers(message: Message) -> Awaitable[None]:

@@ -20,6 +20,7 @@ from starlette.types import Receive, Scope, Send
 import rpcnet
 from rpcnet._core.calls.call_meter import OTHER, CallMeter
 from rpcnet._json.styles import Style
+from rpcnet._util.hidden import hides_variables
 from rpcnet.errors import Status
 
 from ._access import Guard, header_values, listed, own_path
@@ -65,6 +66,7 @@ class Gateway:
         ConfigError: an argument is wrong.
     """
 
+    @hides_variables
     def __init__(
         self,
         expose: Iterable[str],
