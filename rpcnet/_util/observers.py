@@ -1,0 +1,56 @@
+"""The points at which a simulation watches nodes and calls. Real nodes have no observer.
+
+The objects that pass through here belong to higher layers, so only the implementations in ``rpcnet.testing`` name their
+types. An observer must not raise.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import trio
+
+
+class CallObserver(Protocol):
+    """Watches the calls that one endpoint makes and serves."""
+
+    def on_attempt(self, attempt: Any, *, is_first: bool) -> None:
+        """Note an ``Attempt`` before it is sent; it may have found no peer."""
+
+    def on_start(self, call: Any, method: Any) -> None:
+        """Note that the handler of an ``IncomingCall`` is about to start, given its ``MethodDefinition``."""
+
+    def on_error(self, call: Any, error: BaseException) -> None:
+        """Note an exception that the handler did not declare."""
+
+    def on_end(self, call: Any, answer: bytes | Exception | None) -> None:
+        """Note the end of the handler; the answer is None if its caller has cancelled it."""
+
+
+class RunObserver(Protocol):
+    """Watches what the tasks of a simulation open."""
+
+    def on_endpoint(self, endpoint: Any) -> CallObserver:
+        """Return the observer for a new ``Endpoint``."""
+
+    def on_node(self, node: Any, state: str) -> None:
+        """Note that a ``Node`` is ``"joining"``, ``"open"`` or ``"closed"``."""
+
+
+run_observer: trio.lowlevel.RunVar[RunObserver | None] = trio.lowlevel.RunVar("rpcnet observer", None)
+
+
+def _current() -> RunObserver | None:
+    return run_observer.get() if trio.lowlevel.in_trio_run() else None
+
+
+def observer_for(endpoint: object) -> CallObserver | None:
+    """Return the observer for a new endpoint; None outside a simulation."""
+    observer = _current()
+    return None if observer is None else observer.on_endpoint(endpoint)
+
+
+def report_node(node: object, state: str) -> None:
+    """Tell a simulation the new state of a node."""
+    if (observer := _current()) is not None:
+        observer.on_node(node, state)
