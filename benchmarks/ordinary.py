@@ -155,11 +155,12 @@ def measure(names: Sequence[str], *, rounds: int, seconds: float, clients: int) 
             for name, cells, count in plan:
                 for turn in bench.turns(name, cells, count):
                     turns.append(turn)
-                    print(f"round {number}, {_progress(turn)}", file=sys.stderr, flush=True)
+                    print(f"round {number}, {progress(turn)}", file=sys.stderr, flush=True)
     return turns
 
 
-def _progress(turn: Turn) -> str:
+def progress(turn: Turn) -> str:
+    """Return one line with the throughput of a turn, and its CPU time per call."""
     client, server = (seconds / turn.count * 1e6 for seconds in (turn.client_cpu_seconds, turn.server_cpu_seconds))
     return (
         f"{turn.candidate}, {turn.workload}, {turn.clients} x {turn.in_flight} in flight: "

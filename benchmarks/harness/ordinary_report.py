@@ -113,7 +113,7 @@ def table(found: Rates, cells: Sequence[tuple[str, int]]) -> str:
             rate, ratio = rounded(found[name, *cell], 3), _ratio(found, name, cell)
             is_compared = ratio is not None and CANDIDATES[name].reference != name
             rows[-1].append(f"**{rounded(ratio)}x** ({rate})" if is_compared else rate)
-    return _table("caller, handler, classes", cells, rows)
+    return table_of_cells("caller, handler, classes", cells, rows)
 
 
 def rivals_table(turns: Sequence[Turn]) -> str:
@@ -126,10 +126,11 @@ def rivals_table(turns: Sequence[Turn]) -> str:
                 title = "the same, per second of the server's processor time" if by_server else CANDIDATES[name].title
                 pairs = [(found["asyncio", *cell], found[name, *cell]) for cell in CELLS]
                 rows.append([title, *(f"**{rounded(own / other)}x** ({rounded(other, 3)})" for own, other in pairs)])
-    return _table("compared with", CELLS, rows) if rows else ""
+    return table_of_cells("compared with", CELLS, rows) if rows else ""
 
 
-def _table(corner: str, cells: Sequence[tuple[str, int]], rows: Iterable[Sequence[str]]) -> str:
+def table_of_cells(corner: str, cells: Sequence[tuple[str, int]], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table with a column for each cell."""
     heads = [corner, *(f"{workload}, {in_flight} in flight" for workload, in_flight in cells)]
     return "\n".join(f"| {' | '.join(row)} |" for row in (heads, ["---"] * len(heads), *rows))
 

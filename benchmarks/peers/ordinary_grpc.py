@@ -197,36 +197,52 @@ async def serve_aio(files: dict[str, bytes] | None, create: Callable[[], Any] = 
     await server.wait_for_termination()
 
 
-def serve_blocking(files: dict[str, bytes]) -> None:
-    server = grpc.server(ThreadPoolExecutor(THREADS))
+def serve_blocking(files: dict[str, bytes], interceptors: Sequence[Any] = ()) -> None:
+    server = grpc.server(ThreadPoolExecutor(THREADS), interceptors=list(interceptors))
     port = _listen(server, files, lambda handle: handle)
     server.start()
     announce(port)
     server.wait_for_termination()
 
 
-async def call_aio(address: str, credentials: Any, classes: Classes = MESSAGES) -> None:
+async def call_aio(
+    address: str,
+    credentials: Any,
+    classes: Classes = MESSAGES,
+    timeout: float | None = TIMEOUT,  # noqa: ASYNC109 - per call
+    interceptors: Sequence[Any] = (),
+) -> None:
     async def call(method: str, arguments: Sequence[Any]) -> Any:
-        return ANSWERS[method](await stubs[method](REQUESTS[method](*arguments), timeout=TIMEOUT))
+        return ANSWERS[method](await stubs[method](REQUESTS[method](*arguments), timeout=timeout))
 
-    channel = grpc.aio.secure_channel(address, credentials) if credentials else grpc.aio.insecure_channel(address)
+    if credentials:
+        channel = grpc.aio.secure_channel(address, credentials, interceptors=list(interceptors))
+    else:
+        channel = grpc.aio.insecure_channel(address)
     async with channel:
         stubs = _stubs(channel)
         await call_in_tasks(AsyncioLoop(), classes, call)
 
 
-def call_blocking(address: str, credentials: Any) -> None:
+def call_blocking(
+    address: str, credentials: Any, timeout: float | None = TIMEOUT, interceptors: Sequence[Any] = ()
+) -> None:
     def call(method: str, arguments: Sequence[Any]) -> Any:
-        return ANSWERS[method](stubs[method](REQUESTS[method](*arguments), timeout=TIMEOUT))
+        return ANSWERS[method](stubs[method](REQUESTS[method](*arguments), timeout=timeout))
 
     with grpc.secure_channel(address, credentials) as channel:
-        stubs = _stubs(channel)
+        stubs = _stubs(grpc.intercept_channel(channel, *interceptors))
         call_in_threads(MESSAGES, call)
 
 
-def main(arguments: Arguments) -> None:
+def read_certificates(arguments: Arguments) -> tuple[dict[str, bytes], Any]:
+    """Return the files for the server, and the credentials of the client."""
     files = {path.name: path.read_bytes() for path in arguments.directory.iterdir()}
-    credentials = grpc.ssl_channel_credentials(files["ca.pem"], files["client.key"], files["client.pem"])
+    return files, grpc.ssl_channel_credentials(files["ca.pem"], files["client.key"], files["client.pem"])
+
+
+def main(arguments: Arguments) -> None:
+    files, credentials = read_certificates(arguments)
     if arguments.variant == "pydantic":
         use_models()
     match arguments.role, arguments.variant:
