@@ -69,7 +69,7 @@ def holding(method):
 
 
 def ticker(runtime_name):
-    """Return a service whose first run fails, and whose second one goes on until it is cancelled."""
+    """Return a service whose first run fails, and whose second one goes on until the node drains."""
     runtime = RUNTIMES[runtime_name]
 
     @contextlib.contextmanager
@@ -85,11 +85,11 @@ def ticker(runtime_name):
 
     def in_thread(self):
         with running():
-            runtime.until(bool)
+            runtime.until(lambda: shared().find("order", verb="drain"))
 
     async def in_task(self):
         with running():
-            await runtime.until(bool)
+            await runtime.until(lambda: shared().find("order", verb="drain"))
 
     tick = rpcnet.periodic(every=0.05)(in_thread if runtime is Thread else in_task)
     return rpcnet.service(asyncio=runtime_name == "asyncio")(type("Ticker", (), {"tick": tick}))()
