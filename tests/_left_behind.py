@@ -27,7 +27,7 @@ WATCHED = (
     *("asyncio", "asyncio.events", "os", "random", "signal", "socket", "ssl", "subprocess", "threading", "time"),
     *("trio", "trio.lowlevel", "trio.socket"),
 )
-SIGNALS = sorted(signal.valid_signals())
+SIGNALS = sorted(signal.valid_signals() - {getattr(signal, "SIGALRM", None)})  # which belongs to pytest-timeout
 HOOKS = ("excepthook", "unraisablehook", "displayhook", "breakpointhook")
 
 _before = pytest.StashKey[dict[str, dict[Any, Any]]]()
