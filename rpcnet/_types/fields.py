@@ -24,6 +24,8 @@ import attrs
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ApplicationError
 
+from .rows import is_row_class
+
 _HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
 """Builtins whose objects contain data besides their fields."""
 _HASH = "_attrs_cached_hash"
@@ -291,7 +293,10 @@ def _is_property(cls: type, name: str) -> bool:
 def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
     """Return how to use an attrs class or a dataclass, of which these fields are sent."""
     code = own_code(cls, fields.values())
-    build = _caller(cls, fields) if code is None or code.is_in_constructor else _restorer(cls, code.run)
+    is_called = code is not None and (
+        code.is_in_constructor or is_row_class(cls)
+    )  # only its constructor prepares a row
+    build = _caller(cls, fields) if code is None or is_called else _restorer(cls, code.run)
 
     def content(value: Any) -> dict[str, Any]:
         return {name: inner for name in fields if (inner := getattr(value, name, nothing)) is not nothing}

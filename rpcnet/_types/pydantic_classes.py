@@ -129,6 +129,8 @@ class _Models:
                 elif stored[name] is not field.default and not is_default(stored[name], field.default):
                     found[name] = stored[name]
                     unset.append(name)
+            elif field.may_be_absent:
+                raise ValueError(f"its field {name!r} has no value, and would arrive as its default; set it")
         if unset:
             found[UNSET_KEY] = unset
         return _adapted(found, self._members) if self._members else found

@@ -17,10 +17,11 @@ from typing import Any
 
 from rpcnet._types.fields import UNSET_KEY, Field, Model
 from rpcnet._types.models import explain, is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._types.rows import is_row_class, row_problem
 
 from .copies import Copier
 from .rebuilding import Rebuilder
-from .scalars import Conversion, Mismatch, without_state
+from .scalars import Conversion, Mismatch, Pack, without_state
 
 
 def class_conversion(
@@ -41,6 +42,8 @@ def class_conversion(
     members = list(zip(fields.values(), conversions, strict=True))
     pack = _packer(cls, members, model, rebuilder, lists_unset=lists_unset)
     unpack = _unpacker(cls, members, model, rebuilder)
+    if is_row_class(cls):
+        pack = _row_packer(cls, fields, pack)
     if is_root_model(cls):
         return Conversion(frozenset(), lambda value: pack(value)["root"], lambda value, _: unpack({"root": value}, _))
     return Conversion(frozenset(), pack, unpack)
@@ -89,6 +92,15 @@ def _packer(
         return packed
 
     return pack
+
+
+def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
+    def pack_row(row: Any) -> Any:
+        if type(row) is cls and (found := row_problem(row, fields)) is not None:
+            raise Mismatch(found[1], f".{found[0]}")
+        return pack(row)
+
+    return pack_row
 
 
 def _unpacker(cls: type, members: _Members, model: Model, rebuilder: Rebuilder) -> Callable[[Any, Any], Any]:

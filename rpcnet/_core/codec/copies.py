@@ -29,6 +29,7 @@ from rpcnet._types.arrays import is_array, pack_array
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._types.fields import Unsupported, empty_object
 from rpcnet._types.models import is_model
+from rpcnet._types.rows import ROW_STATE, empty_row, is_related_rows, is_row_class, row_problem
 
 IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
 MISSING = object()
@@ -86,6 +87,26 @@ class Layout:
         return made
 
 
+class _RowLayout(Layout):
+    """Bypasses the attributes of a database row, which run queries and report changes to its session."""
+
+    def values(self, value: Any) -> tuple[Any, ...]:
+        return tuple([vars(value).get(name, MISSING) for name in self.names])
+
+    def store(self, target: Any, name: str, value: Any) -> None:
+        vars(target)[name] = value
+
+    def copy(self, value: Any, copy_field: Callable[[Any], Any], made: Any = None) -> Any:
+        made = self.new(value) if made is None else made
+        if made is not value:
+            state = vars(made)[ROW_STATE]
+            super().copy(value, lambda inner: inner if is_related_rows(inner) else copy_field(inner), made)
+            vars(made)[ROW_STATE] = state
+            for name in [name for name, inner in vars(made).items() if is_related_rows(inner)]:
+                del vars(made)[name]  # it is empty, and belongs to the original
+        return made
+
+
 @functools.lru_cache(maxsize=1024)
 def layout_of(cls: type) -> Layout | None:
     """Return the layout of a class; None if its objects are not sent as their fields."""
@@ -104,6 +125,8 @@ def layout_of(cls: type) -> Layout | None:
     get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
     if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
         return Layout(names, slots, copy.copy, get)
+    if is_row_class(cls):  # one that cannot be sent is not copied, so that the codec reports it
+        return _RowLayout(names, slots, lambda row: row if row_problem(row, names) else empty_row(row), get)
     new = empty_object(cls)
     return Layout(names, slots, lambda _: new(), get)
 

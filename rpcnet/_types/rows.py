@@ -1,0 +1,63 @@
+"""Database rows: objects of classes that SQLAlchemy has mapped, including the tables of SQLModel.
+
+The rules of this file:
+
+* A row only stores the attributes that are loaded. A missing one has an unknown value, not its default.
+* The receiver creates a new row from the fields, so a row with related rows besides its fields is rejected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+ROW_STATE = "_sa_instance_state"
+"""The attribute that ties a row to its session. Two objects must never share it."""
+
+_NOT_LOADED = (
+    "is not loaded from the database; select this column, and after a commit call session.refresh(row), "
+    "or use expire_on_commit=False"
+)
+_NOT_SENT = (
+    "is loaded from the database, but is not sent with its row; send a class without a table that has it as a field, "
+    "or only the columns"
+)
+
+
+def is_row_class(cls: type) -> bool:
+    """Return whether a class is mapped to a table."""
+    return hasattr(cls, "_sa_class_manager")
+
+
+def empty_row(row: Any) -> Any:
+    """Return a row of the same class, without attributes and without a session."""
+    return row._sa_class_manager.new_instance()  # noqa: SLF001 - it has no public name
+
+
+def is_related_rows(value: object) -> bool:
+    """Return whether a value is the collection of a relationship, which reports every change to its session."""
+    return hasattr(value, "_sa_adapter")
+
+
+def row_problem(row: Any, fields: Collection[str]) -> tuple[str, str] | None:
+    """Return the first attribute that would arrive with another value, and the reason; None if there is none."""
+    stored, mapped = vars(row), row._sa_class_manager  # noqa: SLF001 - as above
+    is_model = hasattr(row, "__pydantic_fields_set__")  # pydantic reads the __dict__, which loads nothing
+    for name in mapped:
+        if name in fields and name not in stored and (is_model or not _can_load(row, name)):
+            return name, _NOT_LOADED
+        value = stored.get(name)
+        if is_related_rows(value):
+            if len(stored[name]):
+                return name, _NOT_SENT
+        elif value is not None and name not in fields and (is_model or is_row_class(type(value))):
+            return name, _NOT_SENT
+    return None
+
+
+def _can_load(row: Any, name: str) -> bool:
+    try:
+        getattr(row, name)
+    except Exception:  # noqa: BLE001 - its session is closed, or the query fails
+        return False
+    return True
