@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Mapping
@@ -76,6 +77,9 @@ def layout_of(described: Annotation, style: Style) -> Layout:
         return _struct(cls, found, style)
     if is_pydantic_class(cls):
         return _pydantic(cls[described.arguments] if described.arguments else cls, found, style)
+    for one in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+        if one.name in found:
+            found[one.name] = _with_metadata(found[one.name], one.metadata)
     return Layout(found, is_array=issubclass(cls, tuple))
 
 
@@ -89,6 +93,12 @@ def _field(field: Field, written: Any, style: Style) -> JsonField:
         bool(setting_of(written, "exclude")),
         setting_of(written, "exclude_if"),
     )
+
+
+def _with_metadata(field: JsonField, metadata: Mapping[str, Any]) -> JsonField:
+    """Apply the metadata of a dataclass's field, which pydantic reads as the arguments of ``Field``."""
+    is_excluded = field.is_excluded or bool(metadata.get("exclude"))
+    return attrs.evolve(field, is_excluded=is_excluded, exclude_if=metadata.get("exclude_if") or field.exclude_if)
 
 
 def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
