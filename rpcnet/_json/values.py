@@ -13,6 +13,7 @@ The rules of this file:
   string, whichever is expected.
 * Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
   shown even if they do not fit: the node may be newer than its description.
+* Where a secret is expected, errors only name the type of the value.
 * JSON may come from the web, so the time and memory for a conversion are proportional to its size.
 """
 
@@ -165,6 +166,8 @@ class Values:
         }
         """The types of the fields of each class, and the names of the required ones."""
         self._attempts: dict[tuple[int, int], tuple[Any, list[Any]]] | None = None
+        self._has_secrets = any(found.secret for found in every_type(method))
+        self._with_secret: dict[int, tuple[TypeSchema, bool]] = {}
         if any(found.exact_type == "array" for found in every_type(method)):
             with contextlib.suppress(ImportError):  # an array that arrives is an error then
                 importlib.import_module("numpy")
@@ -225,33 +228,61 @@ class Values:
         return {path[0]: self.pruned(found[path[0]], inner, path[1:])} if path[0] in found else {}
 
     def _from_json(self, value: Any, kind: TypeSchema) -> Any:
-        match kind.type:
-            case "class":
-                return self._class_from_json(value, kind)
-            case "float":
-                return _float(value, kind)
-            case "list" | "set":
-                items = _of_type(list, value, kind)
-                items = [_at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)]
-                return _check_hashes(items, check_elements) if kind.type == "set" else items
-            case "tuple":
-                items = _of_type(list, value, kind)
-                if len(items) != len(kind.items):
-                    raise InvalidInput(f"expected {len(kind.items)} elements, got {len(items)}")
-                pairs = zip(items, kind.items, strict=True)
-                return [_at(f"[{number}]", self._from_json, *pair) for number, pair in enumerate(pairs)]
-            case "dict":
-                return self._dict_from_json(_of_type(dict, value, kind), *kind.items)
-            case "union":
-                return self._union_from_json(value, kind)
-            case "int" if self._for_programs and _is_whole(value):
-                return int(value)
-            case "str" if kind.format == "array":
-                return _array(value, kind, rounds=self._for_programs)
-            case "enum" | "literal":
-                return self._choice(value, kind)
-            case _:
-                return _SCALARS[kind.exact_type](value, kind)
+        try:
+            match kind.type:
+                case "class":
+                    return self._class_from_json(value, kind)
+                case "float":
+                    return _float(value, kind)
+                case "list" | "set":
+                    items = _of_type(list, value, kind)
+                    items = [
+                        _at(f"[{number}]", self._from_json, item, kind.items[0]) for number, item in enumerate(items)
+                    ]
+                    return _check_hashes(items, check_elements) if kind.type == "set" else items
+                case "tuple":
+                    return self._tuple_from_json(_of_type(list, value, kind), kind.items)
+                case "dict":
+                    return self._dict_from_json(_of_type(dict, value, kind), *kind.items)
+                case "union":
+                    return self._union_from_json(value, kind)
+                case "int" if self._for_programs and _is_whole(value):
+                    return int(value)
+                case "str" if kind.format == "array":
+                    return _array(value, kind, rounds=self._for_programs)
+                case "enum" | "literal":
+                    return self._choice(value, kind)
+                case _:
+                    return _SCALARS[kind.exact_type](value, kind)
+        except InvalidInput:
+            if not self._may_show_secret(value, kind):
+                raise
+        raise InvalidInput(f"expected {show(kind)}, got {_JSON_TYPES.get(type(value), 'a number')}")
+
+    def _may_show_secret(self, value: Any, kind: TypeSchema) -> bool:
+        """Return whether the error for a value may quote a secret. Errors quote scalars, and keys in their paths."""
+        if kind.secret or (kind.type == "dict" and kind.items[0].secret):
+            return True
+        return self._has_secrets and type(value) not in (list, dict) and self._contains_secret(kind)
+
+    def _contains_secret(self, kind: TypeSchema) -> bool:
+        if id(kind) not in self._with_secret:
+            waiting, seen = [kind], set[str]()
+            while waiting and not waiting[-1].secret:
+                one = waiting.pop()
+                waiting += one.items
+                if one.type == "class" and one.name not in seen:
+                    seen.add(one.name)
+                    waiting += self._fields[one.name][0].values()
+            self._with_secret[id(kind)] = kind, bool(waiting)  # with the type, whose id must not be reused
+        return self._with_secret[id(kind)][1]
+
+    def _tuple_from_json(self, items: list[Any], types: Sequence[TypeSchema]) -> list[Any]:
+        if len(items) != len(types):
+            raise InvalidInput(f"expected {len(types)} elements, got {len(items)}")
+        return [
+            _at(f"[{number}]", self._from_json, *pair) for number, pair in enumerate(zip(items, types, strict=True))
+        ]
 
     def _dict_from_json(self, found: dict[str, Any], key_type: TypeSchema, value_type: TypeSchema) -> dict[Any, Any]:
         keys = [self._key(text, key_type) for text in found]
@@ -457,6 +488,7 @@ class Values:
 
 
 _ANY = TypeSchema("any")
+_JSON_TYPES = {type(None): "null", bool: "a boolean", str: "a string", list: "a list", dict: "an object"}
 _MANY_VALUES = 10_000
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")

@@ -96,6 +96,8 @@ class TypeSchema:
     """For arrays: the accepted types of elements, such as ``float32``; empty if all are."""
     shape: tuple[int | None, ...] | None = None
     """For arrays: the size of each dimension, None for any size; None if the dimensions are not specified."""
+    secret: bool = False
+    """Whether error messages must not show its values. It is not part of the hash."""
 
     def __attrs_post_init__(self) -> None:
         """Reject incomplete or contradictory descriptions."""
@@ -349,7 +351,7 @@ class _Describer:
             case Form.ANY:
                 return TypeSchema("any")
             case Form.LEAF if described.type not in LEAF_TYPES:
-                return TypeSchema(wire_types(annotation)[0].__name__)
+                return TypeSchema(wire_types(annotation)[0].__name__, secret=is_secret(described))
             case Form.PLAIN | Form.LEAF:
                 word = "none" if described.type is type(None) else described.type.__name__.lower()
                 return TypeSchema("str", format=word) if word in _FORMATS else TypeSchema(word)
@@ -358,7 +360,8 @@ class _Describer:
             case Form.ARRAY:
                 return _describe_array(described.arguments[0])
             case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
-                return inner(root_of(described))
+                root = inner(root_of(described))
+                return attrs.evolve(root, secret=True) if is_secret(described) else root
             case Form.ENUM | Form.CLASS:
                 return TypeSchema(described.form.value, name=self._named(described))
             case Form.LITERAL:
