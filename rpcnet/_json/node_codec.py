@@ -12,6 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import re
 import reprlib
@@ -91,6 +92,19 @@ class NodeCodec(VariantCodec):
         if text is None:
             return super().decode_request(body)
         return self._from_json(method.requests_name, method.requests, text, never_ran=False)
+
+    def request_decoder(self) -> Callable[[bytes], object]:
+        """Return a decoder whose errors start with the number of the item, from which a gateway finds its line."""
+        numbers = itertools.count(1)
+
+        def decode(body: bytes) -> object:
+            number = next(numbers)
+            try:
+                return self.decode_request(body)
+            except InvalidArgument as error:
+                raise InvalidArgument(f"item {number} of the stream: {error.message}") from None
+
+        return decode
 
     def _from_json(self, name: str, annotation: Any, text: str | bytes, *, never_ran: bool) -> object:
         try:

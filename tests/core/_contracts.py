@@ -138,7 +138,7 @@ def round_trip(annotation: Any, value: Any) -> Any:
     one = codec(annotation, result=annotation, requests=annotation, raises=(failure,))
     (argument,) = one.decode_arguments(one.encode_arguments((value,), {}))
     result = one.decode_result(one.encode_result(value))
-    item = one.decode_request(one.encode_request(value))
+    item = one.request_decoder()(one.encode_request(value))
     sent = one.encode_error(failure(value))
     assert sent is not None
     error: Any = one.decode_application_error(*sent)
