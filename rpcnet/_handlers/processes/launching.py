@@ -15,7 +15,8 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import NamedTuple
+
+import attrs
 
 from rpcnet._util.processors import usable_processors
 
@@ -25,12 +26,14 @@ _THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 """OpenBLAS, MKL, BLIS, numexpr and PyTorch read the first, unless a variable of their own is set."""
 
 
-class Launch(NamedTuple):
+@attrs.frozen
+class Launch:
     """How to start one worker process."""
 
     command: list[str]
     """Without the descriptors."""
-    environment: dict[str, str]
+    environment: dict[str, str] = attrs.field(repr=False)
+    """May contain credentials."""
     directory: Path | None
     """None for that of the node."""
     path: list[str]

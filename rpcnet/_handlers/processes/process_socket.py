@@ -25,6 +25,7 @@ from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
 from rpcnet._core.codec.typed_arrays import strings_of
 from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._util.hidden import Hidden
 
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
 _JOIN_BYTES = 64 << 10
@@ -91,6 +92,12 @@ class CallHeader(NamedTuple):
         return cls._make(marshal.loads(encoded))  # noqa: S302 - from the node, which has started this process
 
 
+def _encode_hidden(encoder: cbor2.CBOREncoder, value: object) -> None:
+    if not isinstance(value, Hidden):
+        raise cbor2.CBOREncodeError(f"cannot encode {type(value).__name__}")
+    encoder.encode(value.reveal())
+
+
 def message_of(frame: Frame) -> tuple[Message, Any]:
     """Decode a STATE frame."""
     return Message(frame.a), cbor2.loads(bytes(frame.body))
@@ -150,7 +157,7 @@ class ProcessSocket:
 
     def tell(self, message: Message, argument: object = None) -> None:
         """Send a message about the process now."""
-        self.send(FrameKind.STATE, 0, message, 0, cbor2.dumps(argument))
+        self.send(FrameKind.STATE, 0, message, 0, cbor2.dumps(argument, default=_encode_hidden))
 
     def write(self, _stream_id: int, data: bytes, /) -> None:
         """Queue bytes; they are sent in the next turn of the scheduler, together with others."""
