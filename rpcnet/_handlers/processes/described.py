@@ -51,9 +51,14 @@ def definition_from(described: Described) -> ServiceDefinition:
     definition = ServiceDefinition(
         described["name"], described["version"], MappingProxyType(methods), contract, periodic=periodic
     )
+    use_descriptions(definition, described)
+    return definition
+
+
+def use_descriptions(definition: ServiceDefinition, described: Described) -> None:
+    """Describe a service as a worker process does. A reload can change docstrings, aliases and constraints."""
     use_description(definition, described["methods"])
     contract_of(definition).json_descriptions.update(described.get("json", {}))
-    return definition
 
 
 def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[str]:

@@ -36,6 +36,7 @@ from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 from .app_metrics import Family
 from .claims import ClaimIssuer
 from .counters import Batches, Loaded, read_batches
+from .described import Described
 from .launching import Launch
 from .logs import log_received
 from .process_socket import CallHeader, Message, ProcessSocket, message_of
@@ -72,8 +73,7 @@ class WorkerProcess:
         self, app: str, index: int, window: int, on_message: Callable[[WorkerProcess, Message, Any], None]
     ) -> None:
         self.app, self.index = app, index
-        self._window = window
-        self._on_message = on_message
+        self._window, self._on_message = window, on_message
         self._process: trio.Process | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
@@ -92,6 +92,8 @@ class WorkerProcess:
         """The calls that run a batch for others, as last reported."""
         self.has_entered = False
         """Whether it has entered its services."""
+        self.services: Sequence[Described] = ()
+        """As it has described them, until it is ready."""
         self.ready_since: float | None = None
         self.not_ready: frozenset[str] = frozenset()
         """The services that its application has marked as not ready."""

@@ -43,11 +43,12 @@ from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
+from rpcnet.service import ServiceDefinition
 
 from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
 from .counters import Batches, Loaded, total, total_loaded, without_waiting
-from .described import Described, changes
+from .described import Described, changes, use_descriptions
 from .launching import Launcher
 from .logs import log_levels
 from .process import State, WorkerProcess, spawn
@@ -115,6 +116,8 @@ class PoolSupervisor:
         is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
         self.settings, self.config = settings, config
+        self.definitions: list[ServiceDefinition] = []
+        """The services as the node serves them."""
         self._name, self._launcher, self._about_node, self._draining = name, launcher, about_node, draining
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
@@ -360,11 +363,14 @@ class PoolSupervisor:
             self._ask_for_successor(process, *argument)
         elif process.state is State.STARTING:
             process.state, process.ready_since = State.READY, trio.current_time()
+            for definition, described in zip(self.definitions, process.services, strict=False):
+                use_descriptions(definition, described)
+            process.services = ()
         self._note_change()
 
     def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
         self._services = self._services or services
-        process.has_entered = True
+        process.has_entered, process.services = True, services
         if changed := changes(self._services, services):
             process.failure = f"has another contract for {', '.join(changed)}; only a restart of the node changes that"
             process.is_misconfigured = process.was_told_to_stop = True
