@@ -141,6 +141,8 @@ class IncomingCall:
     """Its cancelled stream to a worker process, whose handler may go on after the answer."""
     final_error: StatusError | None = None
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
+    may_have_run: bool = False
+    """Whether its arguments have been decoded for the handler, or passed on to a worker process."""
     context: object = None
     waits_since: float | None = None
     arrived_at: float | None = None
