@@ -45,7 +45,7 @@ class _Timeout(AsyncContextDecorator):
     _task: asyncio.Task[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
     _group: dict[_Timeout, asyncio.Task[Any]] | None = None
-    _has_expired = False
+    has_expired = False
 
     def __init__(self, delay: float) -> None:
         self._delay = delay
@@ -82,7 +82,7 @@ class _Timeout(AsyncContextDecorator):
             del self._group[self]
         if self._timer is not None:
             self._timer.cancel()
-        is_only_reason = self._has_expired and task is not None and task.uncancel() <= self._cancelling
+        is_only_reason = self.has_expired and task is not None and task.uncancel() <= self._cancelling
         if is_only_reason and isinstance(error, asyncio.CancelledError):
             raise TimeoutError from error
 
@@ -91,7 +91,7 @@ class _Timeout(AsyncContextDecorator):
         self._timer = task.get_loop().call_at(self._until, self._expire, task)
 
     def _expire(self, task: asyncio.Task[Any]) -> None:
-        self._has_expired = True
+        self.has_expired = True
         task.cancel()
 
 

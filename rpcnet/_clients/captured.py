@@ -28,7 +28,7 @@ from rpcnet._core.codec.private_copies import OuterCopy
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet.errors import InvalidArgument
 
-from .argument_copies import Arguments
+from .argument_copies import Arguments, copied_arguments
 from .stubs import RemoteMethod
 
 MAX_COPIED_BYTES = 64 << 20
@@ -40,21 +40,33 @@ _PIECE_BYTES = 1 << 20
 def snapshot(
     remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], *, fixed: Arguments = ((), {})
 ) -> Callable[[], Arguments]:
-    """Return a function that returns the arguments of a call as they are now.
+    """Return a function that returns the arguments of a call as they are now, ready for middleware.
 
     Args:
         remote: the method.
         args: the arguments. A stream of requests is not copied.
         kwargs: the keyword arguments.
-        fixed: more arguments, which come first. They are shared by many calls, and not copied.
+        fixed: more arguments, which come first. They are shared by many calls, and only copied when one starts.
     """
-    _, _, requests = remote.target.codec.split_requests(args, kwargs)
+    codec = remote.target.codec
+
+    def for_middleware(arguments: Arguments) -> Arguments:
+        return copied_arguments(codec, *arguments) if remote.caller.middleware else arguments
+
+    def with_fixed(copies: Arguments) -> Arguments:
+        first, named = for_middleware(fixed)
+        return (*first, *copies[0]), {**named, **copies[1]}
+
+    _, _, requests = codec.split_requests(args, kwargs)
+    if requests is None and (made := codec.copier.copy((args, kwargs))) is not NotImplemented:
+        return partial(with_fixed, made)
     with suppress(Exception):  # a class may refuse to be copied in any way
         copies = tuple(value if value is requests else _copy(value) for value in args)
         named = {name: value if value is requests else _copy(value) for name, value in kwargs.items()}
-        return lambda: ((*fixed[0], *copies), {**fixed[1], **named})
+        return partial(with_fixed, (copies, named))
     arguments = (*fixed[0], *args), {**fixed[1], **kwargs}
-    return partial(_if_unchanged, remote, arguments, _checksum(_encode(remote, arguments)))
+    checksum = _checksum(_encode(remote, arguments))
+    return lambda: for_middleware(_if_unchanged(remote, arguments, checksum))
 
 
 def has_bulky_arguments(remote: RemoteMethod, arguments: Arguments) -> bool:
@@ -115,7 +127,7 @@ class ArgumentCopies:
         self._size += len(body)
         if not remote.has_layers:
             return CapturedCall(partial(remote.caller.call_encoded, remote.target, body), len(body))
-        return CapturedCall(partial(call_with, remote, snapshot(remote, args, kwargs)), len(body))
+        return CapturedCall(partial(call_with, remote.watched(copies=False), snapshot(remote, args, kwargs)), len(body))
 
     async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:
         """Run a child with the function that makes its call and more arguments; then its copies no longer count."""

@@ -26,7 +26,7 @@ from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 from rpcnet.service import Shape
 
-from ._calls import UnaryCall
+from ._calls import UnaryCall, unary_job
 from ._clients import Method
 from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge
 
@@ -100,10 +100,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
         if not remote.has_layers:
-            body = remote.target.keys.encode_arguments((*self._args, slot.item), self._kwargs)
-            return UnaryCall(bridge, remote, body, until, self._mailbox)
+            return unary_job(bridge, remote, until, ((*self._args, slot.item), self._kwargs), self._mailbox)
         arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
-        call = partial(call_with, remote.watched(slot.watch), arguments)
+        call = partial(call_with, remote.watched(slot.watch, copies=False), arguments)
         return BridgedTask(bridge, remote.name, until, call, self._mailbox)
 
     def _wait(self) -> tuple[Slot, Job]:
