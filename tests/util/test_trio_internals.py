@@ -184,3 +184,16 @@ async def test_only_a_thread_state_in_the_thread_of_its_own_run_is_inline():
 async def test_only_a_thread_that_a_task_waits_for_is_a_worker():
     assert not internals.is_worker_thread()
     assert await trio.to_thread.run_sync(internals.is_worker_thread)
+
+
+async def test_a_thread_can_borrow_the_run() -> None:
+    clock = await trio.to_thread.run_sync(internals.lend_run(), trio.lowlevel.current_clock)
+    assert clock is trio.lowlevel.current_clock()
+    assert not await trio.to_thread.run_sync(trio.lowlevel.in_trio_run)
+
+
+async def test_the_default_limiter_can_be_chosen() -> None:
+    limiter = trio.CapacityLimiter(1)
+    with internals.default_limiter_from(lambda: limiter):
+        assert await trio.to_thread.run_sync(lambda: limiter.borrowed_tokens) == 1
+    assert trio.to_thread.current_default_thread_limiter() is not limiter
