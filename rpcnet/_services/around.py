@@ -49,7 +49,7 @@ def around_of(service: object, definition: ServiceDefinition) -> Around | None:
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
     if not methods:
         return None
-    if all(method.kind is not Kind.THREAD for method in definition.methods.values()):
+    if all(method.kind is not Kind.THREAD for method in (*definition.methods.values(), *definition.periodic.values())):
         raise ConfigError(
             f"{definition.name}: @around_calls only surrounds plain def methods; use middleware for others"
         )

@@ -223,6 +223,26 @@ def test_a_run_is_a_call_with_middleware_metrics_and_a_log(kind, caplog):
     assert "a run of Only.job has failed: NotFound: no folder" in caplog.messages
 
 
+def test_around_calls_surrounds_a_run_although_no_other_method_is_plain():
+    class Surrounded(WithoutJob):
+        @rpcnet.around_calls
+        def connection(self):
+            self.runs.append("open")
+            yield
+            self.runs.append("close")
+
+        @rpcnet.periodic(every=10)
+        def tidy(self):
+            self.runs.append("tidy")
+
+    async def scenario(_):
+        async with rpcnet.Server([service := Surrounded()]):
+            await trio.sleep(11)
+        assert service.runs[:3] == ["open", "tidy", "close"]
+
+    run(scenario)
+
+
 def test_nobody_else_can_see_or_call_it():
     service = Tidying(seconds=0)
 
