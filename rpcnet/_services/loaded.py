@@ -78,7 +78,10 @@ class Loader:
     def manager(self, start: Callable[[], Any]) -> Any:
         """Return a context manager, async like the method, that opens the value, given a call of the method."""
         if self.is_generator:
-            return (asynccontextmanager if self.is_async else contextmanager)(start)()
+            started = start()
+            if isinstance(started, (AbstractContextManager, AbstractAsyncContextManager)):  # by @contextmanager
+                return started
+            return (asynccontextmanager if self.is_async else contextmanager)(lambda: started)()
         return _awaiting(start) if self.is_async else nullcontext(start())
 
 

@@ -289,6 +289,29 @@ async def test_a_returned_value_is_dropped_before_the_next_is_loaded():
 
 
 @simulated
+async def test_a_generator_may_be_decorated_as_a_context_manager():
+    class Plain(models()):
+        @rpcnet.loaded()
+        @contextmanager
+        def model(self, name):
+            with opened(self.log, name) as model:
+                yield model
+
+    class Async(models()):
+        @rpcnet.loaded()
+        @asynccontextmanager
+        async def model(self, name):
+            with opened(self.log, name) as model:
+                yield model
+
+    for service in (Plain(), Async()):
+        async with serving(service) as (stub, _):
+            assert await stub.ask("a") == "a"
+        assert await service.hold("b") == "b"
+        assert service.log == ["open a", "close a", "open b", "close b"]
+
+
+@simulated
 async def test_values_can_be_used_from_the_start_of_a_service_to_its_end():
     class Preloading(models(max_items=3)):
         @rpcnet.loaded()
