@@ -21,6 +21,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hash
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
+from types import TracebackType
 from typing import Any
 
 import attrs
@@ -29,6 +30,7 @@ import trio
 from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
 from rpcnet._util.app_context import app_context
 from rpcnet._util.context import inherited_deadline, own_node
+from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import (
     Portal,
@@ -59,6 +61,8 @@ class _Entry:
     is_ending: bool = False
     """Whether it is being closed or has failed, so that further calls need a new entry."""
     error: BaseException | None = None
+    traceback: TracebackType | None = None
+    """That of the error when the load failed."""
     placed: trio.Event = attrs.field(factory=trio.Event)
     settled: trio.Event = attrs.field(factory=trio.Event)
     """Set when it is open, or never will be."""
@@ -107,6 +111,8 @@ class ValueCache:
         try:
             if not entry.is_open:
                 run_from_thread(partial(self._wait, entry, inherited_deadline()), self._owner.token)
+            if entry.error is not None:
+                raise copy_of_error(entry.error, entry.traceback)
             yield entry.value
         finally:
             self._release(entry)
@@ -120,6 +126,8 @@ class ValueCache:
             if not entry.is_open:
                 wait = partial(self._wait, entry, inherited_deadline())
                 await (_bridge().call(wait) if in_asyncio_task() else wait())
+            if entry.error is not None:
+                raise copy_of_error(entry.error, entry.traceback)
             yield entry.value
         finally:
             self._release(entry)
@@ -161,8 +169,6 @@ class ValueCache:
         if not entry.settled.is_set():
             await trio.lowlevel.checkpoint()
             raise DeadlineExceeded(f"the deadline passed while the call waited for {self.name}")
-        if entry.error is not None:
-            raise entry.error
 
     # --- places
 
@@ -230,6 +236,7 @@ class ValueCache:
                 raise
             if not entry.settled.is_set():
                 entry.error = sole_error(error)
+                entry.traceback = entry.error.__traceback__
                 self._failures += 1
                 self._load_seconds += trio.current_time() - begun
             if entry.error is None or not entry.users:  # no call is going to report it

@@ -6,11 +6,14 @@ import asyncio
 import decimal
 import functools
 import gc
+import json
+import traceback
 import weakref
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 import attrs
+import pydantic
 import pytest
 import trio
 
@@ -193,6 +196,51 @@ async def test_a_failed_load_fails_its_callers_and_is_not_kept(kind):
         await fail(stub.ask)
         assert (counts().failures, counts().items) == (failures + 1, 0)
         assert await stub.ask("a") == "a"
+
+
+class MissingFileError(Exception):
+    __slots__ = ("path",)
+
+    def __init__(self, *, path):
+        super().__init__("a file is missing")
+        self.path = path
+
+    def __str__(self):
+        return f"{self.args[0]}: {self.path}"
+
+
+@pytest.mark.parametrize(
+    "make_error",
+    [
+        lambda: FileNotFoundError(2, "No such file", "tokenizer.json"),
+        lambda: MissingFileError(path="tokenizer.json"),
+        lambda: ExceptionGroup("shards", [KeyError(1), KeyError(2)]),
+        lambda: json.JSONDecodeError("no value", "{", 1),
+        lambda: pydantic.ValidationError.from_exception_data("Settings", []),
+    ],
+)
+@simulated
+async def test_each_caller_of_a_failed_load_gets_the_same_report_without_the_frames_of_others(make_error):
+    original, reports = make_error(), []
+
+    class Failing(models()):
+        @rpcnet.loaded()
+        async def model(self, name):
+            await trio.sleep(1)
+            raise original from EOFError("the cause")
+
+    async def use():
+        with pytest.raises(type(original)) as caught:
+            await service.hold("a")
+        assert (str(caught.value), vars(caught.value)) == (str(original), vars(original))
+        reports.append("".join(traceback.format_exception(caught.value)))
+
+    async with serving(service := Failing()), trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(use)
+    [report] = set(reports)
+    assert "raise original from" in report
+    assert "EOFError: the cause" in report
 
 
 @simulated
