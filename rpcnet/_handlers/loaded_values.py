@@ -71,6 +71,11 @@ class _Entry:
     abandoned: object = None
     """Keeps a generator from being closed while a thread that has outlived its node still uses the value."""
 
+    def drop_reported_error(self) -> None:
+        """Forget the error if nobody waits for it. Its traceback refers to this entry, and to the load's variables."""
+        if self.is_ending and not self.users:
+            self.error = self.traceback = None
+
 
 class ValueCache:
     """The values of one method of one service object.
@@ -147,6 +152,7 @@ class ValueCache:
             is_unused = not entry.users
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
+            entry.drop_reported_error()
         if is_unused:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
                 self._owner.token.run_sync_soon(self._on_unused, entry)
@@ -234,34 +240,52 @@ class ValueCache:
         except BaseException as error:  # a method may raise anything
             if is_or_has(error, (KeyboardInterrupt, GeneratorExit, trio.Cancelled)):
                 raise
-            if not entry.settled.is_set():
-                entry.error = sole_error(error)
-                entry.traceback = entry.error.__traceback__
+            self._note_error(entry, error)
+        finally:
+            if entry.error is not None:
                 self._failures += 1
                 self._load_seconds += trio.current_time() - begun
-            if entry.error is None or not entry.users:  # no call is going to report it
-                log.exception(
-                    "%s failed %s", self.name, "after its value was open" if entry.error is None else "to load"
-                )
-        finally:
+                if not entry.users:  # no call is going to report it
+                    log.error("%s failed to load", self.name, exc_info=entry.error)
             with self._lock:
                 self._end(entry)
                 del self._placed[entry.key]
                 self._n_ending -= 1
             self._refuse(entry)
+            entry.drop_reported_error()
             self._review()
             self._owner.note_change()
+
+    def _note_error(self, entry: _Entry, error: BaseException) -> None:
+        """Take an error of the method where it was raised; on its way into Trio, it would become part of a cycle."""
+        if entry.settled.is_set():
+            log.error("%s failed after its value was open", self.name, exc_info=error)
+        else:
+            entry.error = sole_error(error)
+            entry.traceback = entry.error.__traceback__
 
     async def _open_and_close(self, entry: _Entry, stay_open: Callable[[], Awaitable[None]]) -> None:
         loader = self._loader
 
         async def in_task(stay: Callable[[], Awaitable[None]]) -> None:
-            async with loader.manager(entry.start) as entry.value:
-                await stay()
+            try:
+                async with loader.manager(entry.start) as entry.value:
+                    await stay()
+            except Exception as error:  # noqa: BLE001 - a method may raise anything
+                self._note_error(entry, error)
 
         def in_thread(portal: Portal) -> None:
-            manager = entry.abandoned = loader.manager(entry.start)
-            entry.value = manager.__enter__()
+            try:
+                if loader.is_generator:
+                    run_generator(portal)
+                else:
+                    entry.value = entry.start()
+            except Exception as error:  # noqa: BLE001 - a method may raise anything
+                self._note_error(entry, error)
+
+        def run_generator(portal: Portal) -> None:
+            manager = loader.manager(entry.start)
+            entry.value, entry.abandoned = manager.__enter__(), manager
             try:
                 portal.run(stay_open)
             finally:
@@ -269,14 +293,10 @@ class ValueCache:
                     entry.abandoned = None
                     manager.__exit__(None, None, None)
 
-        def returning(_: Portal) -> None:
-            entry.value = entry.start()
-
-        if not loader.is_async and loader.is_generator:
+        if not loader.is_async:
             await run_with_portal(in_thread)
-        elif not loader.is_async:
-            await run_with_portal(returning)
-            await stay_open()
+            if not loader.is_generator and entry.error is None:
+                await stay_open()
         elif self._in_asyncio:
             from rpcnet._asyncio.host import run_in_host  # noqa: PLC0415 - Trio programs do not import asyncio
 
