@@ -4,7 +4,7 @@ The rules of this file:
 
 * Each value has a task of its own, which opens it, waits, and closes it. So no caller can cancel a load, and a
   generator may keep a nursery open. A plain method does all that in one thread, an asyncio method in one asyncio task.
-* A value has one of the ``max_items`` places from the start of its load until it is closed. Keys get places in the
+* A value has one of the ``max_items`` places from the start of its load until it is freed. Keys get places in the
   order of their arrival. A key without a place is forgotten when its last caller gives up.
 * Any thread may begin and end a use, under the lock. Everything else happens in the thread of Trio.
 * Values can be used while their service is entered and left. The unused ones are closed before it is left, because they
@@ -40,10 +40,11 @@ from rpcnet._util.threads import (
     run_from_thread,
     run_with_portal,
 )
-from rpcnet.errors import DeadlineExceeded, ResourceExhausted, Unavailable
+from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import ServiceDefinition
 
 from .errors import is_or_has
+from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
 log = logging.getLogger("rpcnet.rpc")
 
@@ -57,6 +58,8 @@ class _Entry:
     users: int = 0
     """The blocks that use it, or wait for it."""
     value: Any = None
+    load_seconds: float = 0.0
+    needs_collection: bool = False
     is_open: bool = False
     is_ending: bool = False
     """Whether it is being closed or has failed, so that further calls need a new entry."""
@@ -97,6 +100,8 @@ class ValueCache:
         self._n_ending = 0
         self._hits = self._loads = self._failures = self._evictions = 0
         self._load_seconds = 0.0
+        self._may_have_remains = False
+        """Whether a load has crashed after so long that it may have left half a model with cycles."""
         self._is_stopping = False
 
     def statistics(self) -> LoadedStatistics:
@@ -236,7 +241,13 @@ class ValueCache:
         begun = trio.current_time()
         try:
             with entry.scope:
+                if self._may_have_remains:
+                    self._may_have_remains = False
+                    await self._owner.collector.collect(SLOW_LOAD)
+                    begun = trio.current_time()
                 await self._open_and_close(entry, partial(self._stay_open, entry, begun))
+                if entry.needs_collection:
+                    await self._owner.collector.collect(entry.load_seconds)
         except BaseException as error:  # a method may raise anything
             if is_or_has(error, (KeyboardInterrupt, GeneratorExit, trio.Cancelled)):
                 raise
@@ -244,7 +255,8 @@ class ValueCache:
         finally:
             if entry.error is not None:
                 self._failures += 1
-                self._load_seconds += trio.current_time() - begun
+                self._load_seconds += (seconds := trio.current_time() - begun)
+                self._may_have_remains |= seconds >= SLOW_LOAD and not isinstance(entry.error, StatusError)
                 if not entry.users:  # no call is going to report it
                     log.error("%s failed to load", self.name, exc_info=entry.error)
             with self._lock:
@@ -308,7 +320,8 @@ class ValueCache:
     async def _stay_open(self, entry: _Entry, begun: float) -> None:
         """Give a value to its callers, and return when it is to be closed."""
         self._loads += 1
-        self._load_seconds += trio.current_time() - begun
+        entry.load_seconds = trio.current_time() - begun
+        self._load_seconds += entry.load_seconds
         entry.is_open = True
         entry.settled.set()
         self._review()
@@ -323,6 +336,7 @@ class ValueCache:
         finally:
             self._end(entry)
             if not entry.users:
+                entry.needs_collection = not self._is_stopping and may_have_cycle(entry.value)
                 entry.value = None  # a traceback may still refer to the entry
 
 
@@ -347,6 +361,7 @@ class LoadedValues:
 
     def __init__(self, queue_timeout: float | None) -> None:
         self.queue_timeout = queue_timeout
+        self.collector = ValueCollector()
         self.on_change: Callable[[], object] | None = None
         """Called when a value was opened or closed."""
         self._by_object: dict[int, dict[Loader, ValueCache]] = {}

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gc
+import logging
+import math
 import weakref
 from contextlib import asynccontextmanager
 
@@ -12,6 +14,7 @@ import trio
 import rpcnet
 from _stepping import PATIENCE
 from _trio_asyncio import needs_trio_asyncio
+from rpcnet._handlers import loaded_values, value_collector
 
 KINDS = ["returning", "generator", "trio", pytest.param("asyncio", marks=needs_trio_asyncio)]
 
@@ -85,3 +88,72 @@ async def test_the_variables_of_a_failed_load_are_freed(kind):
         for use in (models.use, models.use_in_thread):
             assert not await use(1)
             await until_empty(alive)
+
+
+class Model:
+    def __init__(self, alive):
+        self.hooks = [lambda: self]
+        alive.add(self)
+
+
+@pytest.fixture
+def slow_loads(monkeypatch):
+    for module in (loaded_values, value_collector):
+        monkeypatch.setattr(module, "SLOW_LOAD", 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_value_with_a_cycle_is_freed_before_the_next_is_opened(kind):
+    alive = weakref.WeakSet()
+
+    def load():
+        assert not alive
+        return Model(alive), "tokenizer"
+
+    async with serving(kind, load) as models:
+        assert [await models.use_in_thread(1), await models.use(2)] == [True, True]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("slow_loads")
+async def test_a_value_with_a_cycle_is_freed_after_its_idle_timeout():
+    alive = weakref.WeakSet()
+    async with serving("trio", lambda: [Model(alive), *range(10_000)], idle_timeout=0) as models:
+        assert await models.use(1)
+        await until_empty(alive)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("slow_loads")
+async def test_the_cycles_of_a_failed_load_are_freed_before_the_next_load():
+    alive = weakref.WeakSet()
+
+    def load():
+        assert not alive
+        raise MemoryError(Model(alive))
+
+    async with serving("generator", load) as models:
+        assert [await models.use(1), await models.use(1)] == [False, False]
+
+
+async def test_values_without_cycles_cause_no_collection(collections):
+    def load():
+        tied = Tensor()
+        return {"layers": [tied, tied], "activation": lambda: tied, "log": logging.getLogger(), "ok": rpcnet.Status.OK}
+
+    async with serving("generator", load) as models:
+        for key in range(5):
+            assert await models.use(key)
+    assert not collections
+
+
+@pytest.mark.slow
+async def test_only_quick_loads_depend_on_the_budget_for_collections(collections, monkeypatch):
+    monkeypatch.setattr(value_collector, "_MAX_BUDGET", 1e-9)
+    monkeypatch.setattr(value_collector, "_SHARE_OF_TIME", 0)
+    collector, counts = value_collector.ValueCollector(), []
+    for load_seconds in (0, 0, 0, math.inf):
+        await collector.collect(load_seconds)
+        counts.append(len(collections))
+    assert counts == [1, 1, 1, 2]

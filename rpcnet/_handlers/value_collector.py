@@ -1,0 +1,73 @@
+"""Frees closed values that have reference cycles, such as Keras models.
+
+Python's garbage collector counts objects and not bytes, so by itself it may leave several models in memory, and never
+runs on an idle node. But a full collection stops all threads. The rules of this file:
+
+* A value without a cycle causes no collection. One that is too large to search is assumed to have a cycle.
+* A value that was slow to load is always worth a collection. The others share a budget of CPU time, and what exceeds
+  it waits for a later collection.
+"""
+
+from __future__ import annotations
+
+import enum
+import gc
+import logging
+import time
+from types import FunctionType, ModuleType
+
+import trio
+
+SLOW_LOAD = 0.1
+"""Seconds. The size of a value is unknown, above all on a GPU, so the duration of its load stands for it."""
+_MAX_REFERENCES = 5000
+_PERMANENT = (type, ModuleType, enum.Enum, logging.Logger)
+_MAX_BUDGET = 1.0
+_SHARE_OF_TIME = 0.02
+_RETURN_TIME = 0.01
+
+
+def may_have_cycle(value: object) -> bool:
+    """Return whether reference counting may fail to free a value, or a part of it."""
+    path: list[tuple[object, list[object]]] = [(None, [value])]
+    is_on_path: dict[int, bool] = {}
+    references = 0
+    while path and references <= _MAX_REFERENCES:
+        owner, parts = path[-1]
+        if not parts:
+            is_on_path[id(owner)] = False
+            path.pop()
+        elif is_on_path.get(id(part := parts.pop())):
+            return True
+        elif id(part) not in is_on_path and gc.is_tracked(part) and not issubclass(type(part), _PERMANENT):
+            is_on_path[id(part)] = True
+            path.append((part, inner := _parts_of(part)))
+            references += len(inner)
+    return bool(path)
+
+
+def _parts_of(owner: object) -> list[object]:
+    if type(owner) is FunctionType:  # its globals belong to a module
+        return [owner.__closure__, owner.__defaults__, owner.__kwdefaults__, vars(owner)]
+    return gc.get_referents(owner)
+
+
+class ValueCollector:
+    """Runs the collections for the values of a node."""
+
+    def __init__(self) -> None:
+        self._budget, self._updated_at = _MAX_BUDGET, time.monotonic()
+
+    async def collect(self, load_seconds: float) -> None:
+        """Collect garbage if a value is worth it, given how long its load took. A checkpoint for a slow load."""
+        if load_seconds >= SLOW_LOAD:
+            await trio.sleep(_RETURN_TIME)  # the thread of the last handler may still have the value in a variable
+            gc.collect()
+            return
+        now = time.monotonic()
+        earned = load_seconds + (now - self._updated_at) * _SHARE_OF_TIME
+        self._budget, self._updated_at = min(self._budget + earned, _MAX_BUDGET), now
+        if self._budget > 0:
+            begun = time.thread_time()
+            gc.collect()
+            self._budget -= time.thread_time() - begun
