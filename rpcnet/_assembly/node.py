@@ -26,7 +26,7 @@ from rpcnet._core.calls.bodies import Hello
 from rpcnet._core.detector.detector_snapshot import DetectorSnapshot, DetectorStatistics
 from rpcnet._core.membership.gossip import GossipQueue
 from rpcnet._core.membership.members import FIRST_VITALS, MemberRecord, check_metadata, node_id_of
-from rpcnet._core.registry.periodic_turns import chosen_node, with_periodic
+from rpcnet._core.registry.periodic_turns import RUNNING_TAG, chosen_node, is_finishing, with_periodic
 from rpcnet._core.registry.readiness import is_ready, with_readiness
 from rpcnet._core.registry.snapshots import RegistrySnapshot
 from rpcnet._core.signals import Leave, UpdateRecord
@@ -230,10 +230,20 @@ class NodeAssembly(ServerAssembly):
 
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
         methods = [handler.definition for handler in self.table.periodic.values()]
-        return with_periodic(tags, [each.full_name for each in methods if each.schedule and not each.schedule.on_each])
+        names = {each.full_name for each in methods if each.schedule and not each.schedule.on_each}
+        if self._periodic is not None and self.endpoint.draining.is_set():
+            return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
+        return with_periodic(tags, names)
+
+    async def _announce_runs(self) -> None:
+        with contextlib.suppress(RuntimeError):  # membership has ended
+            await self._publish_tags()
+
+    def _is_writable(self) -> bool:
+        return not self._has_started or self.membership.writable
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        if not self._has_started or not self.membership.writable:
+        if not self._has_started:
             return False
         snapshot = self.registry.snapshot()
         if len(snapshot.nodes) == 1 and trio.current_time() < self._joins_until:  # it is about to meet the others
@@ -241,7 +251,7 @@ class NodeAssembly(ServerAssembly):
         if method.schedule is not None and method.schedule.on_each:
             return True
         chosen = chosen_node(snapshot.all_workers(method.service_name, Selector()), method.full_name)
-        return chosen is not None and chosen.id == self.local.id
+        return chosen is not None and chosen.id == self.local.id and not is_finishing(snapshot.nodes, method.full_name)
 
     def _hello(self) -> Hello:
         local, said = self.record, self._said
@@ -369,6 +379,8 @@ class NodeAssembly(ServerAssembly):
         """Reject new calls, and notify callers, the cluster and the clients that follow it. A checkpoint."""
         await super()._begin_draining()
         self.followers.end()
+        if self._periodic is not None and self._periodic.running:
+            await self._announce_runs()
         with contextlib.suppress(RuntimeError):  # membership has crashed
             await self.bus.changes.request(UpdateRecord(services=(), at=trio.current_time()))
 

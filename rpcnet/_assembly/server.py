@@ -151,6 +151,7 @@ class ServerAssembly:
         """Whether ``rpcnet run`` or ``rpcnet agent`` runs it, and no program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
         self._is_entered = self._is_assembled = self._has_started = False
+        self._periodic: PeriodicCalls | None = None
         self._stop_began_at: float | None = None
         self._drain_seconds: float | None = None
         """How much of ``drain_timeout`` the calls have used; None until the stop has drained."""
@@ -319,7 +320,15 @@ class ServerAssembly:
 
     def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
         """Return a factory for each supervised task, by name; the argument says whether it is a restart."""
-        periodic = PeriodicCalls(self.endpoint, self._hello().node_id, self.address, self._has_turn)
+        self._periodic = PeriodicCalls(
+            self.endpoint,
+            self._hello().node_id,
+            self.address,
+            drain_timeout=self.config.drain_timeout,
+            is_writable=self._is_writable,
+            has_turn=self._has_turn,
+            announce_runs=self._announce_runs,
+        )
         return {
             "RPC server": lambda _: RpcServerTask(
                 bus=self.bus,
@@ -327,9 +336,16 @@ class ServerAssembly:
                 table=self.table,
                 config=self.config,
                 rng=child(self.rng),
-                periodic=periodic,
+                periodic=self._periodic,
             )
         }
+
+    async def _announce_runs(self) -> None:
+        """Tell the cluster which periodic methods still run here, while this node drains."""
+
+    def _is_writable(self) -> bool:
+        """Return False if a partition has halted this node."""
+        return True
 
     def _has_turn(self, method: MethodDefinition) -> bool:
         """Return whether a periodic method is to run here now."""

@@ -7,12 +7,14 @@ The rules of this file:
 * Runs are due when the Unix time is a multiple of their interval. So the rhythm survives a restart or a change of the
   node, however long the interval is. Times that pass during a run are skipped.
 * A run has ended when its handler has, even if it was cancelled, or middleware has answered in its place.
+* A node that drains starts no run, and gives one that has begun ``drain_timeout``.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import NoReturn, cast
 
@@ -30,6 +32,8 @@ from .handlers import Handler
 log = logging.getLogger("rpcnet.rpc")
 _CHECK_INTERVAL = 0.25
 """Seconds between two checks of the turn during a run; not everything that it depends on has an event."""
+_CANCELLED = "the run of %s is cancelled, because %s"
+_DRAINED = "it did not end within drain_timeout"
 
 
 class _OwnSession:
@@ -69,15 +73,28 @@ class PeriodicCalls:
         endpoint: the port of the node.
         node_id: its id; empty for a server.
         address: the address that it advertises.
-        has_turn: returns whether the node is to run a method now, unless it drains.
+        drain_timeout: seconds for which a run may go on while the node drains.
+        is_writable: returns whether the node may run any method.
+        has_turn: returns whether the node is to run a method now, if it is writable and does not drain.
+        announce_runs: called when a run has ended while the node drains.
     """
 
     def __init__(
-        self, endpoint: Endpoint, node_id: str, address: str, has_turn: Callable[[MethodDefinition], bool]
+        self,
+        endpoint: Endpoint,
+        node_id: str,
+        address: str,
+        *,
+        drain_timeout: float,
+        is_writable: Callable[[], bool],
+        has_turn: Callable[[MethodDefinition], bool],
+        announce_runs: Callable[[], Awaitable[None]],
     ) -> None:
         self._peer = endpoint.name, node_id, address
-        self._draining = endpoint.draining
-        self._has_turn = has_turn
+        self._draining, self._drain_timeout = endpoint.draining, drain_timeout
+        self._is_writable, self._has_turn, self._announce_runs = is_writable, has_turn, announce_runs
+        self.running: set[str] = set()
+        """The full names of the methods with a run in progress."""
 
     def start(
         self, nursery: trio.Nursery, handlers: Mapping[int, Handler], start: Callable[[IncomingCall], None]
@@ -100,20 +117,41 @@ class PeriodicCalls:
                 await self._watch(call, session, method)
 
     def _may_run(self, method: MethodDefinition) -> bool:
-        return not self._draining.is_set() and self._has_turn(method)
+        return not self._draining.is_set() and self._is_writable() and self._has_turn(method)
 
     async def _watch(self, call: IncomingCall, session: _OwnSession, method: MethodDefinition) -> None:
-        """Wait for the end of a run, and cancel it if the node loses its turn."""
-        while not session.ended.is_set():
-            with trio.move_on_after(_CHECK_INTERVAL):
-                await session.ended.wait()
-            if not (session.ended.is_set() or self._may_run(method)):
-                log.info("the run of %s is cancelled, because this node no longer has the turn", method.full_name)
+        """Wait for the end of a run, and report it."""
+        self.running.add(method.full_name)
+        try:
+            if reason := await self._wait_for_end(session, method):
+                log.warning(_CANCELLED, method.full_name, reason)
                 call.cancel()
                 await session.ended.wait()
-        if session.error is not None and not call.is_cancelled:
-            error = session.error
-            log.warning("a run of %s has failed: %s: %s", method.full_name, type(error).__name__, error)
-        if call.forwarded is not None:
-            with suppress(RpcNetError):
-                await call.forwarded.wait_end()
+            if session.error is not None and not call.is_cancelled:
+                error = session.error
+                log.warning("a run of %s has failed: %s: %s", method.full_name, type(error).__name__, error)
+            if call.forwarded is not None:
+                with suppress(RpcNetError):
+                    await call.forwarded.wait_end()
+        except trio.Cancelled:  # the node stops, and ends its handlers itself
+            has_succeeded = session.ended.is_set() and session.error is None
+            if self._draining.is_set() and not (has_succeeded or call.is_cancelled):
+                log.warning(_CANCELLED, method.full_name, _DRAINED)
+            raise
+        finally:
+            self.running.discard(method.full_name)
+        if self._draining.is_set():
+            await self._announce_runs()
+
+    async def _wait_for_end(self, session: _OwnSession, method: MethodDefinition) -> str | None:
+        """Return None when a run has ended, or earlier the reason to cancel it."""
+        stop_at = math.inf
+        while not session.ended.is_set():
+            now = trio.current_time()
+            if not (self._is_writable() and (self._draining.is_set() or self._has_turn(method))):
+                return "this node no longer has the turn"
+            if self._draining.is_set() and now >= (stop_at := min(stop_at, now + self._drain_timeout)):
+                return _DRAINED
+            with trio.move_on_at(min(now + _CHECK_INTERVAL, stop_at)):
+                await session.ended.wait()
+        return None

@@ -34,8 +34,9 @@ def periodic(
     """Let the nodes that serve a service call one of its methods at intervals: ``@periodic(every=60)``.
 
     The method has no parameters, and may be plain or async. It runs like a handler, but only its own node can call it.
-    Runs on one node never overlap. A failed run is logged, and the next one happens. A node only runs it while it is
-    ``writable`` and does not drain, and cancels its run when it loses its turn.
+    Runs on one node never overlap. A failed run is logged, and the next one happens. A node only starts it while it is
+    ``writable`` and does not drain, and cancels its run when it loses its turn. A graceful shutdown gives a
+    run ``drain_timeout``.
 
     Args:
         method: must not be given; the decorator is written with parentheses.

@@ -46,7 +46,7 @@ class Stateful:
         """Run until the test lets it end, or until cancelled."""
         note(f"begin {rpcnet.current_call().node.name}")
         try:
-            while not (folder() / f"end {os.getpid()}").exists():
+            while not any((folder() / name).exists() for name in ("end", f"end {os.getpid()}")):
                 trio.from_thread.check_cancelled()
                 time.sleep(0.01)
         finally:

@@ -6,6 +6,7 @@ import os
 import signal
 
 import pytest
+import trio
 from _pools import config, needs_workers, pids, serving, states, until
 from _state_app import Stateful
 
@@ -47,6 +48,10 @@ async def test_values_and_runs_go_on_after_a_kill_and_a_reload(signs, caplog):
         assert notes(signs, "begin", "end") == [f"begin front {first}", f"begin front {second}"]
         (signs / f"end {second}").touch()
         await until(lambda: pids(node) == [third] and counts() == (4, 1, 1, 1) and len(notes(signs, "begin")) == 3)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.drain)
+            await until(lambda: "rpcnet.running" in node.registry.get("front").tags)
+            (signs / "end").touch()
     assert notes(signs, "begin", "end")[2:] == [f"end front {second}", f"begin front {third}", f"end front {third}"]
     assert notes(signs, "open", "close") == [
         *(f"open a {first}", f"close a {first}", f"open b {first}"),
@@ -57,7 +62,7 @@ async def test_values_and_runs_go_on_after_a_kill_and_a_reload(signs, caplog):
 @pytest.mark.slow
 async def test_a_reload_that_changes_a_schedule_is_refused_and_a_drain_hands_the_run_on(signs, caplog):
     pools = [rpcnet.ProcessPool("_state_app:Stateful", workers=1) for _ in range(2)]
-    async with serving(pools[0]) as (node, _):
+    async with serving(pools[0], config=config(1)) as (node, _):
         await until(lambda: notes(signs, "begin"))
         async with rpcnet.Node("back", services=[pools[1]], seeds=[node.address], config=config()):
             (signs / "slower").touch()
@@ -66,3 +71,4 @@ async def test_a_reload_that_changes_a_schedule_is_refused_and_a_drain_hands_the
             await node.drain()
             await until(lambda: notes(signs, "begin back"))
             assert notes(signs, "begin front", "end front")[-1].startswith("end")
+            (signs / "end").touch()

@@ -6,6 +6,7 @@ The rules of this file:
   implementation of the service lacks the method is never chosen.
 * The turn belongs to the node that started first, so a newcomer does not take it. Ready nodes come first.
 * A suspected node keeps its turn until it has failed. It may be running the method, and does not suspect itself.
+* A draining node lists the runs that it is finishing in another tag. No node starts these methods meanwhile.
 """
 
 from __future__ import annotations
@@ -18,12 +19,19 @@ from .readiness import ready_first
 
 PERIODIC_TAG = "rpcnet.periodic"
 """Its value is the full names of methods, with commas between them."""
+RUNNING_TAG = "rpcnet.running"
+"""Replaces it while a node drains. Its name is no longer, so the tags stay within their limit."""
 
 
-def with_periodic(tags: Mapping[str, str], methods: Collection[str]) -> dict[str, str]:
+def with_periodic(tags: Mapping[str, str], methods: Collection[str], tag: str = PERIODIC_TAG) -> dict[str, str]:
     """Return a node's tags with the methods that run on one node only."""
-    own = {name: value for name, value in tags.items() if name != PERIODIC_TAG}
-    return {**own, PERIODIC_TAG: ",".join(sorted(methods))} if methods else own
+    own = {name: value for name, value in tags.items() if name not in (PERIODIC_TAG, RUNNING_TAG)}
+    return {**own, tag: ",".join(sorted(methods))} if methods else own
+
+
+def is_finishing(nodes: Iterable[NodeInfo], method: str) -> bool:
+    """Return whether a draining node is still running a method."""
+    return any(node.is_usable and method in node.tags.get(RUNNING_TAG, "").split(",") for node in nodes)
 
 
 def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:

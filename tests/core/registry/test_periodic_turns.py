@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rpcnet._core.registry.periodic_turns import PERIODIC_TAG, chosen_node, with_periodic
+from rpcnet._core.registry.periodic_turns import PERIODIC_TAG, RUNNING_TAG, chosen_node, is_finishing, with_periodic
 from rpcnet._core.registry.readiness import with_readiness
 from rpcnet.events import NodeInfo, NodeState
 
@@ -35,3 +35,11 @@ def test_a_node_without_the_method_is_never_chosen():
 def test_a_node_that_is_not_ready_is_the_last_resort():
     assert chosen(node("a", 1, not_ready=["Chat"]), node("b", 2, not_ready=["Other"])) == "b"
     assert chosen(node("a", 1, not_ready=["Chat"]), node("b", 2, not_ready=["*"])) == "a"
+
+
+def test_a_draining_node_holds_back_the_methods_that_it_runs_until_it_is_gone():
+    tags = with_periodic({PERIODIC_TAG: "Chat.back_up,Chat.tidy"}, ["Chat.tidy"], RUNNING_TAG)
+    suspected, gone = [NodeInfo("a", "a", "", 1, 0, state, tags) for state in (NodeState.SUSPECT, NodeState.LEFT)]
+    assert is_finishing([node("b", 2), suspected], "Chat.tidy")
+    assert not is_finishing([suspected], "Chat.back_up")
+    assert not is_finishing([node("b", 2), gone], "Chat.tidy")

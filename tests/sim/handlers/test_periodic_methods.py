@@ -130,12 +130,43 @@ def test_runs_do_not_overlap_and_missed_times_are_skipped():
     async def scenario(_):
         async with rpcnet.Server([service]) as server:
             await trio.sleep(100)
-            with trio.fail_after(1):
+            with trio.fail_after(11):
                 await server.drain()
             assert not service.running
 
     run(scenario)
     assert {round(b - a) for (_, a), (_, b) in itertools.pairwise(service.runs)} == {30}
+
+
+@pytest.mark.parametrize("drains_first", [False, True])
+@pytest.mark.parametrize("seconds", [8, 1000])
+def test_a_stop_gives_a_run_the_drain_timeout_and_warns_if_it_is_cut(seconds, drains_first, caplog):
+    service = Tidying(seconds=seconds)
+
+    async def scenario(_):
+        async with rpcnet.Node(services=[service]) as node:
+            await trio.sleep(10.1 - current_environment().wall_clock() % 10)
+            begun = trio.current_time()
+            if drains_first:
+                await node.drain()
+        assert trio.current_time() - begun == pytest.approx(min(seconds, 10), abs=0.5)
+
+    run(scenario)
+    warning = "the run of Jobs.tidy is cancelled, because it did not end within drain_timeout"
+    assert (len(service.runs), caplog.messages) == (1, [warning] * (seconds > 10))
+
+
+def test_the_next_node_waits_for_the_run_of_a_draining_one():
+    service = Tidying(seconds=25)
+
+    async def scenario(cluster):
+        first, _ = await cluster.start(2, services=lambda _: [service], config=rpcnet.NodeConfig(drain_timeout=60))
+        await trio.sleep(11)
+        await first.node.drain()
+        assert [name for name, _ in service.runs] == ["n0"]
+        assert await names_of_runs(service, 10) == ["n1"]
+
+    run(scenario)
 
 
 @pytest.mark.parametrize("drift", [-0.05, 0.05])
