@@ -2,10 +2,10 @@
 
 The rules of this file:
 
-* A run is an ordinary incoming call, without a connection and without a deadline. The method has a number, but HELLO
-  does not list it, and its guard only admits a call from this file.
+* A run is an ordinary incoming call, without a connection. The method has a number, but HELLO does not list it, and
+  its guard only admits a call from this file.
 * Runs are due when the Unix time is a multiple of their interval. So the rhythm survives a restart or a change of the
-  node, however long the interval is. Times that pass during a run are skipped.
+  node, however long the interval is. Times that pass during a run are skipped, with a warning.
 * A run has ended when its handler has, even if it was cancelled, or middleware has answered in its place.
 * A node that drains starts no run, and gives one that has begun ``drain_timeout``.
 """
@@ -32,6 +32,7 @@ from .handlers import Handler
 log = logging.getLogger("rpcnet.rpc")
 _CHECK_INTERVAL = 0.25
 """Seconds between two checks of the turn during a run; not everything that it depends on has an event."""
+_WARNING_INTERVAL = 600.0
 _CANCELLED = "the run of %s is cancelled, because %s"
 _DRAINED = "it did not end within drain_timeout"
 
@@ -93,6 +94,7 @@ class PeriodicCalls:
         self._peer = endpoint.name, node_id, address
         self._draining, self._drain_timeout = endpoint.draining, drain_timeout
         self._is_writable, self._has_turn, self._announce_runs = is_writable, has_turn, announce_runs
+        self._warned_at: dict[tuple[str, str], float] = {}
         self.running: set[str] = set()
         """The full names of the methods with a run in progress."""
 
@@ -105,7 +107,8 @@ class PeriodicCalls:
 
     async def _keep_calling(self, number: int, handler: Handler, start: Callable[[IncomingCall], None]) -> None:
         method, wall_clock = handler.definition, current_environment().wall_clock
-        every = cast("Schedule", method.schedule).every
+        schedule = cast("Schedule", method.schedule)
+        every = schedule.every
         body, started = handler.codec.encode_arguments((), {}), -every
         while True:
             await trio.sleep(every - wall_clock() % every)
@@ -113,8 +116,27 @@ class PeriodicCalls:
             if not is_repeated and self._may_run(method):
                 started, session = wall_clock(), _OwnSession(*self._peer)
                 call = IncomingCall(session, 0, 0, number, body)
+                call.deadline = trio.current_time() + (schedule.timeout or math.inf)
                 start(call)
-                await self._watch(call, session, method)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._warn_of_skipped_runs, method, every)
+                    await self._watch(call, session, method)
+                    nursery.cancel_scope.cancel()
+
+    async def _warn_of_skipped_runs(self, method: MethodDefinition, every: float) -> None:
+        begun = trio.current_time()
+        await trio.sleep(every)
+        while not self._draining.is_set():
+            message = "runs of %s are skipped, because one has not ended after %.2f s; see @periodic(timeout=...)"
+            self._warn(message, method, trio.current_time() - begun)
+            await trio.sleep(max(every, 1.0))
+
+    def _warn(self, message: str, method: MethodDefinition, *arguments: object) -> None:
+        """Log a warning, unless the method has had it recently."""
+        key, now = (message, method.full_name), trio.current_time()
+        if now >= self._warned_at.get(key, -math.inf) + _WARNING_INTERVAL:
+            self._warned_at[key] = now
+            log.warning(message, method.full_name, *arguments)
 
     def _may_run(self, method: MethodDefinition) -> bool:
         return not self._draining.is_set() and self._is_writable() and self._has_turn(method)

@@ -106,6 +106,8 @@ class Schedule:
     """Seconds between the starts of two runs."""
     on_each: bool
     """Whether each node with the service runs the method, and not only one."""
+    timeout: float | None = None
+    """Seconds from the start of a run to its deadline."""
 
 
 @attrs.frozen

@@ -29,7 +29,12 @@ _SHORTEST, _LONGEST = 0.01, 366 * 86400
 
 
 def periodic(
-    method: None = None, /, *, every: float | None = None, on: Literal["one", "each"] = "one"
+    method: None = None,
+    /,
+    *,
+    every: float | None = None,
+    on: Literal["one", "each"] = "one",
+    timeout: float | None = None,
 ) -> Callable[[F], F]:
     """Let the nodes that serve a service call one of its methods at intervals: ``@periodic(every=60)``.
 
@@ -43,6 +48,7 @@ def periodic(
         every: seconds between the starts of two runs; required. Runs start when the Unix time is a multiple of it.
         on: whether it runs on one of these nodes, or on each. Around a failure, two nodes or none may take themselves
             for that one.
+        timeout: seconds after which a run is cancelled, like a call at its deadline; None for never.
 
     Raises:
         ConfigError: a setting is invalid, or the method cannot be called in this way; the message names it.
@@ -54,11 +60,13 @@ def periodic(
         where = getattr(method, "__qualname__", "periodic")
         _check(method, where)
         check_number(f"{where}: every", every, _SHORTEST, _LONGEST)
+        if timeout is not None:
+            check_number(f"{where}: timeout", timeout, _SHORTEST, _LONGEST)
         if on not in ("one", "each"):
             raise ConfigError(f"{where}: on = {on!r}: must be 'one' or 'each'")
         if hasattr(method, SCHEDULE):
             raise ConfigError(f"{where}: @periodic must be its only decorator of rpcnet")
-        setattr(method, SCHEDULE, Schedule(float(every or 0), on == "each"))
+        setattr(method, SCHEDULE, Schedule(float(every or 0), on == "each", timeout and float(timeout)))
         return method
 
     return decorate

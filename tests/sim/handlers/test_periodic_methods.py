@@ -156,6 +156,32 @@ def test_a_stop_gives_a_run_the_drain_timeout_and_warns_if_it_is_cut(seconds, dr
     assert (len(service.runs), caplog.messages) == (1, [warning] * (seconds > 10))
 
 
+def test_a_run_that_hangs_causes_a_warning_every_ten_minutes(caplog):
+    async def scenario(_):
+        async with rpcnet.Server([Tidying(seconds=10_000)]):
+            await trio.sleep(640)
+            assert len(caplog.messages) == 2
+            assert "runs of Jobs.tidy are skipped, because one has not ended after 10.00 s" in caplog.messages[0]
+
+    run(scenario)
+
+
+def test_a_run_is_cancelled_after_its_timeout_and_the_next_one_happens(caplog):
+    class Limited(Tidying):
+        @rpcnet.periodic(every=10, timeout=3)
+        async def tidy(self):
+            await super().tidy()
+
+    async def scenario(_):
+        async with rpcnet.Node("a", services=[service := Limited(seconds=1000)]):
+            await trio.sleep(0.5)
+            assert await names_of_runs(service) == ["a"] * 3
+
+    run(scenario)
+    [message] = set(caplog.messages)
+    assert message.startswith("a run of Jobs.tidy has failed: DeadlineExceeded")
+
+
 def test_the_next_node_waits_for_the_run_of_a_draining_one():
     service = Tidying(seconds=25)
 
@@ -313,6 +339,8 @@ def test_a_wrong_declaration_is_rejected():
     for every in (None, 0, "60", True, float("nan"), float("inf")):
         with rejects("job: every = .*: must be a number from 0.01"):
             rpcnet.periodic(every=every)(job)
+    with rejects("job: timeout = 0: must be a number from 0.01"):
+        rpcnet.periodic(every=1, timeout=0)(job)
     with rejects("job: on = 'all': must be 'one' or 'each'"):
         rpcnet.periodic(every=1, on="all")(job)
     with rejects("needs: a periodic method is called with self alone"):
