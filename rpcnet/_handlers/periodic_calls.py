@@ -139,7 +139,12 @@ class PeriodicCalls:
             log.warning(message, method.full_name, *arguments)
 
     def _may_run(self, method: MethodDefinition) -> bool:
-        return not self._draining.is_set() and self._is_writable() and self._has_turn(method)
+        if self._draining.is_set():
+            return False
+        if not self._is_writable():
+            self._warn("%s does not run on this node, which has no quorum and is not writable", method)
+            return False
+        return self._has_turn(method)
 
     async def _watch(self, call: IncomingCall, session: _OwnSession, method: MethodDefinition) -> None:
         """Wait for the end of a run, and report it."""

@@ -91,7 +91,7 @@ def test_the_oldest_node_that_has_the_method_runs_it_and_hands_it_on():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Tidying, Everywhere])
-def test_only_the_writable_side_of_a_partition_runs_it(kind):
+def test_only_the_writable_side_of_a_partition_runs_it(kind, caplog):
     service = kind(seconds=1000)
 
     async def scenario(cluster):
@@ -103,6 +103,7 @@ def test_only_the_writable_side_of_a_partition_runs_it(kind):
         cluster.partition(nodes[:2], nodes[2:])
         await trio.sleep(40)
         assert service.running == ({"n2"} if kind is Tidying else {"n2", "n3", "n4"})
+        assert caplog.text.count("Jobs.tidy does not run on this node, which has no quorum") == 2
         cluster.repair()
         await cluster.converged(within=120)
         await trio.sleep(40)
