@@ -18,7 +18,7 @@ import math
 import threading
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from types import TracebackType
@@ -29,7 +29,7 @@ import trio
 
 from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
 from rpcnet._util.app_context import app_context
-from rpcnet._util.context import inherited_deadline, own_node
+from rpcnet._util.context import inherited_deadline, own_node, served_call
 from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import (
@@ -44,6 +44,7 @@ from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unav
 from rpcnet.service import ServiceDefinition
 
 from .errors import is_or_has
+from .threads.limiter import ThreadLimiter
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
 log = logging.getLogger("rpcnet.rpc")
@@ -120,7 +121,9 @@ class ValueCache:
         entry = self._claim(key, start)
         try:
             if not entry.is_open:
-                run_from_thread(partial(self._wait, entry, inherited_deadline()), self._owner.token)
+                run_from_thread(
+                    partial(self._wait_for_thread, entry, inherited_deadline(), served_call.get()), self._owner.token
+                )
             if entry.error is not None:
                 raise copy_of_error(entry.error, entry.traceback)
             yield entry.value
@@ -166,8 +169,13 @@ class ValueCache:
         entry.changed.set()
         self._review()
 
-    async def _wait(self, entry: _Entry, deadline: float) -> None:
+    async def _wait_for_thread(self, entry: _Entry, deadline: float, call: object) -> None:
         check_thread(self._owner.thread)
+        threads = self._owner.threads
+        async with nullcontext() if threads is None else threads.while_blocked(call):
+            await self._wait(entry, deadline)
+
+    async def _wait(self, entry: _Entry, deadline: float) -> None:
         self._review()
         timeout = self._owner.queue_timeout
         with trio.move_on_at(deadline):  # for tasks and threads that are not cancelled with their call
@@ -351,6 +359,7 @@ class LoadedValues:
 
     Args:
         queue_timeout: seconds for which a call may wait for a place; None for no limit.
+        threads: those of the plain handlers.
     """
 
     # These exist while it runs.
@@ -359,8 +368,8 @@ class LoadedValues:
     _nursery: trio.Nursery
     _context: Context
 
-    def __init__(self, queue_timeout: float | None) -> None:
-        self.queue_timeout = queue_timeout
+    def __init__(self, queue_timeout: float | None, threads: ThreadLimiter | None = None) -> None:
+        self.queue_timeout, self.threads = queue_timeout, threads
         self.collector = ValueCollector()
         self.on_change: Callable[[], object] | None = None
         """Called when a value was opened or closed."""

@@ -7,13 +7,16 @@ The rules of this file:
 * The queue has no task of its own: it is reviewed when a thread becomes free, and by the calls that wait.
 * A unary handler ends at some time, but a stream may hold its thread forever. So without a ``queue_timeout``, a call
   only gives up while streams hold all threads.
+* Handlers that wait for a loaded value count as half of the threads at most. Further ones step aside: they keep their
+  thread, but do not count until they go on, ahead of the queue. The first ones stay, because they may hold a lock.
 """
 
 from __future__ import annotations
 
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import AsyncIterator, Callable, Sequence, Sized
+from contextlib import asynccontextmanager
 from typing import TypeVar
 
 import attrs
@@ -29,11 +32,15 @@ from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, overloaded, too_lat
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.threads import run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
+from rpcnet.errors import ResourceExhausted
 
 from .handler_threads import MAX_SHORT_JOBS, HandlerThreads, Job
 
 T = TypeVar("T")
 _LEAST_WAIT = 0.01
+_MAX_ASIDE = 1000
+_DEADLOCK_AFTER = 30.0
+"""Seconds without progress after which a handler that has stepped aside goes on, in case the others wait for it."""
 
 
 @attrs.define(eq=False)
@@ -45,6 +52,8 @@ class ThreadUse:
     deadline: float
     is_stream: bool
     waits_since: float | None
+    call_identity: int
+    """The ``id()`` of the call."""
     ahead: int = 0
     """The calls of its method that were running when it began."""
     refusal: str | None = None
@@ -99,7 +108,10 @@ class ThreadLimiter:
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
         self._running: dict[ThreadUse, float] = {}
-        self._streams = self._with_deadline = 0
+        self._aside: dict[ThreadUse, float] = {}
+        """For how long each had run before it stepped aside."""
+        self._returning: dict[ThreadUse, trio.Event] = {}
+        self._streams = self._with_deadline = self._blocked = 0
         self._released_at = self._full_at = -math.inf
         self._last_ended: dict[str, float] = {}
 
@@ -124,7 +136,7 @@ class ThreadLimiter:
             ResourceExhausted: the call gets none.
         """
         now = trio.current_time()
-        use = ThreadUse(call.number, method, call.deadline, is_stream, now)
+        use = ThreadUse(call.number, method, call.deadline, is_stream, now, id(call))
         if len(self._running) < self._config.max_threads:
             self._begin(use, now)
             self._note_free(now)
@@ -165,7 +177,7 @@ class ThreadLimiter:
         if len(self._running) >= most or self.queued is None or not uses_trio_threads():
             return None
         now = trio.current_time()
-        use = ThreadUse(call.number, method, call.deadline, False, now)  # noqa: FBT003 - keywords take longer
+        use = ThreadUse(call.number, method, call.deadline, False, now, id(call))  # noqa: FBT003 - keywords are slower
         self._begin(use, now)
         self._note_free(now)
         if use.refusal is not None:
@@ -185,11 +197,68 @@ class ThreadLimiter:
         self.has_short_calls = self.is_crowded = False
         self._threads.wait_briefly(may_block=may_block)
 
+    @asynccontextmanager
+    async def while_blocked(self, call: object) -> AsyncIterator[None]:
+        """Leave threads for other calls while the thread of one waits for a loaded value. The end may have to wait.
+
+        Raises:
+            ResourceExhausted: too many threads wait already.
+        """
+        use = next((each for each in self._running if each.call_identity == id(call)), None)
+        if use is None:
+            yield
+        elif 2 * self._blocked < self._config.max_threads:
+            self._blocked += 1
+            try:
+                yield
+            finally:
+                self._blocked -= 1
+        else:
+            self._step_aside(use)
+            try:
+                yield
+                await self._wait_to_return(use)
+            finally:
+                self._return(use)
+
+    def _step_aside(self, use: ThreadUse) -> None:
+        if len(self._aside) >= _MAX_ASIDE:
+            raise ResourceExhausted(f"the node is full: {_MAX_ASIDE} threads beyond max_threads wait for loaded values")
+        now = trio.current_time()
+        self._aside[use] = now - self._running.pop(use)
+        self._count_aside(use, 1)
+        self._grant_free_threads(now)
+
+    async def _wait_to_return(self, use: ThreadUse) -> None:
+        while use in self._aside and len(self._running) >= self._config.max_threads:
+            released_at = self._released_at
+            with trio.move_on_after(_DEADLOCK_AFTER):
+                await self._returning.setdefault(use, trio.Event()).wait()
+            if self._released_at == released_at:
+                self._released_at = trio.current_time()  # so that only one goes on
+                return
+
+    def _return(self, use: ThreadUse) -> None:
+        if use in self._aside:
+            self._running[use] = trio.current_time() - self._aside.pop(use)
+            self._count_aside(use, -1)
+        if use in self._returning:
+            self._returning.pop(use).set()
+
+    def _count_aside(self, use: ThreadUse, change: int) -> None:
+        self.capacity.total_tokens += change
+        if use.is_stream:
+            self._streams -= change
+        else:
+            self._limits[use.number].running -= change
+
     def release(self, use: ThreadUse) -> None:
         """Give back a thread, or a place in the queue."""
         now = trio.current_time()
         if use in self._waiting:
             self._leave_queue(use, now)
+        elif self._aside:  # a thread that its handler has started may still wait
+            self._return(use)
         begun = self._running.pop(use, None)
         if begun is None:
             return
@@ -205,6 +274,11 @@ class ThreadLimiter:
             seconds, is_late = now - begun, now > use.deadline
             limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
         self._review(now)
+        self._grant_free_threads(now)
+
+    def _grant_free_threads(self, now: float) -> None:
+        while self._returning and len(self._running) < self._config.max_threads:
+            self._return(next(iter(self._returning)))
         while self._waiting and len(self._running) < self._config.max_threads:
             first = next(iter(self._waiting))
             self._leave_queue(first, now)
@@ -256,7 +330,7 @@ class ThreadLimiter:
         timeout = self._config.queue_timeout
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
-            since = max(since, self._released_at) if self._streams == self._config.max_threads else now
+            since = max(since, self._released_at) if self._streams >= self._config.max_threads else now
         if now >= since + timeout:
             use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
             self._leave_queue(use, now)
