@@ -193,6 +193,7 @@ def engine_violations(path: str, nodes: Nodes) -> Iterator[str]:
             and isinstance(found.value, ast.Name)
             and found.value.id == "random"
             and found.attr not in ("Random", "SystemRandom")
+            and path != "rpcnet/testing/_virtual.py"  # seeds the generator of simulated programs
         ):
             yield f"{path}:{found.lineno}: uses random.{found.attr}; randomness comes from an injected random.Random"
 
