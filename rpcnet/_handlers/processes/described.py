@@ -31,8 +31,13 @@ def describe(definition: ServiceDefinition) -> Described:
         "hashes": dict(contract_of(definition).hashes),
         "allow": allow,
         "json": json,
-        "periodic": {name: attrs.astuple(each.schedule) for name, each in definition.periodic.items() if each.schedule},
+        "periodic": {name: _fields(each.schedule) for name, each in definition.periodic.items() if each.schedule},
     }
+
+
+def _fields(schedule: Schedule) -> tuple[object, ...]:
+    """Leave out a missing timeout, which a node that started before an upgrade of rpcnet does not know."""
+    return attrs.astuple(schedule, filter=lambda _, value: value is not None)
 
 
 def definition_from(described: Described) -> ServiceDefinition:

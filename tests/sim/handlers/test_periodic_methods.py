@@ -157,6 +157,7 @@ def test_a_stop_gives_a_run_the_drain_timeout_and_warns_if_it_is_cut(seconds, dr
     assert (len(service.runs), caplog.messages) == (1, [warning] * (seconds > 10))
 
 
+@pytest.mark.slow
 def test_a_run_that_hangs_causes_a_warning_every_ten_minutes(caplog):
     async def scenario(_):
         async with rpcnet.Server([Tidying(seconds=10_000)]):
@@ -183,6 +184,7 @@ def test_a_run_is_cancelled_after_its_timeout_and_the_next_one_happens(caplog):
     assert message.startswith("a run of Jobs.tidy has failed: DeadlineExceeded")
 
 
+@pytest.mark.slow
 def test_the_next_node_waits_for_the_run_of_a_draining_one():
     service = Tidying(seconds=25)
 
