@@ -6,6 +6,7 @@ The rules of this file:
   generator may keep a nursery open. A plain method does all that in one thread, an asyncio method in one asyncio task.
 * A value has one of the ``max_items`` places from the start of its load until it is freed. Keys get places in the
   order of their arrival. A key without a place is forgotten when its last caller gives up.
+* Unused values make room first, and then those that ``loaded_entries.py`` chooses.
 * Any thread may begin and end a use, under the lock. Everything else happens in the thread of Trio.
 * Values can be used while their service is entered and left. The unused ones are closed before it is left, because they
   may need what it has opened.
@@ -19,12 +20,10 @@ import threading
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from types import TracebackType
 from typing import Any
 
-import attrs
 import trio
 
 from rpcnet._services.loaded import LoadedStatistics, Loader, loaders_of, served_caches
@@ -44,41 +43,14 @@ from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unav
 from rpcnet.service import ServiceDefinition
 
 from .errors import is_or_has
+from .loaded_entries import Entry, Use, choose_to_pause
 from .threads.limiter import ThreadLimiter
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
 log = logging.getLogger("rpcnet.rpc")
-
-
-@attrs.define(eq=False)
-class _Entry:
-    """A value, from the first call that wants it until it is closed."""
-
-    key: Hashable
-    start: Callable[[], Any]
-    users: int = 0
-    """The blocks that use it, or wait for it."""
-    value: Any = None
-    load_seconds: float = 0.0
-    needs_collection: bool = False
-    is_open: bool = False
-    is_ending: bool = False
-    """Whether it is being closed or has failed, so that further calls need a new entry."""
-    error: BaseException | None = None
-    traceback: TracebackType | None = None
-    """That of the error when the load failed."""
-    placed: trio.Event = attrs.field(factory=trio.Event)
-    settled: trio.Event = attrs.field(factory=trio.Event)
-    """Set when it is open, or never will be."""
-    changed: trio.Event = attrs.field(factory=trio.Event)
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    abandoned: object = None
-    """Keeps a generator from being closed while a thread that has outlived its node still uses the value."""
-
-    def drop_reported_error(self) -> None:
-        """Forget the error if nobody waits for it. Its traceback refers to this entry, and to the load's variables."""
-        if self.is_ending and not self.users:
-            self.error = self.traceback = None
+_REVIEW_INTERVAL = 0.1
+_own_entry: ContextVar[Entry | None] = ContextVar("rpcnet loaded value", default=None)
+"""The value that the current task or thread opens and closes."""
 
 
 class ValueCache:
@@ -94,11 +66,14 @@ class ValueCache:
     def __init__(self, name: str, loader: Loader, owner: LoadedValues, *, in_asyncio: bool) -> None:
         self.name = name
         self._loader, self._owner, self._in_asyncio = loader, owner, in_asyncio
-        self._lock = threading.RLock()  # the garbage collector may end a use at any moment
-        self._waiting: dict[Hashable, _Entry] = {}
-        self._placed: OrderedDict[Hashable, _Entry] = OrderedDict()
+        self._lock = owner.lock
+        self._waiting: dict[Hashable, Entry] = {}
+        self._placed: OrderedDict[Hashable, Entry] = OrderedDict()
         """The least recently used first."""
-        self._n_ending = 0
+        self.paused: list[Entry] = []
+        """The values that are paused to make room here; holders may belong to other caches."""
+        self._reviewing: trio.CancelScope | None = None
+        self._n_ending = self._lacking = 0
         self._hits = self._loads = self._failures = self._evictions = 0
         self._load_seconds = 0.0
         self._may_have_remains = False
@@ -109,7 +84,7 @@ class ValueCache:
         """Return the counters."""
         with self._lock:
             entries = [*self._waiting.values(), *self._placed.values()]
-            waiting = sum(entry.users for entry in entries if not entry.settled.is_set())
+            waiting = sum(len(entry.uses) for entry in entries if not entry.settled.is_set())
         counts = self._hits, self._loads, self._failures, self._evictions
         return LoadedStatistics(*counts, self._load_seconds, len(self._placed), waiting)
 
@@ -118,65 +93,75 @@ class ValueCache:
     @contextmanager
     def use(self, key: Hashable, start: Callable[[], Any]) -> Generator[Any, None, None]:
         """Use a value in a thread."""
-        entry = self._claim(key, start)
+        use = self._claim(key, start)
         try:
-            if not entry.is_open:
-                run_from_thread(
-                    partial(self._wait_for_thread, entry, inherited_deadline(), served_call.get()), self._owner.token
-                )
-            if entry.error is not None:
-                raise copy_of_error(entry.error, entry.traceback)
-            yield entry.value
+            if not use.entry.is_open:
+                run_from_thread(partial(self._wait_for_thread, use, inherited_deadline()), self._owner.token)
+            yield _value_of(use.entry)
         finally:
-            self._release(entry)
+            self._release(use)
 
     @asynccontextmanager
     async def use_async(self, key: Hashable, start: Callable[[], Any]) -> AsyncGenerator[Any, None]:
         """Use a value in a task of Trio or asyncio."""
         check_thread(self._owner.thread)
-        entry = self._claim(key, start)
+        use = self._claim(key, start)
         try:
-            if not entry.is_open:
-                wait = partial(self._wait, entry, inherited_deadline())
+            if not use.entry.is_open:
+                wait = partial(self._wait, use, inherited_deadline())
                 await (_bridge().call(wait) if in_asyncio_task() else wait())
-            if entry.error is not None:
-                raise copy_of_error(entry.error, entry.traceback)
-            yield entry.value
+            yield _value_of(use.entry)
         finally:
-            self._release(entry)
+            self._release(use)
 
-    def _claim(self, key: Hashable, start: Callable[[], Any]) -> _Entry:
+    def _claim(self, key: Hashable, start: Callable[[], Any]) -> Use:
+        call, loading = served_call.get(), _own_entry.get()
+        if loading is not None and (loading.settled.is_set() or loading.cache not in self._owner.caches):
+            loading = None
         with self._lock:
             entry = self._placed.get(key)
-            if entry is None or entry.is_ending:
-                entry = self._waiting.setdefault(key, _Entry(key, start))
-            entry.users += 1
+            if entry is None or entry.is_ending or (entry.paused_for and not self._is_awaited(call)):
+                entry = self._waiting.setdefault(key, Entry(self, key, start))
+            use = Use(entry, call, loading, self._owner.now())
+            entry.uses[use] = None
             self._hits += entry.is_open
-            return entry
+            return use
 
-    def _release(self, entry: _Entry) -> None:
+    def _is_awaited(self, call: object) -> bool:
+        """Return whether a pause waits for a call, or for the current value's method, which then must not wait."""
+        own = _own_entry.get()
+        uses = (use for cache in self._owner.caches for entry in cache.paused for use in list(entry.uses))
+        return any((call is not None and use.call is call) or (own is not None and use.loading is own) for use in uses)
+
+    def _release(self, use: Use) -> None:
         with self._lock:
-            entry.users -= 1
-            is_unused = not entry.users
+            entry = use.entry
+            del entry.uses[use]
+            is_unused = not entry.uses
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
+                if use.holder is None:  # the time of a failed pause must not prolong the next one
+                    entry.longest_use = max(entry.longest_use, self._owner.now() - max(use.begun, entry.turn_begun))
             entry.drop_reported_error()
         if is_unused:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
                 self._owner.token.run_sync_soon(self._on_unused, entry)
 
-    def _on_unused(self, entry: _Entry) -> None:
+    def _on_unused(self, entry: Entry) -> None:
         entry.changed.set()
         self._review()
+        if entry.paused_for:
+            self.evict(entry)
 
-    async def _wait_for_thread(self, entry: _Entry, deadline: float, call: object) -> None:
+    async def _wait_for_thread(self, use: Use, deadline: float) -> None:
         check_thread(self._owner.thread)
         threads = self._owner.threads
-        async with nullcontext() if threads is None else threads.while_blocked(call):
-            await self._wait(entry, deadline)
+        async with nullcontext() if threads is None else threads.while_blocked(use.call):
+            await self._wait(use, deadline)
 
-    async def _wait(self, entry: _Entry, deadline: float) -> None:
+    async def _wait(self, use: Use, deadline: float) -> None:
         self._review()
+        entry = use.entry
         timeout = self._owner.queue_timeout
         with trio.move_on_at(deadline):  # for tasks and threads that are not cancelled with their call
             with trio.move_on_after(math.inf if timeout is None else timeout):
@@ -191,38 +176,81 @@ class ValueCache:
 
     # --- places
 
-    def _review(self) -> None:
-        """Give the free places to waiting keys, and close unused values for the other keys."""
+    def _review(self, *, is_due: bool = False) -> None:
+        """Give the free places to waiting keys, and make room for the other keys."""
         with self._lock:
             for key, entry in list(self._waiting.items()):
-                if self._is_stopping or not entry.users:
+                if self._is_stopping or not entry.uses:
                     del self._waiting[key]
                     self._refuse(entry)
                 elif len(self._placed) < self._loader.max_items and key not in self._placed:
                     self._placed[key] = self._waiting.pop(key)
                     entry.placed.set()
                     self._owner.start_task(partial(self._keep, entry), self.name)
-            lacking = len(self._waiting) - self._n_ending
+            lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
             for entry in list(self._placed.values()) if lacking > 0 or self._is_stopping else ():
-                if (lacking > 0 or self._is_stopping) and self._evict(entry):
+                if (lacking > 0 or self._is_stopping) and self.evict(entry):
                     lacking -= 1
+            if is_due or max(lacking, 0) != self._lacking:  # not for each call, because the choice reads all uses
+                self._lacking = max(lacking, 0)
+                self._pause(choose_to_pause(list(self._placed.values()), self._lacking, self._owner.now()))
+        if lacking > 0 and self._reviewing is None:
+            self._reviewing = trio.CancelScope()
+            self._owner.start_task(partial(self._keep_reviewing, self._reviewing), self.name)
+        elif lacking <= 0 and self._reviewing is not None:
+            self._reviewing.cancel()
+            self._reviewing = None
 
-    def _evict(self, entry: _Entry) -> bool:
+    def _is_open(self, key: Hashable) -> bool:
+        return key in self._placed and self._placed[key].is_open
+
+    async def _keep_reviewing(self, scope: trio.CancelScope) -> None:
+        """Review while keys lack room, because turns and pauses end with time."""
+        with scope:
+            while True:
+                await trio.sleep(_REVIEW_INTERVAL)
+                self._review(is_due=True)
+
+    def _pause(self, entries: list[Entry]) -> None:
+        """Pause some values in place of those that were paused before, and close the unused ones among them."""
+        before, self.paused = self.paused, entries
+        for entry in before:
+            entry.paused_for.discard(self)
+        for entry in entries:
+            entry.paused_for.add(self)
+            entry.cache.evict(entry)
+        for entry in before:
+            if entry.is_open and not entry.paused_for:
+                entry.cache.resume(entry)
+
+    def resume(self, entry: Entry) -> None:
+        """Give an open value to the uses that have waited during its pause."""
+        entry.turn_begun = self._owner.now()
+        if (waiting := self._waiting.pop(entry.key, None)) is not None:
+            while waiting.uses:
+                use, _ = waiting.uses.popitem()
+                use.entry, use.begun = entry, entry.turn_begun
+                entry.uses[use] = None
+                self._hits += 1
+            waiting.placed.set()
+            waiting.settled.set()
+
+    def evict(self, entry: Entry) -> bool:
         """Let the task of an open value close it, unless it is in use."""
         with self._lock:
-            if not entry.is_open or entry.users:
+            if not entry.is_open or entry.uses:
                 return False
             self._evictions += not self._is_stopping
             self._end(entry)
         return True
 
-    def _end(self, entry: _Entry) -> None:
+    def _end(self, entry: Entry) -> None:
         with self._lock:
             self._n_ending += not entry.is_ending
             entry.is_open, entry.is_ending = False, True
         entry.changed.set()
 
-    def _refuse(self, entry: _Entry) -> None:
+    def _refuse(self, entry: Entry) -> None:
         if not entry.settled.is_set():
             entry.error = entry.error or Unavailable(f"{self.name} was not loaded, because its node stops")
             entry.placed.set()
@@ -241,12 +269,13 @@ class ValueCache:
     def has_unused(self) -> bool:
         """Whether a value that is not in use has a place."""
         with self._lock:
-            return any(not entry.users for entry in self._placed.values())
+            return any(not entry.uses for entry in self._placed.values())
 
     # --- the task of a value
 
-    async def _keep(self, entry: _Entry) -> None:
+    async def _keep(self, entry: Entry) -> None:
         begun = trio.current_time()
+        _own_entry.set(entry)
         try:
             with entry.scope:
                 if self._may_have_remains:
@@ -265,18 +294,19 @@ class ValueCache:
                 self._failures += 1
                 self._load_seconds += (seconds := trio.current_time() - begun)
                 self._may_have_remains |= seconds >= SLOW_LOAD and not isinstance(entry.error, StatusError)
-                if not entry.users:  # no call is going to report it
+                if not entry.uses:  # no call is going to report it
                     log.error("%s failed to load", self.name, exc_info=entry.error)
             with self._lock:
                 self._end(entry)
                 del self._placed[entry.key]
                 self._n_ending -= 1
+                entry.is_closed = True
             self._refuse(entry)
             entry.drop_reported_error()
             self._review()
             self._owner.note_change()
 
-    def _note_error(self, entry: _Entry, error: BaseException) -> None:
+    def _note_error(self, entry: Entry, error: BaseException) -> None:
         """Take an error of the method where it was raised; on its way into Trio, it would become part of a cycle."""
         if entry.settled.is_set():
             log.error("%s failed after its value was open", self.name, exc_info=error)
@@ -284,7 +314,7 @@ class ValueCache:
             entry.error = sole_error(error)
             entry.traceback = entry.error.__traceback__
 
-    async def _open_and_close(self, entry: _Entry, stay_open: Callable[[], Awaitable[None]]) -> None:
+    async def _open_and_close(self, entry: Entry, stay_open: Callable[[], Awaitable[None]]) -> None:
         loader = self._loader
 
         async def in_task(stay: Callable[[], Awaitable[None]]) -> None:
@@ -309,7 +339,7 @@ class ValueCache:
             try:
                 portal.run(stay_open)
             finally:
-                if not entry.users:
+                if not entry.uses:
                     entry.abandoned = None
                     manager.__exit__(None, None, None)
 
@@ -325,27 +355,36 @@ class ValueCache:
         else:
             await in_task(stay_open)
 
-    async def _stay_open(self, entry: _Entry, begun: float) -> None:
+    async def _stay_open(self, entry: Entry, begun: float) -> None:
         """Give a value to its callers, and return when it is to be closed."""
         self._loads += 1
         entry.load_seconds = trio.current_time() - begun
         self._load_seconds += entry.load_seconds
-        entry.is_open = True
+        with self._lock:
+            entry.is_open, entry.turn_begun = True, self._owner.now()
+            for use in list(entry.uses):
+                use.begun = entry.turn_begun
         entry.settled.set()
         self._review()
         self._owner.note_change()
         try:
             while entry.is_open:
                 entry.changed = trio.Event()
-                with trio.move_on_after(math.inf if entry.users else self._loader.idle_timeout):
+                with trio.move_on_after(math.inf if entry.uses else self._loader.idle_timeout):
                     await entry.changed.wait()
                 if not entry.changed.is_set():
-                    self._evict(entry)
+                    self.evict(entry)
         finally:
             self._end(entry)
-            if not entry.users:
+            if not entry.uses:
                 entry.needs_collection = not self._is_stopping and may_have_cycle(entry.value)
                 entry.value = None  # a traceback may still refer to the entry
+
+
+def _value_of(entry: Entry) -> Any:
+    if entry.error is not None:
+        raise copy_of_error(entry.error, entry.traceback)
+    return entry.value
 
 
 def _bridge() -> Any:
@@ -365,21 +404,24 @@ class LoadedValues:
     # These exist while it runs.
     token: trio.lowlevel.TrioToken
     thread: int
+    now: Callable[[], float]
+    """Returns the time of Trio, in any thread."""
     _nursery: trio.Nursery
     _context: Context
 
     def __init__(self, queue_timeout: float | None, threads: ThreadLimiter | None = None) -> None:
         self.queue_timeout, self.threads = queue_timeout, threads
+        self.lock = threading.RLock()  # the garbage collector may end a use at any moment
         self.collector = ValueCollector()
         self.on_change: Callable[[], object] | None = None
         """Called when a value was opened or closed."""
         self._by_object: dict[int, dict[Loader, ValueCache]] = {}
-        self._caches: list[ValueCache] = []
+        self.caches: list[ValueCache] = []
         self._changes = trio.lowlevel.ParkingLot()
 
     def __bool__(self) -> bool:
         """Return whether there are any caches."""
-        return bool(self._caches)
+        return bool(self.caches)
 
     def add(self, service: object, definition: ServiceDefinition) -> bool:
         """Create the caches of a service object; return whether they need an asyncio loop."""
@@ -389,12 +431,12 @@ class LoadedValues:
         }
         if caches:
             self._by_object[id(service)] = caches
-            self._caches += caches.values()
+            self.caches += caches.values()
         return definition.asyncio and any(loader.is_async for loader in caches)
 
     def statistics(self) -> dict[str, LoadedStatistics]:
         """Return the counters by method."""
-        return {cache.name: cache.statistics() for cache in self._caches}
+        return {cache.name: cache.statistics() for cache in self.caches}
 
     def start_task(self, function: Callable[[], Awaitable[None]], name: str) -> None:
         """Start the task of a value. It sees the variables that the application has set, and none of any call."""
@@ -414,6 +456,7 @@ class LoadedValues:
         """Keep values for the duration of a block, and close the last ones at its end."""
         let_threads_wait()
         self.token, self.thread = trio.lowlevel.current_trio_token(), threading.get_ident()
+        self.now = trio.lowlevel.current_clock().current_time
         node, failure = own_node.get(), None
         try:
             async with trio.open_nursery() as nursery:
@@ -425,7 +468,7 @@ class LoadedValues:
                 except Exception as error:  # noqa: BLE001 - raised again below, without a group
                     failure = error
                 finally:
-                    for cache in self._caches:
+                    for cache in self.caches:
                         cache.stop()
         finally:
             for identity in self._by_object:
@@ -441,7 +484,7 @@ class LoadedValues:
         try:
             yield
         finally:
-            for cache in self._caches:
+            for cache in self.caches:
                 cache.stop()
-            while any(cache.has_unused for cache in self._caches):
+            while any(cache.has_unused for cache in self.caches):
                 await self._changes.park()

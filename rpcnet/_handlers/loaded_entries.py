@@ -1,0 +1,105 @@
+"""A loaded value with its uses, and the choice of a value that makes room although it is in use.
+
+The rules of this file:
+
+* A value whose uses overlap never becomes unused by itself. So it is paused: new uses wait behind the other keys.
+* A busy value first has its turn, which is as long as its load took. So loading takes half of the time at most.
+* A pause is useless beside an endless stream, and a deadlock if a use waits for a new one. So no value is paused while
+  one of its uses takes much longer than any before.
+* A value that another one has entered during its load is paused and closed together with that holder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import attrs
+import trio
+
+if TYPE_CHECKING:
+    from .loaded_values import ValueCache
+
+_SHORTEST_TURN = 1.0
+_SHORTEST_PATIENCE = 1.0
+
+
+@attrs.define(eq=False)
+class Use:
+    """A block that uses a value, or waits for it."""
+
+    entry: Entry
+    call: object
+    """The call or batch that it belongs to, if any."""
+    loading: Entry | None
+    """The value whose load has entered it, if any."""
+    begun: float
+
+    @property
+    def holder(self) -> Entry | None:
+        """The value that keeps this block open until it is closed itself."""
+        entry = self.loading
+        return entry if entry is not None and entry.settled.is_set() and not entry.is_closed else None
+
+
+@attrs.define(eq=False)
+class Entry:
+    """A value, from the first call that wants it until it is closed."""
+
+    cache: ValueCache
+    key: Hashable
+    start: Callable[[], Any]
+    uses: dict[Use, None] = attrs.field(factory=dict)
+    value: Any = None
+    load_seconds: float = 0.0
+    needs_collection: bool = False
+    is_open: bool = False
+    is_ending: bool = False
+    """Whether it is being closed or has failed, so that further calls need a new entry."""
+    is_closed: bool = False
+    paused_for: set[ValueCache] = attrs.field(factory=set)
+    """The caches in which it is to make room."""
+    turn_begun: float = 0.0
+    """When it was opened, or its last pause ended."""
+    longest_use: float = 0.0
+    error: BaseException | None = None
+    traceback: TracebackType | None = None
+    """That of the error when the load failed."""
+    placed: trio.Event = attrs.field(factory=trio.Event)
+    settled: trio.Event = attrs.field(factory=trio.Event)
+    """Set when it is open, or never will be."""
+    changed: trio.Event = attrs.field(factory=trio.Event)
+    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    abandoned: object = None
+    """Keeps a generator from being closed while a thread that has outlived its node still uses the value."""
+
+    def drop_reported_error(self) -> None:
+        """Forget the error if nobody waits for it. Its traceback refers to this entry, and to the load's variables."""
+        if self.is_ending and not self.uses:
+            self.error = self.traceback = None
+
+    def with_holders(self) -> list[Entry]:
+        """Return this value, and all that are built on it."""
+        group = [self]
+        for entry in group:
+            for use in list(entry.uses):
+                if use.holder is not None and use.holder not in group:
+                    group.append(use.holder)
+        return group
+
+    def active_uses(self) -> list[Use]:
+        """Return the uses of this value and its holders that end by themselves."""
+        return [use for entry in self.with_holders() for use in list(entry.uses) if use.holder is None]
+
+
+def choose_to_pause(entries: Iterable[Entry], count: int, now: float) -> list[Entry]:
+    """Return up to ``count`` open values that would soon be unused without new uses, and their holders."""
+    ranks: dict[Entry, tuple[bool, bool, float]] = {}
+    for entry in entries:
+        uses = entry.active_uses()
+        has_turn = now < entry.turn_begun + max(entry.load_seconds, _SHORTEST_TURN)
+        is_stuck = any(now - use.begun > max(2 * use.entry.longest_use, _SHORTEST_PATIENCE) for use in uses)
+        if entry.is_open and not (uses and has_turn) and not is_stuck:
+            ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use
+    return [each for entry in sorted(ranks, key=ranks.__getitem__)[:count] for each in entry.with_holders()]
