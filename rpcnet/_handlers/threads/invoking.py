@@ -77,7 +77,7 @@ def in_thread(
 
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         stream = call.open_stream(window if index is not None else 0)
-        requests = ReceivedValues(stream, codec.decode_request)
+        requests = ReceivedValues(stream, codec.request_decoder())
 
         def start(portal: Portal) -> object:
             if index is not None:
