@@ -114,6 +114,13 @@ class NodeAssembly(ServerAssembly):
         self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
         self._client_middleware = check_middleware(client_middleware, "client_middleware")
+        for pool in self.pools if self._client_middleware else ():
+            if pool.client_middleware is None:
+                log.warning(
+                    "Node(client_middleware=) does not apply to the calls that worker processes make; "
+                    'name a list for them, which may be empty: ProcessPool("%s", client_middleware="module:attribute")',
+                    pool.app,
+                )
         self._seeds = check_seeds(seeds)
         self.tags = dict(checked("tags", {} if tags is None else tags, Mapping))
         if self._given_name is not None:
