@@ -164,12 +164,12 @@ class Gateway:
         except ResponseAborted:
             raise
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
-            public = public_error(error, scope["path"])
-            status = public.status
+            error = public_error(error, scope["path"])  # another variable would outlive this block, in a cycle
+            status = error.status
             if response.content_type is None:
-                await public.response()(scope, receive, send)
+                await error.response()(scope, receive, send)
             else:
-                await response.send_late_error(public)
+                await response.send_late_error(error)
         finally:
             self._running.remove(exchange)
             self._meter.end(exchange.method_name, time.monotonic() - exchange.started_at, status)

@@ -6,6 +6,8 @@ The rules of this file:
 * The time limit covers the whole request, and is the deadline of the call. A client can shorten it, but not extend it.
 * A request is only tried again if its call never ran, and nothing of its stream was taken.
 * When the client disconnects, the call is cancelled.
+* A request is freed when it ends, without the garbage collector. The traceback of an error refers to the frames that
+  have the body, so no variable or attribute keeps an error after it was raised.
 """
 
 from __future__ import annotations
@@ -126,7 +128,7 @@ class Exchange:
         finally:
             if self._is_interrupted:
                 task.uncancel()
-            self._task = None
+            self._task = self._reason = None
             backend.unwatched.discard(self)
             self.request.stop_watching()
 
@@ -179,28 +181,31 @@ class Exchange:
         """Try the known versions, and then those of workers that have just joined."""
         catalog = self._backend.require_catalog()
         errors: dict[Method, Exception] = {}
-        for complete in (False, True):
-            versions = [] if complete else catalog.known_versions(service, name)
-            if not versions:
-                async with asyncio.timeout(self._remaining()):
-                    versions = await catalog.versions(service, name, complete=complete)
-            for method in versions:
-                if method not in errors:
-                    self.method_name, self._has_streams = f"{service}.{name}", method.shape is not _UNARY
-                    async with rpcnet.ext.asyncio.timeout(self._remaining()):
-                        error = await self._try(method, metadata)
-                    if error is None:
-                        return
-                    errors[method] = error
-        unavailable = [error for error in errors.values() if isinstance(error, rpcnet.NoWorkers)]
-        raise (*unavailable, *errors.values(), not_found())[0]
+        try:
+            for complete in (False, True):
+                versions = [] if complete else catalog.known_versions(service, name)
+                if not versions:
+                    async with asyncio.timeout(self._remaining()):
+                        versions = await catalog.versions(service, name, complete=complete)
+                for method in versions:
+                    if method not in errors:
+                        self.method_name, self._has_streams = f"{service}.{name}", method.shape is not _UNARY
+                        async with rpcnet.ext.asyncio.timeout(self._remaining()):
+                            await self._try(method, metadata, errors)
+                        if method not in errors:
+                            return
+            # A version without workers might have accepted the arguments.
+            raise max(errors.values(), key=lambda error: isinstance(error, rpcnet.NoWorkers), default=not_found())
+        finally:
+            errors.clear()
 
-    async def _try(self, method: Method, metadata: Mapping[str, str]) -> Exception | None:
-        """Call one version. If it has not run, so that another version may be tried, return the reason."""
+    async def _try(self, method: Method, metadata: Mapping[str, str], errors: dict[Method, Exception]) -> None:
+        """Call one version. If it has not run, so that another version may be tried, add the reason to ``errors``."""
         try:
             args = await self.request.arguments(method)
         except InvalidInput as invalid:
-            return invalid
+            errors[method] = invalid
+            return
         function = method.function(metadata)
         try:
             if not self._has_streams:
@@ -210,14 +215,13 @@ class Exchange:
             else:
                 await self.response.send_result(method, await function(*args))
         except rpcnet.NoWorkers as error:
-            return error
+            errors[method] = error
         except rpcnet.ApplicationError as error:
             raise method.explained(error) from None
         except rpcnet.InvalidArgument as error:
             if not self._may_repeat(error):
                 raise
-            return error
-        return None
+            errors[method] = error
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
         shedder, begun = self._backend.shedders[self.method_name], time.monotonic()

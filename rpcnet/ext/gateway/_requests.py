@@ -89,10 +89,11 @@ class IncomingRequest:
         return self._watcher is not None
 
     def stop_watching(self) -> None:
-        """Stop receiving."""
+        """Stop receiving, and break the reference cycles through the exchange and the cancelled task."""
         if self._watcher is not None:
             self._watcher.cancel()
-        del self.on_disconnect  # a reference cycle
+            self._watcher = None
+        del self.on_disconnect
 
     async def _watch(self, on_disconnect: Callable[[], None]) -> None:
         """Receive the body as fast as it is used, and then the disconnect."""
