@@ -226,8 +226,10 @@ class Exchange:
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
         shedder, begun = self._backend.shedders[self.method_name], time.monotonic()
         if self._allowed == math.inf and shedder.refuses(begun):  # with a deadline, the node decides
-            self._backend.shed += 1
-            raise overloaded("the service is overloaded: its recent clients gave up before they were answered")
+            if not await self._passes_as_probe(shedder, begun):
+                self._backend.shed += 1
+                raise overloaded("the service is overloaded: its recent clients gave up before they were answered")
+            begun = time.monotonic()
         ahead = shedder.begin()
         try:
             result = await function(*args)
@@ -238,3 +240,15 @@ class Exchange:
                 shedder.on_disconnect(ahead, now - begun, now)
         shedder.on_answer(ahead, now - begun, now)
         return result
+
+    async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
+        """Wait if the request is a probe; return whether it is one, and has enough time left for its call."""
+        seconds = min(shedder.start_probe(begun), self._remaining() - _CLOCK_TOLERANCE)
+        if seconds <= 0:
+            return False
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            now = time.monotonic()
+            shedder.end_probe(now - begun, now, has_left=self.has_disconnected)
+        return self._remaining() > seconds / 2

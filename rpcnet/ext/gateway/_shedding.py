@@ -9,8 +9,12 @@ The rules of this file:
   requests are refused at once. It is no deadline, so a call that has started is never cut short.
 * There is no patience unless most of the latest requests that waited so long were given up. A client that leaves
   sooner than the method can answer at all does not count.
+* A client that crashes or is stopped drops all its requests at one moment. So there is no patience before clients have
+  left at several moments, and of the disconnects at one moment only those after the same wait count.
 * A request is refused only with evidence of a queue, by the same rules as at a node: see ``ConcurrencyLimit``.
-* The patience is forgotten soon after the last refusal or disconnect.
+* The patience is forgotten soon after the last disconnect. A refusal is no evidence, and does not prolong it.
+* Refusals prevent the long waits that would confirm or correct the patience. So a few requests are probes: instead of
+  being refused, they wait in the gateway, where a client that leaves has wasted no work of a node.
 """
 
 from __future__ import annotations
@@ -24,6 +28,18 @@ from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 _MIN_DISCONNECTS, _RECENT = 3, 16
 _FORGET_AFTER = 5.0
 _CLEARLY_LONGER = 1.2
+_MOMENT = 0.1
+"""Seconds within which disconnects may have one cause."""
+_RECOVERY_SHARE = 0.8
+"""The share of the patience that calls get while clients leave in spite of refusals.
+
+A queue moves faster while clients leave it. Without a margin, it would grow too long again, and oscillate.
+"""
+_REFUSALS_PER_PROBE = 128
+_PROBE_AFTER = 2.0
+"""If refusals are rare, the next probe is due so many seconds after the client of the last one should have left."""
+_PROBE_LENGTH = 2.0
+"""How long a probe waits, as a multiple of the patience."""
 _SHORT, _ONE_IN = 0.05, 8
 """Of the calls that take less than so many seconds, only some are recorded, because that takes time too."""
 
@@ -41,13 +57,34 @@ class Shedder:
         self._patience = math.inf
         self._forget_at = -math.inf
         self._short_calls = 0
+        self._moments = 0
+        self._moment_at, self._moment_wait = -math.inf, 0.0
+        """The time and the wait of the first disconnect at the latest moment."""
+        self._probed_at, self._refusals = -math.inf, 0
 
     def refuses(self, now: float) -> bool:
         """Return whether a new request without a deadline would be answered too late."""
-        if now > self._forget_at or self._patience == math.inf or self._limit.refusal(self._patience, now) is None:
+        if now > self._forget_at or self._patience == math.inf:
             return False
-        self._forget_at = now + _FORGET_AFTER + 2 * self._patience
-        return True
+        is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
+        return self._limit.refusal(self._patience * (_RECOVERY_SHARE if is_recovering else 1), now) is not None
+
+    def start_probe(self, now: float) -> float:
+        """Return the seconds that a refused request has to wait as a probe; 0 for most."""
+        self._refusals += 1
+        interval = _MOMENT if self._refusals >= _REFUSALS_PER_PROBE else self._patience + _PROBE_AFTER
+        if now < self._probed_at + interval:
+            return 0.0
+        self._probed_at, self._refusals = now, 0
+        return _PROBE_LENGTH * self._patience
+
+    def end_probe(self, seconds: float, now: float, *, has_left: bool) -> None:
+        """Record how long the client of a probe has waited."""
+        if not has_left:
+            self._note_stay(seconds, now)
+        elif not self._is_too_soon(seconds):
+            self._remember(seconds, now)
+            self._add_wait(min(seconds, self._patience))  # a longer one would lose the less patient clients
 
     def begin(self) -> int:
         """Count a call until :meth:`end`, and return how many are ahead of it."""
@@ -66,21 +103,37 @@ class Shedder:
                 return
         self._limit.record(ahead, seconds, now, work=seconds)
         self._answers.append(seconds)
-        if seconds > self._shortest_stay and now <= self._forget_at:
-            self._add_wait(math.inf)
+        self._note_stay(seconds, now)
 
     def on_disconnect(self, ahead: int, seconds: float, now: float) -> None:
         """Record a call whose client has left."""
-        if seconds < min(self._answers, default=0.0):
+        if self._is_too_soon(seconds):
             return
         self._limit.record(ahead, seconds, now, work=seconds, is_late=True)
+        self._remember(seconds, now)
+        if now > self._moment_at + _MOMENT:
+            self._moment_at, self._moment_wait = now, seconds
+            self._moments += 1
+        if max(seconds, self._moment_wait) <= _CLEARLY_LONGER * min(seconds, self._moment_wait):
+            self._add_wait(seconds)
+
+    def _is_too_soon(self, seconds: float) -> bool:
+        return seconds < min(self._answers, default=0.0)
+
+    def _note_stay(self, seconds: float, now: float) -> None:
+        if seconds > self._shortest_stay and now <= self._forget_at:
+            self._add_wait(math.inf)
+
+    def _remember(self, seconds: float, now: float) -> None:
+        """Keep the patience for a while after a disconnect, or begin to learn it again."""
         if now > self._forget_at:
             self._waits.clear()
-        self._forget_at = now + _FORGET_AFTER + 2 * seconds
-        self._add_wait(seconds)
+            self._moments = 0
+        self._forget_at = max(self._forget_at, now + _FORGET_AFTER + 3 * seconds)
 
     def _add_wait(self, seconds: float) -> None:
         self._waits.append(seconds)
         disconnects = [wait for wait in self._waits if wait != math.inf]
         self._shortest_stay = _CLEARLY_LONGER * statistics.median(disconnects or [math.inf])
-        self._patience = statistics.median_low(self._waits) if len(disconnects) >= _MIN_DISCONNECTS else math.inf
+        is_known = min(len(disconnects), self._moments) >= _MIN_DISCONNECTS
+        self._patience = statistics.median_low(self._waits) if is_known else math.inf
