@@ -63,8 +63,8 @@ class Method:
         if self.is_of_older_node:
             self._contract = described_service(data)
         else:
-            has_middleware = bool(cluster._caller.middleware)  # noqa: SLF001 - a part of the same package
-            self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=has_middleware)
+            parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
+            self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
         self._without_metadata = self._function({})
 
     def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
