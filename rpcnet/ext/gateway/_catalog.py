@@ -7,7 +7,8 @@ The rules of this file:
 * During an upgrade a method has several versions. The highest version number comes first, then one whose nodes
   know what models hide, then the latest to appear.
 * If nodes that know what models hide have a method, older nodes with the same version number get no requests for it.
-  Otherwise a client could reach them with arguments that the others refuse.
+  Otherwise a client could reach them with arguments that the others refuse. A worker that has not described
+  itself may be such a node, so older nodes are only used when all workers of the service have.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
 """
 
@@ -101,6 +102,8 @@ class Catalog:
         self._versions: dict[str, list[_Version]] = {}
         self._current: set[str] = set()
         """The services whose versions are those of running workers."""
+        self._incomplete: set[str] = set()
+        """The services with a worker that has not described them."""
         self._slots = asyncio.Semaphore(_AT_ONCE)
         self._appearances = itertools.count()
         self._is_closed = False
@@ -119,20 +122,27 @@ class Catalog:
             complete: whether to wait for new workers even if some versions are known.
 
         Raises:
-            NoWorkers: no worker has ever described the service.
+            NoWorkers: no worker has ever described the service, or only older nodes have so far.
         """
         self._refresh()
-        while (complete or service not in self._current) and (tasks := self._tasks_for(service)):
+        while tasks := self._tasks_for(service):
+            if not complete and service in self._current and self._methods(service, method):
+                break
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if service not in self._versions:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
-        return self._methods(service, method)
+        found = self._methods(service, method)
+        if not found and any(method in version.methods for version in self._versions[service]):
+            raise rpcnet.NoWorkers(f"only older nodes have described {service}, and they hide nothing")
+        return found
 
     def _methods(self, service: str, method: str) -> list[Method]:
         found = [version for version in self._versions[service] if method in version.methods]
         if len(found) > 1:
             hiding = {version.rank[0] for version in found if version.json is not None}
             found = [version for version in found if version.json is not None or version.rank[0] not in hiding]
+        if service in self._incomplete:
+            found = list(itertools.takewhile(lambda version: version.json is not None, found))
         return [version.methods[method] for version in found]
 
     async def newest(self) -> list[Method]:
@@ -234,5 +244,6 @@ class Catalog:
         for worker, version in self._described.items():
             running.setdefault(worker.service, set()).add(version)
         self._current = set(running)
+        self._incomplete = {worker.service for worker in (*self._asking, *self._retry_at)}
         for service, versions in running.items():
             self._versions[service] = sorted(versions, key=lambda version: version.rank, reverse=True)
