@@ -10,6 +10,7 @@ import attrs
 
 from ._services.application import ApplicationConfigError, split_name
 from ._util.checks import is_number, is_whole_number
+from ._util.hidden import Hidden
 from ._util.processors import usable_processors
 from .errors import ConfigError
 
@@ -130,11 +131,11 @@ class ProcessPool:
             reload()
 
 
-def _pickled(arguments: object) -> bytes:
+def _pickled(arguments: object) -> Hidden[bytes]:
     if not isinstance(arguments, Mapping) or not all(isinstance(name, str) for name in arguments):
         raise ConfigError("arguments: must be a dictionary with the names of parameters as keys")
     try:
-        return pickle.dumps(dict(arguments))
+        return Hidden(pickle.dumps(dict(arguments)))
     except Exception as error:  # noqa: BLE001 - pickling runs code of the application
         raise ConfigError(f"arguments: cannot be pickled for the worker processes: {error}") from None
 

@@ -118,7 +118,7 @@ class ProcessPools:
     async def begin(self, node: Mapping[str, object]) -> None:
         """Tell the worker processes that the node runs, and wait until each pool takes calls."""
         for supervisor in self._supervisors:
-            await supervisor.begin(node)
+            await supervisor.begin({"services": node.get("services", ())})  # they have the credentials already
 
     async def app_metrics(self) -> list[Part]:
         """Return the application's metrics in the worker processes. A checkpoint."""

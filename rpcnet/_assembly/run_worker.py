@@ -34,6 +34,7 @@ from rpcnet._services.application import (
 )
 from rpcnet._util.default_log import start_default_log
 from rpcnet._util.fork_signals import handle_except_in_forks
+from rpcnet._util.hidden import Hidden
 from rpcnet._util.middleware import sole_error
 from rpcnet.errors import ConfigError
 
@@ -94,9 +95,12 @@ def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
 
 
 def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
+    """Return the settings. They stay at the bottom of every stack, so their credentials are hidden."""
     while (frames := sock.receive(waits=True)) is not None:
         if frames:
-            settings: Mapping[str, Any] = message_of(frames[0])[1]
+            settings: dict[str, Any] = message_of(frames[0])[1]
+            settings["arguments"] = Hidden(settings["arguments"])
+            settings["node"]["security"] = Hidden(settings["node"].get("security"))
             return settings
     return None
 

@@ -28,6 +28,7 @@ from rpcnet._net.security.identity import import_security
 from rpcnet._services.application import import_list, make_services
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
+from rpcnet._util.hidden import Hidden
 from rpcnet._util.middleware import check_middleware
 from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
@@ -40,9 +41,9 @@ from .common import check_seeds
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 
 
-async def services_of_pool(app: str, found: object, arguments: bytes) -> list[object]:
+async def services_of_pool(app: str, found: object, arguments: Hidden[bytes]) -> list[object]:
     """Create the service objects of a pool, given its application's name, that object and its pickled arguments."""
-    given = pickle.loads(arguments)  # noqa: S301 - from the node, which has started this process
+    given = pickle.loads(arguments.reveal())  # noqa: S301 - from the node, which has started this process
     return await make_services(app, found, converted_arguments(app, found, given))
 
 
@@ -101,7 +102,7 @@ class WorkerProcessAssembly:
 
     Args:
         services: the service objects.
-        settings: the argument of ``Message.START``.
+        settings: the argument of ``Message.START``, with the credentials in a ``Hidden``.
         sock: the connection with the node.
         claims: says which calls the node has taken back.
     """
@@ -178,13 +179,13 @@ class WorkerProcessAssembly:
         """Give the node its client, so that services can make stubs while they start. It connects later."""
         about, node = self._about_node, self._node
         node.name, node.address = self._name, about["address"]
-        if about.get("security") is None:  # a server, which makes no calls
+        if about["security"].reveal() is None:  # a server, which makes no calls
             yield None
             return
         node.id = about["id"]
         assembly = ClientAssembly(
             name=self._name,
-            security=import_security(about["security"]),
+            security=import_security(about["security"].reveal()),
             config=self._config,
             retry=None,
             middleware=self._client_middleware,

@@ -149,5 +149,5 @@ def test_a_worker_gets_the_credentials_of_its_node(tmp_path, has_files):
         authority = root()
         files = Files(tmp_path / "keys").write(ca=authority.pem, leaf=authority.leaf("front"))
         security = rpcnet.Security.files(ca=files.ca, cert=files.cert, key=files.key)
-    copy = import_security(cbor2.loads(cbor2.dumps(export_security(security))))
+    copy = import_security(cbor2.loads(cbor2.dumps(export_security(security).reveal())))
     assert security.verify(copy.issue("front").certificate) == "front"

@@ -31,6 +31,7 @@ from cryptography.x509.oid import NameOID
 
 from rpcnet._net.addresses import is_loopback, parse_address
 from rpcnet._net.variables import secret_from_environment
+from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError, SecurityError
 
 from .certificate_files import CertificateFiles, path_of
@@ -385,20 +386,22 @@ class _SharedSecret(Security):
         return f"<rpcnet.Security of cluster {self._cluster!r} by {kind}>"
 
 
-def export_security(security: Security) -> dict[str, Any] | None:
+def export_security(security: Security) -> Hidden[Mapping[str, Any]] | None:
     """Return what a worker process needs to make calls as its node; it may contain the secret.
 
     None for a class of the application's own.
     """
     if isinstance(security, _SharedSecret):
-        return {"material": security._material, "cluster": security.cluster, "loopback_only": security._loopback_only}  # noqa: SLF001
+        public = {"cluster": security.cluster, "loopback_only": security._loopback_only}  # noqa: SLF001
+        return Hidden({"material": security._material, **public})  # noqa: SLF001
     if isinstance(security, _Files):
-        return {"files": [os.fsencode(path) for path in security._files.paths]}  # noqa: SLF001
+        return Hidden({"files": [os.fsencode(path) for path in security._files.paths]})  # noqa: SLF001
     return None
 
 
+@hides_variables
 def import_security(exported: Mapping[str, Any]) -> Security:
-    """Return the security for the result of :func:`export_security`."""
+    """Return the security for the content of :func:`export_security`."""
     if "files" not in exported:
         return _SharedSecret(**exported)
     ca, cert, key = map(os.fsdecode, exported["files"])

@@ -1,0 +1,94 @@
+"""An application with the setup of Sentry that the manual shows. Its events stay in memory."""
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncIterator
+
+import sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+
+import rpcnet
+import rpcnet.ext.asyncio
+
+EVENTS = []
+
+
+class Sink(Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            EVENTS.append(event)
+
+
+sentry_sdk.init(
+    "http://key@127.0.0.1/1",
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    transport=Sink,
+    attach_stacktrace=True,
+    auto_enabling_integrations=False,  # they import every library that is installed
+)
+sentry_sdk.set_tag("service", "shop")
+
+
+def visit(user: str) -> None:
+    """Report what the scopes have, and then leave traces of a user in both."""
+    sentry_sdk.capture_message("visit")
+    sentry_sdk.set_user({"id": user})
+    sentry_sdk.add_breadcrumb(message=f"{user} pays")
+    sentry_sdk.Scope.get_current_scope().set_tag("buyer", user)
+    if user == "mallory":
+        raise KeyError("cart")
+
+
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    def plain(self, user: str) -> None:
+        visit(user)
+
+    @rpcnet.rpc
+    async def trio(self, user: str) -> None:
+        visit(user)
+
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=1, max_wait=1)
+    def batch(self, user: list[str]) -> list[int]:
+        visit(user[0])
+        return [0]
+
+    @rpcnet.loaded(max_items=2)
+    async def cart(self, user: str) -> AsyncIterator[str]:
+        visit(user)
+        yield user
+
+    @rpcnet.rpc
+    async def load(self, user: str) -> None:
+        async with self.cart(user):
+            pass
+
+    @rpcnet.rpc
+    def take_events(self) -> str:
+        text = json.dumps(EVENTS, default=repr)
+        EVENTS.clear()
+        return text
+
+
+@rpcnet.service(asyncio=True)
+class Stall:
+    @rpcnet.rpc
+    async def asyncio(self, user: str) -> None:
+        visit(user)
+
+
+services = [Shop, Stall]
+
+
+async def main():
+    async with rpcnet.ext.asyncio.Node(services=[Shop(), Stall()]) as node:
+        print(node.address, flush=True)
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())
