@@ -42,3 +42,23 @@ def test_the_stack_of_a_message_has_no_secret(cluster, method):
     text = cluster.call("Shop.take_events")
     assert json.loads(text)[0]["threads"]["values"][0]["stacktrace"]["frames"][-1]["vars"] == {"user": "'ada'"}
     assert SECRET not in text
+
+
+@pytest.mark.parametrize("method", [*HANDLERS, "Shop.batch", "Shop.load"])
+def test_a_call_has_scopes_of_its_own(cluster, place, method):
+    cluster.call(method, "grace")
+    cluster.call(method, "linus")
+    first, second = json.loads(cluster.call("Shop.take_events"))
+    assert "user" not in second
+    assert "pays" not in json.dumps(second.get("breadcrumbs"))
+    assert second.get("tags", {}) == ({} if place == "program" else {"service": "shop"})
+    assert first["contexts"]["trace"]["trace_id"] != second["contexts"]["trace"]["trace_id"]
+
+
+@pytest.mark.parametrize("method", HANDLERS)
+def test_a_failure_is_reported_once_with_the_user_of_its_call(cluster, method):
+    with pytest.raises(rpcnet.Internal):
+        cluster.call(method, "mallory")
+    _, failure = json.loads(cluster.call("Shop.take_events"))
+    assert failure["exception"]["values"][-1]["type"] == "KeyError"
+    assert (failure["user"], failure["extra"]["method"]) == ({"id": "mallory"}, method)
