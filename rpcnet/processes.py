@@ -10,7 +10,7 @@ import attrs
 
 from ._services.application import ApplicationConfigError, split_name
 from ._util.checks import is_number, is_whole_number
-from ._util.hidden import Hidden
+from ._util.hidden import Hidden, hides_variables
 from ._util.processors import usable_processors
 from .errors import ConfigError
 
@@ -70,6 +70,7 @@ class ProcessPool:
 
     __rpcnet_pool__ = True
 
+    @hides_variables
     def __init__(
         self,
         app: str,

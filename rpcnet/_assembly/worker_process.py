@@ -43,7 +43,7 @@ _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 
 async def services_of_pool(app: str, found: object, arguments: Hidden[bytes]) -> list[object]:
     """Create the service objects of a pool, given its application's name, that object and its pickled arguments."""
-    given = pickle.loads(arguments.reveal())  # noqa: S301 - from the node, which has started this process
+    given = Hidden(pickle.loads(arguments.reveal()))  # noqa: S301 - from the node, which has started this process
     return await make_services(app, found, converted_arguments(app, found, given))
 
 

@@ -32,6 +32,7 @@ from rpcnet._core.keys.keyring import GossipKey, KeyRing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.key_exchange import KeyExchange
 from rpcnet._util.checks import is_number
+from rpcnet._util.hidden import hides_variables
 from rpcnet._util.threads import check_run
 from rpcnet.errors import Aborted, ConfigError, DeadlineExceeded, FailedPrecondition, RpcNetError, SecurityError
 from rpcnet.events import NodeInfo
@@ -200,7 +201,10 @@ class ClusterKeys:
             ConfigError: the timeout is not a number above 0.
             RuntimeError: the node does not run.
         """
-        key = _key_of(secret)
+        try:
+            key = _key_of(secret)
+        finally:
+            del secret  # from stack traces
         return await self._change(lambda ring: ring.install(key), None, timeout)
 
     async def use(self, key_id: int, *, force: bool = False, timeout: float | None = None) -> KeyReport:  # noqa: ASYNC109
@@ -366,6 +370,7 @@ def _answer(listing: KeyListing, error: RpcNetError | None = None) -> NodeKeys:
     return NodeKeys(tuple(listing.keys), listing.changes, error)
 
 
+@hides_variables
 def _key_of(secret: bytes | str) -> GossipKey:
     if isinstance(secret, str):
         try:

@@ -15,6 +15,7 @@ import trio
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
 from rpcnet._net.http import HttpListener
 from rpcnet._net.variables import read_variable
+from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.errors import ConfigError
 
 from .watcher import ClusterSource, Watcher
@@ -26,7 +27,8 @@ _SHORTEST_TOKEN = 16
 log = logging.getLogger("rpcnet.dashboard")
 
 
-def check_dashboard(bind: str) -> str | None:
+@hides_variables
+def check_dashboard(bind: str) -> Hidden[str | None]:
     """Return the token of a dashboard; None if it needs none.
 
     Args:
@@ -42,11 +44,15 @@ def check_dashboard(bind: str) -> str | None:
             raise ConfigError(f"dashboard = {bind!r}: others can reach this address: set {TOKEN_VARIABLE}")
     elif len(token) < _SHORTEST_TOKEN or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(f"{TOKEN_VARIABLE}: must be at least {_SHORTEST_TOKEN} printable ASCII characters, no spaces")
-    return token
+    return Hidden(token)
 
 
 async def serve_dashboard(
-    bind: str, token: str | None, source: ClusterSource, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
+    bind: str,
+    token: Hidden[str | None],
+    source: ClusterSource,
+    *,
+    task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the dashboard until cancelled, and report its URL as soon as it is reachable.
 
@@ -64,7 +70,7 @@ async def serve_dashboard(
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watcher.run)
-            nursery.start_soon(listener.serve, application(watcher, token))
+            nursery.start_soon(listener.serve, application(watcher, token.reveal()))
             task_status.started(listener.url)
     except Exception:
         log.exception("the dashboard at %s has stopped", bind)

@@ -12,13 +12,14 @@ import inspect
 import sys
 import types
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import describe_method, read_description
-from rpcnet._services.application import ApplicationConfigError, ArgumentText, parameter_for
+from rpcnet._services.application import ApplicationConfigError, Arguments, ArgumentText, parameter_for
+from rpcnet._util.hidden import Hidden, hides_variables
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, StatusError
 from rpcnet.service import MethodDefinition, definition_of, rpc, service
@@ -27,7 +28,8 @@ from .invalid import InvalidInput
 from .values import Values
 
 
-def converted_arguments(spec: str, found: Any, arguments: Mapping[str, object]) -> dict[str, object]:
+@hides_variables
+def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Arguments:
     """Return the arguments of an application, with each :class:`ArgumentText` converted.
 
     Args:
@@ -38,19 +40,23 @@ def converted_arguments(spec: str, found: Any, arguments: Mapping[str, object]) 
     Raises:
         ApplicationConfigError: the application has no such parameter, or a text does not match its annotation.
     """
-    converted = dict(arguments)
-    for name, text in arguments.items():
+    converted = Hidden(dict(arguments.reveal()))
+    for name in arguments.reveal():
         parameter = parameter_for(spec, found, name)
-        if isinstance(text, ArgumentText):
-            method = _method_for(spec, name, _annotation(spec, found, parameter))
-            try:
-                converted[name] = _convert(str(text), method)
-            except InvalidInput as invalid:
-                raise ApplicationConfigError(f"{spec}: {invalid.inside(f'.{name}')}") from None
-            except StatusError as error:
-                problem = error.message.removeprefix(f"{method.full_name}: ").removeprefix("value").lstrip(": ")
-                raise ApplicationConfigError(f"{spec}: {name}: {problem}") from None
+        if isinstance(arguments.reveal()[name], ArgumentText):
+            converted.reveal()[name] = _argument(spec, found, name, parameter, str(arguments.reveal()[name]))
     return converted
+
+
+def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
+    method = _method_for(spec, name, _annotation(spec, found, parameter))
+    try:
+        return _convert(text, method)
+    except InvalidInput as invalid:
+        raise ApplicationConfigError(f"{spec}: {invalid.inside(f'.{name}')}") from None
+    except StatusError as error:
+        problem = error.message.removeprefix(f"{method.full_name}: ").removeprefix("value").lstrip(": ")
+        raise ApplicationConfigError(f"{spec}: {name}: {problem}") from None
 
 
 def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:

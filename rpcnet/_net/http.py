@@ -22,10 +22,11 @@ import h11
 import trio
 
 from rpcnet._core.addresses import check_setting, format_address, parse_address
+from rpcnet._util.hidden import hide_authorization
 from rpcnet.errors import ConfigError
 
 if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Message
+    from starlette.types import ASGIApp, Message, Scope
 
 _MOST_CONNECTIONS = 64
 _TIMEOUT = 10.0
@@ -94,8 +95,8 @@ class _Connection:
     async def run(self) -> None:
         """Answer requests until the connection ends."""
         try:
-            while isinstance(request := await self._next_request(), h11.Request):
-                await self._answer(request)
+            while (scope := await self._next_request()) is not None:
+                await self._answer(scope)
                 if not self.http.our_state is self.http.their_state is h11.DONE:
                     return
                 self.http.start_next_cycle()
@@ -104,7 +105,7 @@ class _Connection:
         except* Exception:
             log.exception("a request has failed")
 
-    async def _next_request(self) -> object:
+    async def _next_request(self) -> Scope | None:
         try:
             with trio.fail_after(_IDLE_SECONDS):
                 while (event := self.http.next_event()) is h11.NEED_DATA:
@@ -112,27 +113,14 @@ class _Connection:
         except h11.RemoteProtocolError as error:
             await self._write(h11.Response(status_code=error.error_status_hint, headers=[("connection", "close")]))
             return None
-        return event
+        return _scope_of(event) if isinstance(event, h11.Request) else None
 
     async def _write(self, event: h11.Event) -> None:
         with trio.fail_after(_TIMEOUT):
             await self.stream.send_all(self.http.send(event) or b"")
 
-    async def _answer(self, request: h11.Request) -> None:
+    async def _answer(self, scope: Scope) -> None:
         """Let the application answer a request."""
-        path, _, query = request.target.partition(b"?")
-        scope = {
-            "type": "http",
-            "asgi": {"version": "3.0"},
-            "http_version": request.http_version.decode(),
-            "method": request.method.decode(),
-            "scheme": "http",
-            "path": unquote(path.decode()),
-            "raw_path": path,
-            "query_string": query,
-            "root_path": "",
-            "headers": list(request.headers),
-        }
         self.http.next_event()  # the end of the request, unless it has a body
         messages = iter([{"type": "http.request", "body": b"", "more_body": False}])
 
@@ -142,6 +130,7 @@ class _Connection:
                 return message
             if data := await self.stream.receive_some(_CHUNK):  # the next request
                 self.http.receive_data(data)
+                del data  # it may have a token
                 await trio.sleep_forever()
             return {"type": "http.disconnect"}
 
@@ -150,9 +139,27 @@ class _Connection:
                 headers = [*message["headers"], (b"date", formatdate(usegmt=True).encode())]
                 await self._write(h11.Response(status_code=message["status"], headers=headers))
                 return
-            if message.get("body") and request.method != b"HEAD":
+            if message.get("body") and scope["method"] != "HEAD":
                 await self._write(h11.Data(message["body"]))
             if not message.get("more_body", False):
                 await self._write(h11.EndOfMessage())
 
         await self.app(scope, receive, send)
+
+
+def _scope_of(request: h11.Request) -> Scope:
+    path, _, query = request.target.partition(b"?")
+    scope = {
+        "type": "http",
+        "asgi": {"version": "3.0"},
+        "http_version": request.http_version.decode(),
+        "method": request.method.decode(),
+        "scheme": "http",
+        "path": unquote(path.decode()),
+        "raw_path": path,
+        "query_string": query,
+        "root_path": "",
+        "headers": list(request.headers),
+    }
+    hide_authorization(scope)
+    return scope

@@ -8,16 +8,20 @@ The rules of this file:
 * A state exchange does not fail because key rings cannot be compared. Rings that still differ after a comparison are
   reported, once per interval.
 * The key file is checked when there is something to do, at most once a second.
+* A note may contain keys, and so may the frames that have received it. So nothing is logged on their stack.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
 
 import trio
 
-from rpcnet._core.keys.key_ring_sync import KeyRingSync, RingVersion, is_note
+from rpcnet._core.keys.key_ring_sync import KeyRingSync, RingVersion, carries_keys, is_note
 from rpcnet._core.membership.members import node_id_of
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._net.rpc.client_session import ClientSession
@@ -25,6 +29,7 @@ from rpcnet._net.rpc.server_session import StateRequest
 from rpcnet._net.rpc.session import Session
 from rpcnet._net.security.identity import Security
 from rpcnet._net.security.sealing import Sealer
+from rpcnet._util.hidden import clear_variables
 from rpcnet.errors import RpcNetError, SecurityError, Unavailable
 
 log = logging.getLogger("rpcnet.security")
@@ -95,6 +100,14 @@ class KeyExchange:
         peer = session.peer_name or ""
         if not self._is_node(session):
             raise Unavailable(f"{peer} is not a node of a cluster", never_ran=True)
+        handled = sys.exception()
+        try:
+            await self._exchange_notes(session, peer)
+        except BaseException as error:
+            clear_variables(error, until=handled)
+            raise
+
+    async def _exchange_notes(self, session: ClientSession, peer: str) -> None:
         note = self.ring_sync.ask()
         for _ in range(_MAX_ROUNDS):
             answer = await session.exchange_state(note)
@@ -126,12 +139,13 @@ class KeyExchange:
     def _answer(self, note: bytes, session: Session) -> bytes:
         if not self._is_node(session):
             return b""
-        self.look()
+        if not carries_keys(note):  # one with keys directly follows one without
+            self.look()
         peer, before = session.peer_name or "", self.ring_sync.version
         try:
             answer = self.ring_sync.answer(note, peer)
         except MessageError as error:
-            self._warn(f"{peer} sent a note about keys that cannot be read: {error}")
+            self._warn(f"{peer} sent a note about keys that cannot be read: {error}", _log_soon)
             return b""
         self._tell(before, peer)
         return answer
@@ -143,10 +157,21 @@ class KeyExchange:
     def _tell(self, before: RingVersion, peer: str) -> None:
         if self.ring_sync.version != before:
             key = self.ring_sync.ring.in_use
-            log.info("took over the key ring of %s; the key in use is %d (%s)", peer, key.key_id, key.fingerprint)
+            text = "took over the key ring of %s; the key in use is %d (%s)"
+            _log_soon(logging.INFO, text, peer, key.key_id, key.fingerprint)
 
-    def _warn(self, message: str) -> None:
+    def _warn(self, message: str, write: Callable[[int, str, object], None] = log.log) -> None:
         now = trio.current_time()
         if now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
-            log.warning("%s", message)
+            write(logging.WARNING, "%s", message)
+
+
+def _log_soon(level: int, text: str, *arguments: object) -> None:
+    """Log on the stack of a new task."""
+
+    async def write() -> None:
+        with suppress(Exception):  # of a filter or a handler; in a system task, it would end the program
+            log.log(level, text, *arguments)
+
+    trio.lowlevel.spawn_system_task(write, context=copy_context())

@@ -50,14 +50,13 @@ def read_variable(name: str) -> str | None:
 
 def secret_from_environment() -> str:
     """Return the secret from the environment, or an empty string. A probable mistake is logged once."""
-    secret = os.environ.get(SECRET_VARIABLE, "")
-    if not secret:
+    if not os.environ.get(SECRET_VARIABLE):
         for problem in ignored_variables(meant=SECRET_VARIABLE):
             log.warning("%s", problem)
     elif (mistake := mistake_in_variable()) and SECRET_VARIABLE not in _told:
         _told.add(SECRET_VARIABLE)
         log.warning("%s", mistake)
-    return secret
+    return os.environ.get(SECRET_VARIABLE, "")
 
 
 def mistake_in_variable() -> str:

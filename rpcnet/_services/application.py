@@ -24,6 +24,7 @@ from pathlib import Path
 from types import MappingProxyType, ModuleType, TracebackType
 from typing import Any, Protocol, Self, TypeGuard, cast
 
+from rpcnet._util.hidden import Hidden
 from rpcnet._util.introspection import signature_of
 
 _PACKAGE = Path(__file__).parent.parent
@@ -35,7 +36,9 @@ _RULE = (
     "it must be a service object, a service class, a sequence of these, an rpcnet.Node that has not been entered, or a "
     "function that returns one of these"
 )
-_NO_ARGUMENTS: Mapping[str, object] = MappingProxyType({})
+Arguments = Hidden[Mapping[str, object]]
+"""Those of an application, by name. They may contain passwords."""
+_NO_ARGUMENTS: Arguments = Hidden(MappingProxyType({}))
 
 
 class Server(Protocol):
@@ -134,9 +137,7 @@ def _import(name: str) -> ModuleType:
         raise
 
 
-async def make_application(
-    spec: str, found: object, arguments: Mapping[str, object] = _NO_ARGUMENTS
-) -> Server | list[object]:
+async def make_application(spec: str, found: object, arguments: Arguments = _NO_ARGUMENTS) -> Server | list[object]:
     """Return the server or the service objects that an application object provides; functions are called.
 
     Args:
@@ -151,7 +152,7 @@ async def make_application(
     if _is_function(found):
         _check_required(f"{spec}: the function", found, arguments)
         with _users_code():
-            found = found(**arguments)
+            found = found(**arguments.reveal())
             if inspect.isawaitable(found):
                 found = await found
         spec, arguments = f"{spec}()", _NO_ARGUMENTS
@@ -164,7 +165,7 @@ async def make_application(
     return [_service(spec, found, arguments)]
 
 
-async def make_services(spec: str, found: object, arguments: Mapping[str, object]) -> list[object]:
+async def make_services(spec: str, found: object, arguments: Arguments) -> list[object]:
     """Return the service objects of an application for worker processes; see :func:`make_application`."""
     made = await make_application(spec, found, arguments)
     if not isinstance(made, list):
@@ -197,7 +198,7 @@ def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:
     return parameter
 
 
-def _service(origin: str, found: object, arguments: Mapping[str, object] = _NO_ARGUMENTS) -> object:
+def _service(origin: str, found: object, arguments: Arguments = _NO_ARGUMENTS) -> object:
     if type(found).__module__ == "rpcnet._asyncio.managers":
         raise ApplicationConfigError(
             f"{origin}: is for an asyncio program of your own; pass an rpcnet.Node or an rpcnet.Server with the same "
@@ -214,7 +215,7 @@ def _service(origin: str, found: object, arguments: Mapping[str, object] = _NO_A
         raise ApplicationConfigError(f"{origin}: the class {found.__name__} is only a contract: {_RULE}")
     _check_required(f"{origin}: the class {found.__name__}", found, arguments)
     with _users_code():
-        return found(**arguments)
+        return found(**arguments.reveal())
 
 
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
@@ -224,12 +225,12 @@ def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
         return []
 
 
-def _check_required(what: str, function: Callable[..., Any], arguments: Mapping[str, object]) -> None:
+def _check_required(what: str, function: Callable[..., Any], arguments: Arguments) -> None:
     required = [
         parameter.name
         for parameter in _parameters(function)
         if parameter.default is parameter.empty
-        and parameter.name not in arguments
+        and parameter.name not in arguments.reveal()
         and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]
     if required:

@@ -136,7 +136,7 @@ def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
         if not equals or not key:
             raise rpcnet.ConfigError(f"{option} {text!r}: write KEY=VALUE")
         if key in found:
-            raise rpcnet.ConfigError(f"{option} {text!r}: {key!r} is given twice")
+            raise rpcnet.ConfigError(f"{option} {key!r} is given twice")  # without its value, which may be a password
         found[key] = value
     return found
 

@@ -19,7 +19,13 @@ from typing import NoReturn
 
 from rpcnet._core.addresses import parse_address
 from rpcnet._net.security.health_datagrams import HealthFlags, HealthQuestion
-from rpcnet._net.security.secrets_file import check_strength, derive_key, read_key_lines, read_or_create_secret
+from rpcnet._net.security.secrets_file import (
+    check_strength,
+    derive_key,
+    read_key_lines,
+    read_or_create_secret,
+    refuse_key_as_path,
+)
 from rpcnet._net.variables import read_variable, secret_from_environment
 from rpcnet.errors import ConfigError, RpcNetError, Unavailable
 
@@ -150,6 +156,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
 def _gossip_secret() -> bytes | None:
     """Return the gossip key of the cluster; None for a client that has certificates and no gossip keys."""
     if path := read_variable("RPCNET_GOSSIP_KEYS"):
+        refuse_key_as_path(Path(path), "RPCNET_GOSSIP_KEYS")
         _, key = next(read_key_lines(Path(path)), ("", ""))
         try:
             return b64decode(key) or None

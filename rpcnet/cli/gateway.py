@@ -15,6 +15,7 @@ import typer
 import rpcnet
 from rpcnet._core.addresses import check_setting, is_loopback, parse_address
 from rpcnet._json.styles import Style
+from rpcnet._net.security.secrets_file import refuse_key_as_path
 from rpcnet._net.variables import read_variable
 
 from ._metrics import needing_prometheus
@@ -182,6 +183,7 @@ def _token(options: _Options) -> str | None:
 
 def _tls(options: _Options) -> tuple[Path, Path] | None:
     if options.tls_cert is not None and options.tls_key is not None:
+        refuse_key_as_path(options.tls_key, "--tls-key")
         return options.tls_cert, options.tls_key
     if (options.tls_cert, options.tls_key) != (None, None):
         raise rpcnet.ConfigError("--tls-cert and --tls-key belong together: name both, or neither")

@@ -33,12 +33,14 @@ import rpcnet
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._services.application import (
     ApplicationConfigError,
+    Arguments,
     ArgumentText,
     Server,
     import_application,
     make_application,
     search_current_directory,
 )
+from rpcnet._util.hidden import Hidden
 
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
@@ -102,15 +104,19 @@ def run(
     if ends_with is not None:
         _end_with(ends_with)
 
-    texts = arguments_in(options.file) | pairs("the argument", words)
-    arguments = {name: ArgumentText(text) for name, text in texts.items()}
+    arguments = _arguments(options.file, words)
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
     imported = cache(partial(_load, application, arguments, workers, {**limits, "max_memory_bytes": max_memory}))
-    serving = partial(_serve, options, context, application, imported, arguments if workers is None else {})
+    serving = partial(_serve, options, context, application, imported, arguments if workers is None else Hidden({}))
     run_until_signal(serving, imported, options.log_level)
 
 
-def _load(application: str, arguments: Mapping[str, object], workers: str | None, limits: Mapping[str, Any]) -> object:
+def _arguments(file: Path | None, words: list[str] | None) -> Arguments:
+    texts = arguments_in(file) | pairs("the argument", words)
+    return Hidden({name: ArgumentText(text) for name, text in texts.items()})
+
+
+def _load(application: str, arguments: Arguments, workers: str | None, limits: Mapping[str, Any]) -> object:
     """Import the application, or return a pool whose processes will."""
     given = {name: value for name, value in limits.items() if value is not None}
     if workers is None:
@@ -120,7 +126,7 @@ def _load(application: str, arguments: Mapping[str, object], workers: str | None
         return import_application(application)
     search_current_directory()  # worker processes get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
-    return rpcnet.ProcessPool(application, arguments=arguments, workers=count, **given)
+    return rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **given)
 
 
 async def _serve(
@@ -128,7 +134,7 @@ async def _serve(
     context: typer.Context,
     application: str,
     imported: Callable[[], object],
-    arguments: Mapping[str, object],
+    arguments: Arguments,
 ) -> int:
     found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):

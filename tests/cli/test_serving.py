@@ -54,7 +54,7 @@ def directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("agent --ca no.pem --cert no.pem --key no.pem", "no.pem"),
         ("run _served:several --tag colour", "--tag 'colour': write KEY=VALUE"),
         ("run _served:door --tag =red", "--tag '=red': write KEY=VALUE"),
-        ("agent --tag a=1 --tag a=2", "--tag 'a=2': 'a' is given twice"),
+        ("agent --tag a=1 --tag a=2", "--tag 'a' is given twice"),
         ("agent --seed nowhere", "seeds: address 'nowhere': has no port"),
         ("agent --advertise 0.0.0.0:1", "advertise: address '0.0.0.0:1': cannot be dialled"),
         ("agent --drain-timeout -1", "NodeConfig.drain_timeout = -1.0: must be"),

@@ -22,6 +22,7 @@ from _browser import find_chromium, require_chromium
 from rpcnet import PartitionStatus, Status
 from rpcnet._dashboard import watcher
 from rpcnet._dashboard.server import serve_dashboard
+from rpcnet._util.hidden import Hidden
 
 pytestmark = pytest.mark.untraced
 
@@ -79,7 +80,7 @@ async def show(
     chromium: str, world: World, see: Callable[[Page], None], size: ViewportSize, token: str | None = None
 ) -> None:
     async with trio.open_nursery() as nursery:
-        url = await nursery.start(serve_dashboard, "127.0.0.1:0", token, world.source)
+        url = await nursery.start(serve_dashboard, "127.0.0.1:0", Hidden(token), world.source)
         await trio.to_thread.run_sync(browse, chromium, url, see, size)
         nursery.cancel_scope.cancel()
 

@@ -18,6 +18,7 @@ from rpcnet._builtin.admin_contract import Admin, EventReport, MethodReport, Nod
 from rpcnet._dashboard import ClusterSource, web
 from rpcnet._dashboard.server import TOKEN_VARIABLE, check_dashboard, serve_dashboard
 from rpcnet._net import http as _http
+from rpcnet._util.hidden import Hidden
 from rpcnet.service import rpc
 
 TOKEN = "correct-horse-battery"
@@ -32,7 +33,7 @@ def _haste(monkeypatch: pytest.MonkeyPatch) -> None:
 async def dashboard(source: ClusterSource, token: str | None = None) -> AsyncGenerator[httpx.AsyncClient, None]:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            url = await nursery.start(serve_dashboard, "127.0.0.1:0", token, source)
+            url = await nursery.start(serve_dashboard, "127.0.0.1:0", Hidden(token), source)
             async with httpx.AsyncClient(base_url=url, trust_env=False) as client:
                 yield client
             nursery.cancel_scope.cancel()
@@ -141,15 +142,15 @@ async def test_with_a_token_configured_only_requests_that_contain_it_get_data(ca
 
 def test_a_public_address_requires_a_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(TOKEN_VARIABLE, raising=False)
-    assert check_dashboard("127.0.0.1:8400") is None
-    assert check_dashboard("[::1]:8400") is None
+    assert check_dashboard("127.0.0.1:8400").reveal() is None
+    assert check_dashboard("[::1]:8400").reveal() is None
     for bind in ("0.0.0.0:8400", "192.0.2.1:8400", "cluster.example:8400"):
         with pytest.raises(ConfigError, match=TOKEN_VARIABLE):
             check_dashboard(bind)
     with pytest.raises(ConfigError, match="dashboard: address '8400'"):
         check_dashboard("8400")
     monkeypatch.setenv(TOKEN_VARIABLE, TOKEN)
-    assert check_dashboard("0.0.0.0:8400") == TOKEN
+    assert check_dashboard("0.0.0.0:8400").reveal() == TOKEN
     monkeypatch.setenv(TOKEN_VARIABLE, "sesame")
     with pytest.raises(ConfigError, match="at least 16") as refused:
         check_dashboard("127.0.0.1:8400")
@@ -161,7 +162,7 @@ async def test_an_address_in_use_is_reported() -> None:
     async with dashboard(source) as client:
         bind = f"127.0.0.1:{client.base_url.port}"
         with pytest.raises(ConfigError, match=f"dashboard = '{bind}': "):
-            await serve_dashboard(bind, None, source)
+            await serve_dashboard(bind, Hidden(None), source)
 
 
 async def test_shutdown_does_not_wait_for_readers(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,6 +77,12 @@ def is_note(message: bytes) -> bool:
     return message[:1] == bytes((_NOTE,))
 
 
+def carries_keys(note: bytes) -> bool:
+    """Return whether a note goes on after its proofs and the number of its keys."""
+    n_proofs = int.from_bytes(note[_HEAD.size : _HEAD.size + 1])
+    return len(note) > _HEAD.size + 1 + n_proofs * _PROOF_BYTES + 1
+
+
 class RingHolder(Protocol):
     """The object that seals and opens datagrams with a ring."""
 

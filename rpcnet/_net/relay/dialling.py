@@ -26,6 +26,7 @@ from wsproto.utilities import ProtocolError
 from rpcnet._net.addresses import Address, format_address, is_loopback
 from rpcnet._net.security.identity import Security
 from rpcnet._net.udp.udp import RealEnvironment
+from rpcnet._util.hidden import Hidden, hides_variables
 
 from .frames import SUBPROTOCOL, TunnelError
 from .proof import TunnelKeys, challenge_of
@@ -66,11 +67,12 @@ async def open_tunnel(url: RelayUrl, security: Security, name: str, environment:
     return tunnel
 
 
-def proxy_for(relay: Address) -> tuple[Address | None, str]:
+@hides_variables
+def proxy_for(relay: Address) -> tuple[Address | None, Hidden[str]]:
     """Return the proxy on the way to a relay, if any, and the header with its password, if any."""
     proxies = getproxies_environment()
     if "https" not in proxies or is_loopback(relay[0]) or _is_exempt(relay, proxies.get("no", "")):
-        return None, ""
+        return None, Hidden("")
     text = proxies["https"].strip()
     with contextlib.suppress(ValueError):
         url = urlsplit(text if "://" in text else f"http://{text}")
@@ -79,7 +81,7 @@ def proxy_for(relay: Address) -> tuple[Address | None, str]:
         if url.scheme == "http" and url.hostname:
             user = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}")).decode()
             header = "" if url.username is None else f"Proxy-Authorization: Basic {user}\r\n"
-            return (url.hostname, url.port or 80), header
+            return (url.hostname, url.port or 80), Hidden(header)
     raise TunnelError("HTTPS_PROXY must be like http://host:port; change it, or list the relay in NO_PROXY")
 
 
@@ -100,8 +102,8 @@ async def _connect(proxy: Address | None, url: RelayUrl) -> trio.SocketStream:
         raise TunnelError(f"no TCP connection{whom}: {cause}") from None
 
 
-async def _pass_proxy(tunnel: Tunnel, proxy: Address, authorization: str, relay: str) -> None:
-    tunnel.write(f"CONNECT {relay} HTTP/1.1\r\nHost: {relay}\r\n{authorization}\r\n".encode())
+async def _pass_proxy(tunnel: Tunnel, proxy: Address, authorization: Hidden[str], relay: str) -> None:
+    tunnel.write(f"CONNECT {relay} HTTP/1.1\r\nHost: {relay}\r\n{authorization.reveal()}\r\n".encode())
     try:
         status = _status_of(await tunnel.read_head())
     except TunnelError as error:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import base64
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -26,6 +26,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from rpcnet._core.keys.keyring import KEY_BYTES, MAX_KEYS, GossipKey
+from rpcnet._util.hidden import hides_variables
 from rpcnet.errors import SecurityError
 
 from .certificates import (
@@ -38,7 +39,7 @@ from .certificates import (
     is_authority,
     key_flaw,
 )
-from .secrets_file import MAX_FILE_BYTES, read_key_lines, read_private, without_bom
+from .secrets_file import MAX_FILE_BYTES, read_key_lines, read_private, refuse_key_as_path, without_bom
 from .signatures import can_sign
 
 _CHECK_INTERVAL = 1.0
@@ -207,6 +208,7 @@ def read_certificates(path: Path, what: str) -> list[x509.Certificate]:
         raise SecurityError(f"{what} {path}: must hold certificates as PEM") from None
 
 
+@hides_variables
 def read_key(path: Path) -> PrivateKey:
     """Return the private key in a PEM file.
 
@@ -228,6 +230,7 @@ def read_key(path: Path) -> PrivateKey:
     return key  # type: ignore[return-value]  # key_flaw has checked its type
 
 
+@hides_variables
 def _read_keys(path: Path) -> tuple[GossipKey, ...]:
     keys: dict[int, GossipKey] = {}
     for where, text in read_key_lines(path):
@@ -261,6 +264,9 @@ def path_of(value: object, field: str) -> Path:
     Raises:
         SecurityError: it is not a path.
     """
+    if isinstance(value, Collection) and not isinstance(value, str):  # may be the keys themselves
+        raise SecurityError(f"{field}: must be the path of a file, not {type(value).__name__}")
     if not isinstance(value, (str, os.PathLike)) or not os.fspath(value):
         raise SecurityError(f"{field} = {value!r}: must be the path of a file")
+    refuse_key_as_path(Path(value), field)
     return Path(value)

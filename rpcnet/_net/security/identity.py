@@ -9,7 +9,8 @@ The rules of this file:
   the same one. Each node creates its own key and certificate in memory.
 * Alternatively, a cluster uses an organisation's own files: its authority decides, and the certificate names the
   cluster.
-* Secrets never appear in a repr, an error or a log, and cannot be pickled.
+* Secrets never appear in a repr, an error, a log or the variables of a stack (see ``_util/hidden.py``), and cannot be
+  pickled.
 """
 
 from __future__ import annotations
@@ -74,6 +75,7 @@ class Security(ABC):
         self._cluster = cluster
 
     @staticmethod
+    @hides_variables
     def default(*, cluster: str = "rpcnet") -> Security:
         """Return the security for experiments on one machine: from ``RPCNET_SECRET``, or a secret of this user.
 
@@ -93,6 +95,7 @@ class Security(ABC):
         return _SharedSecret(read_or_create_secret(), cluster, loopback_only=True)
 
     @staticmethod
+    @hides_variables
     def shared_secret(secret: str | bytes, *, cluster: str = "rpcnet") -> Security:
         """Return the security of a cluster whose nodes share one secret.
 
@@ -106,9 +109,12 @@ class Security(ABC):
             SecurityError: the secret is too weak.
             ConfigError: the cluster's name contains invalid characters.
         """
-        return _SharedSecret(checked_secret(secret, "the shared secret"), cluster, loopback_only=False)
+        hidden = Hidden(secret)
+        del secret  # the check may log
+        return _SharedSecret(checked_secret(hidden, "the shared secret"), cluster, loopback_only=False)
 
     @staticmethod
+    @hides_variables
     def files(
         *,
         ca: str | os.PathLike[str],

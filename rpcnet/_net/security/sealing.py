@@ -91,7 +91,7 @@ class _Sender:
     """
 
     key_id: int = -1
-    derived: bytes = b""
+    derived: bytes = attrs.field(default=b"", repr=False)
     highest: int = -1
     seen: int = 0
 

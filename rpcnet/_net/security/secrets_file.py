@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import secrets
 import stat
 import string
@@ -32,6 +33,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from rpcnet._net.variables import SECRET_VARIABLE, mistake_in_variable
+from rpcnet._util.hidden import Hidden
 from rpcnet._util.text import decode_text, has_bom, mistake_in_secret, unquoted
 from rpcnet.errors import SecurityError
 
@@ -49,6 +51,8 @@ _DIGITS, _HEXADECIMAL = frozenset(string.digits), frozenset(string.hexdigits)
 _LOWER, _UPPER = frozenset(string.ascii_lowercase), frozenset(string.ascii_uppercase)
 _BASE64 = _DIGITS | _LOWER | _UPPER | frozenset("+/-_=")
 _OTHER_CHARACTERS = 33
+_KEY_TEXT = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|[A-Za-z0-9+/]{38,}=(?![\w/.])")
+"""PEM, the same in base64, or a gossip key, in which ``Path`` may have merged slashes."""
 
 
 def check_strength(secret: str | bytes, what: str) -> bytes:
@@ -73,12 +77,22 @@ def check_strength(secret: str | bytes, what: str) -> bytes:
     return material
 
 
-def checked_secret(secret: str | bytes, what: str) -> bytes:
+def checked_secret(secret: Hidden[str | bytes], what: str) -> bytes:
     """Do what :func:`check_strength` does, and log what saving has probably added to the secret."""
-    material = check_strength(secret, what)
-    if mistake := mistake_in_secret(material, what):
+    material = Hidden(check_strength(secret.reveal(), what))
+    if mistake := mistake_in_secret(material.reveal(), what):
         log.warning("%s", mistake)
-    return material
+    return material.reveal()
+
+
+def refuse_key_as_path(path: Path, setting: str) -> None:
+    """Reject a key that was given in place of its file, before an error shows it as the name of a missing file.
+
+    Raises:
+        SecurityError: the path looks like a key, and does not exist.
+    """
+    if _KEY_TEXT.search(path.as_posix()) and not os.path.lexists(path):
+        raise SecurityError(f"{setting}: must be the path of a file, not its content")
 
 
 def mistake_in_default_secret() -> str:
@@ -142,7 +156,7 @@ def read_or_create_secret(path: Path | None = None) -> bytes:
     try:
         if not os.path.lexists(location):
             _create(location)
-        return checked_secret(_read(location), f"the secret in {location}")
+        return checked_secret(Hidden(_read(location)), f"the secret in {location}")
     except OSError as error:
         raise SecurityError(f"secret file {location}: {error.strerror or error}") from error
 

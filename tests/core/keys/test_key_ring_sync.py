@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rpcnet._core.keys.key_ring_sync import MAX_CHANGES, KeyRingSync, RingVersion, is_note, print_of
+from rpcnet._core.keys.key_ring_sync import MAX_CHANGES, KeyRingSync, RingVersion, carries_keys, is_note, print_of
 from rpcnet._core.keys.keyring import GossipKey, KeyRing
 from rpcnet._core.membership.messages import MessageError
 from rpcnet.errors import SecurityError
@@ -51,6 +51,12 @@ def compare(asker: Member, answerer: Member) -> list[bytes]:
         sent += [note, answer]
         note = asker.handle_answer(answer, answerer.name)
     return sent
+
+
+def test_a_note_with_keys_is_recognized() -> None:
+    a, b = Member("a"), Member("b")
+    a.change(a.ring.install(SECOND))
+    assert [carries_keys(note) for note in (*compare(a, b), b"")] == [False, False, True, False, False]
 
 
 def test_equal_rings_take_one_round_and_send_no_keys() -> None:

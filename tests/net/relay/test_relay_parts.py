@@ -97,7 +97,8 @@ def test_a_missing_library_is_named(monkeypatch):
 def test_when_the_proxy_is_used(host, no_proxy, is_used, monkeypatch):
     monkeypatch.setenv("HTTPS_PROXY", "proxy.test:3128")
     monkeypatch.setenv("NO_PROXY", no_proxy)
-    assert proxy_for((host, 443)) == (("proxy.test", 3128) if is_used else None, "")
+    proxy, header = proxy_for((host, 443))
+    assert (proxy, header.reveal()) == (("proxy.test", 3128) if is_used else None, "")
 
 
 @pytest.mark.parametrize(
@@ -120,7 +121,8 @@ def test_an_unusable_proxy_is_reported_without_its_password(proxy, monkeypatch):
 @pytest.mark.parametrize(("user", "encoded"), [("me:%ff", "bWU6/w=="), (":token", "OnRva2Vu"), ("me", "bWU6")])
 def test_the_credentials_for_a_proxy_are_sent_byte_for_byte(user, encoded, monkeypatch):
     monkeypatch.setenv("HTTPS_PROXY", f"http://{user}@proxy.test")
-    assert proxy_for(("relay.test", 443)) == (("proxy.test", 80), f"Proxy-Authorization: Basic {encoded}\r\n")
+    proxy, header = proxy_for(("relay.test", 443))
+    assert (proxy, header.reveal()) == (("proxy.test", 80), f"Proxy-Authorization: Basic {encoded}\r\n")
 
 
 async def test_a_proxy_gets_the_name_of_the_relay_and_the_password(monkeypatch):

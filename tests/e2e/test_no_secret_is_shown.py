@@ -1,0 +1,224 @@
+"""No repr, log, error or variable of a stack shows a credential: known ones are planted, and everything is searched."""
+
+import base64
+import contextlib
+import logging
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from importlib.util import find_spec
+from pathlib import Path
+from random import Random
+
+import httpx
+import pytest
+from _peer import PATIENCE
+from _stacks import lines_with, text_of_error, text_of_record
+from typer.testing import CliRunner
+
+import rpcnet
+from _pki import Files, root
+from rpcnet._net import variables
+from rpcnet._net.relay.dialling import open_tunnel
+from rpcnet._net.relay.frames import TunnelError
+from rpcnet._net.relay.urls import check_relay
+from rpcnet._net.security.secrets_file import derive_key
+from rpcnet._net.udp.udp import RealEnvironment
+from rpcnet.cli._quick_ping import quick_ping
+from rpcnet.cli.app import app
+from rpcnet.ext.gateway import Gateway
+from rpcnet.ext.sync import connect_cluster
+from rpcnet.testing import run
+
+SECRET, TOKEN, PASSWORD = (Random(seed).randbytes(20).hex() for seed in (1, 2, 3))
+KEY = Random(4).randbytes(32)
+KEY_TEXT = base64.b64encode(KEY).decode()
+AUTHORITY = root()
+LEAF = AUTHORITY.leaf("a", cluster="rpcnet")
+PEM = LEAF.key_pem().decode()
+PLANTED = [
+    *(SECRET, TOKEN, PASSWORD, f"me:{PASSWORD}", KEY, PEM.splitlines()[1][:30], LEAF.key.private_bytes_raw()),
+    *(derive_key(SECRET.encode(), "rpcnet", purpose, 32) for purpose in ("gossip key", "certificate authority")),
+]
+
+
+@pytest.fixture
+def files(tmp_path):
+    return Files(tmp_path / "pki").write(ca=AUTHORITY.pem, leaf=LEAF, keys=KEY_TEXT)
+
+
+@pytest.fixture
+def logged(caplog):
+    """Return the records of the test with their stacks, which are searched at its end."""
+
+    def keep(record):
+        texts.append(text_of_record(record))
+
+    texts = []
+    caplog.set_level(logging.DEBUG, "rpcnet.security")
+    caplog.handler.addFilter(keep)
+    yield texts
+    caplog.handler.removeFilter(keep)
+    assert lines_with(PLANTED, "\n".join(texts)) == []
+
+
+@pytest.mark.parametrize("value", [SECRET, {"a": [b"'\"" + KEY]}, KEY_TEXT, KEY.hex()], ids=range(4))
+def test_the_search_finds_a_credential_in_a_frame(value):
+    with pytest.raises(ValueError, match="larger than population") as raised:
+        Random(0).sample([value], 2)
+    assert lines_with(PLANTED, text_of_error(raised.value))
+
+
+MISTAKES = {
+    "name of the cluster": lambda _: rpcnet.Security.shared_secret(SECRET, cluster="a b"),
+    "name with the variable": lambda _: rpcnet.Security.default(cluster="a b"),
+    "encoding": lambda _: rpcnet.Security.shared_secret(f"\udcff{SECRET}"),
+    "type": lambda _: rpcnet.Security.shared_secret([SECRET]),
+    "line of keys": lambda files: files.write(keys=f"{KEY_TEXT}\n{KEY_TEXT}!").security(),
+    "encoding of keys": lambda files: files.write(keys=f"{KEY_TEXT}\0").security(),
+    "other certificate": lambda files: (files.put(files.cert, AUTHORITY.leaf("b").pem()), files.security()),
+    "key for a path": lambda files: rpcnet.Security.files(ca=files.ca, cert=files.cert, key=PEM),
+    "bytes for a path": lambda files: rpcnet.Security.files(ca=files.ca, cert=files.cert, key=PEM.encode()),
+    "gateway": lambda _: Gateway(["Shop"], token=TOKEN, origins=["?"]),
+    "dashboard": lambda _: rpcnet.Node(dashboard="127.0.0.1:0"),
+    "pool": lambda _: rpcnet.ProcessPool("shop:Shop", arguments={"password": PASSWORD}, workers=0),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_the_error_of_a_mistake(mistake, files, monkeypatch):
+    monkeypatch.setenv("RPCNET_SECRET", SECRET)
+    monkeypatch.setenv("RPCNET_DASHBOARD_TOKEN", f"{TOKEN} and more")
+    with pytest.raises((rpcnet.SecurityError, rpcnet.ConfigError)) as raised:
+        MISTAKES[mistake](files)
+    assert lines_with(PLANTED, text_of_error(raised.value)) == []
+
+
+def test_a_key_in_the_variable_for_its_file(files, monkeypatch, capsys):
+    monkeypatch.setenv("RPCNET_GOSSIP_KEYS", KEY_TEXT)
+    assert quick_ping(["127.0.0.1:1"]) == 2
+    result = CliRunner().invoke(app, ["agent", f"--ca={files.ca}", f"--cert={files.cert}", f"--key={files.key}"])
+    for text in (capsys.readouterr().err, result.stderr):
+        assert "must be the path of a file, not its content" in text
+        assert lines_with(PLANTED, text) == []
+
+
+def test_the_warnings_about_credentials(files, logged, monkeypatch):
+    monkeypatch.setattr(variables, "_told", set())
+    monkeypatch.setenv("RPCNET_SECRET", f"{SECRET}\r")
+    rpcnet.Security.default()
+    rpcnet.Security.shared_secret(f"{SECRET}\r")
+    security = files.security()
+    files.write(keys=f"{KEY_TEXT}\nhalf")
+    security.refresh(0, time.time())
+    assert len(logged) == 3
+
+
+def test_a_key_rotation(logged):
+    async def scenario(cluster):
+        first, _ = await cluster.start(2)
+        await first.node.keys.install(KEY)
+        await cluster.start(1)
+        for key, timeout in ((KEY + b"!", 1), (KEY, -1)):
+            with pytest.raises((rpcnet.SecurityError, rpcnet.ConfigError)) as raised:
+                await first.node.keys.install(key, timeout=timeout)
+            logged.append(text_of_error(raised.value))
+
+    run(scenario)
+    assert sum(text.startswith("took over the key ring") for text in logged) == 2
+
+
+@pytest.mark.parametrize("scheme", ["http", "socks5"])
+async def test_the_password_of_a_proxy(scheme, monkeypatch):
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("https_proxy", f"{scheme}://me:{PASSWORD}@127.0.0.1:{refusing.getsockname()[1]}")
+        monkeypatch.setenv("no_proxy", "localhost")
+        security = rpcnet.Security.shared_secret(SECRET)
+        with pytest.raises(TunnelError, match=r"proxy|PROXY") as raised:
+            await open_tunnel(check_relay("seeds", "ws://relay.test"), security, "a", RealEnvironment())
+    assert lines_with(PLANTED, text_of_error(raised.value)) == []
+
+
+def eventually(find):
+    deadline = time.monotonic() + 4 * PATIENCE
+    while not (found := find()):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    return found
+
+
+class Site(contextlib.ExitStack):
+    """Commands under ``_stack_reporter``. Their output is in the directory of their reports."""
+
+    def __init__(self, folder, credentials):
+        super().__init__()
+        self.folder, self.pids = folder, []
+        self.environment = {**os.environ, **credentials, "REPORTS": str(folder)}
+        folder.mkdir()
+
+    def start(self, *words, **more):
+        """Start a command, and return the address that it prints."""
+        output = self.folder / f"output {len(self.pids)}"
+        with output.open("w") as out, output.with_suffix(".log").open("w") as log:
+            command = [sys.executable, "-m", "_stack_reporter", *words, "--bind", "127.0.0.1:0"]
+            options = {"cwd": Path(__file__).parent, "env": self.environment | more, "stdout": out, "stderr": log}
+            process = self.enter_context(subprocess.Popen(command, **options))
+        self.callback(process.kill)
+        self.pids.append(process.pid)
+
+        def address():
+            assert process.poll() is None, output.with_suffix(".log").read_text()
+            return re.search(r"127\.0\.0\.1:\d+", output.read_text())
+
+        return eventually(address)[0]
+
+    def report_all_frames(self, *more):
+        pids = {*self.pids, *more}
+        for pid in pids:
+            os.kill(pid, signal.SIGUSR1)
+        eventually(lambda: all((self.folder / f"{pid}.done").exists() for pid in pids))
+
+    def text(self):
+        return "\n".join(path.read_text("utf-8", "replace") for path in self.folder.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("has_files", "has_workers"),
+    [(False, True), (True, False), *(pytest.param(both, both, marks=pytest.mark.release) for both in (False, True))],
+)
+def test_a_node_a_worker_process_a_client_the_gateway_and_the_relay(tmp_path, files, has_files, has_workers):
+    paths = {"CA": files.ca, "CERT": files.cert, "KEY": files.key, "GOSSIP_KEYS": files.gossip}
+    credentials = {f"RPCNET_{name}": str(value) for name, value in (paths if has_files else {"SECRET": SECRET}).items()}
+    security = files.security() if has_files else rpcnet.Security.shared_secret(SECRET)
+    (tmp_path / "shop.toml").write_text("workers = 1\n" * has_workers + f'[arguments]\npassword = "{PASSWORD}"\n')
+    with Site(tmp_path / "reports", credentials) as site:
+        node = site.start("run", "_stack_reporter:Shop", "--config", str(tmp_path / "shop.toml"))
+        relay = site.start("relay", "--seed", node)
+        gateway = site.start("gateway", "--seed", node, "--expose", "Shop", RPCNET_GATEWAY_TOKEN=TOKEN)
+        http = site.enter_context(httpx.Client(headers={"authorization": f"Bearer {TOKEN}"}, timeout=PATIENCE))
+        eventually(lambda: all(http.get(f"http://{each}/readyz").is_success for each in (relay, gateway)))
+        dashboard = site.start("dashboard", "--node", f"ws://{relay}", RPCNET_DASHBOARD_TOKEN=TOKEN)  # a client
+
+        worker = http.post(f"http://{gateway}/Shop/pid", json={}).json()
+        assert http.post(f"http://{gateway}/Shop/fail", json={}).status_code == 500
+        with connect_cluster([node], security=security) as cluster, pytest.raises(rpcnet.Internal) as raised:
+            cluster.call("Shop.fail")
+        with (
+            http.stream("POST", f"http://{gateway}/Shop/wait", json={}) as call,
+            http.stream("GET", f"http://{dashboard}/api/feed") as feed,
+        ):
+            assert (call.status_code, feed.status_code) == (200, 200)
+            site.report_all_frames(worker)
+        if has_workers:
+            os.kill(worker, signal.SIGKILL)
+            eventually(lambda: "SIGKILL" in (site.folder / "output 0.log").read_text())
+    text = site.text() + text_of_error(raised.value)
+    assert "_stack_reporter.py, pid: self = " in text
+    assert ("event of Sentry" in text) == bool(find_spec("sentry_sdk"))
+    assert lines_with(PLANTED, text) == []
