@@ -81,6 +81,25 @@ def arguments_in(path: Path | None) -> dict[str, str]:
     return {} if path is None else _File(path).arguments()
 
 
+def keys_in(path: Path | None) -> dict[str, object]:
+    """Return the settings in a file, if there is one, except the arguments. Those of a part are like ``rpc.lanes``.
+
+    Raises:
+        ConfigError: it cannot be read.
+    """
+    found: dict[str, object] = {}
+    for name, value in ({} if path is None else _File(path).settings).items():
+        if name in _PARTS and isinstance(value, dict):
+            found |= {f"{name}.{_normalized(key)}": each for key, each in value.items()}
+        elif name != "arguments":
+            found[name] = value
+    return found
+
+
+def _normalized(name: str) -> str:
+    return name.strip().lower().replace("-", "_")
+
+
 def _as_json(value: Any) -> Any:
     """Return a number with a point, a date or a time of TOML as JSON data."""
     return float(value) if isinstance(value, Decimal) else value.isoformat()
@@ -220,7 +239,7 @@ class _File:
         """Return a table with normalized names of settings."""
         found: dict[str, Any] = {}
         for written, value in table.items():
-            name = written.strip().lower().replace("-", "_")
+            name = _normalized(written)
             if name not in known:
                 meant = get_close_matches(name, known, 1)
                 hint = f"did you mean {meant[0]!r}?" if meant else f"the settings are: {', '.join(known)}"

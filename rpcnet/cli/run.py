@@ -45,6 +45,7 @@ from rpcnet._util.hidden import Hidden
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
 from ._options import pairs
+from ._own_server import check_own_server
 from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
@@ -54,12 +55,6 @@ if sys.platform == "win32":
     import msvcrt
 
 __all__ = ["run"]
-
-_ONLY_FOR_SERVICES = (
-    *("config", "name", "bind", "advertise", "seeds", "tags", "profile", "drain_timeout"),
-    *("ca", "cert", "key", "gossip_keys"),
-)
-_FLAGS = {"seeds": "--seed", "tags": "--tag"}
 
 
 @running_node
@@ -84,8 +79,8 @@ def run(
     """Serve an application until a signal ends it.
 
     APP is a service object, a service class, a sequence of these, or a function, async or not, that returns one of
-    these. It may also be a Node that has not been entered; then the node's own settings apply, and options for nodes
-    are rejected. MODULE is looked up in the current directory first.
+    these. It may also be a Node that has not been entered; then the node's own settings apply: options for nodes
+    are rejected, and variables that it does not use get a warning. MODULE is looked up in the current directory first.
 
     A class or a function gets the arguments NAME=VALUE, converted by its annotations as in 'rpcnet call'.
 
@@ -140,23 +135,13 @@ async def _serve(
     if isinstance(found, list):
         server: Server = options.node(found)
     else:
-        _refuse_options(context, application, found)
+        check_own_server(context, options, application, found)
         server = found
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
     with reloading_on_hangup([pool.reload for pool in getattr(getattr(server, "_assembly", None), "pools", ())]):
         return await serve(
             server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
         )
-
-
-def _refuse_options(context: typer.Context, application: str, server: Server) -> None:
-    for option in _ONLY_FOR_SERVICES:
-        source = context.get_parameter_source(option)
-        if source is not None and source.name == "COMMANDLINE":
-            flag = _FLAGS.get(option, f"--{option.replace('_', '-')}")
-            raise ApplicationConfigError(
-                f"{flag}: {application} is a {type(server).__name__}, whose settings are its own: set it there"
-            )
 
 
 def _end_with(pipe: int) -> None:

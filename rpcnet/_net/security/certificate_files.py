@@ -108,6 +108,7 @@ class CertificateFiles:
     def __init__(self, ca: Path, cert: Path, key: Path, gossip_keys: Path | None, *, now: float) -> None:
         self.paths = (ca, cert, key)
         """The files that a client needs."""
+        self.gossip_path = gossip_keys
         self._cert_path, self._key_path = cert, key
         self._now = now
         self._identity: NodeIdentity | None = None

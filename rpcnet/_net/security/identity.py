@@ -22,6 +22,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
@@ -31,8 +32,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.x509.oid import NameOID
 
 from rpcnet._net.addresses import is_loopback, parse_address
-from rpcnet._net.variables import secret_from_environment
+from rpcnet._net.variables import SECRET_VARIABLE, secret_from_environment
 from rpcnet._util.hidden import Hidden, hides_variables
+from rpcnet._util.text import unquoted
 from rpcnet.errors import ConfigError, SecurityError
 
 from .certificate_files import CertificateFiles, path_of
@@ -49,7 +51,7 @@ from .certificates import (
 from .sealing import GossipKey
 from .secrets_file import check_strength, checked_secret, derive_key, read_or_create_secret
 
-__all__ = ["Credentials", "Security", "export_security", "import_security"]
+__all__ = ["Credentials", "Security", "export_security", "files_of", "has_other_secret", "import_security"]
 
 _VALID_SECONDS = 7 * 86400.0
 _SKEW_SECONDS = 3600.0
@@ -412,6 +414,24 @@ def import_security(exported: Mapping[str, Any]) -> Security:
         return _SharedSecret(**exported)
     ca, cert, key = map(os.fsdecode, exported["files"])
     return Security.files(ca=ca, cert=cert, key=key)
+
+
+def files_of(security: Security | None) -> dict[str, Path]:
+    """Return the arguments of :meth:`Security.files` by name; nothing for another kind of security."""
+    if not isinstance(security, _Files):
+        return {}
+    files = security._files  # noqa: SLF001
+    named = zip(("ca", "cert", "key", "gossip_keys"), (*files.paths, files.gossip_path), strict=True)
+    return {name: path for name, path in named if path is not None}
+
+
+def has_other_secret(security: Security | None) -> bool:
+    """Return whether the environment has a secret, and a security is known not to use it."""
+    if not (secret := os.environ.get(SECRET_VARIABLE)):
+        return False
+    if isinstance(security, _SharedSecret):
+        return security._material not in map(os.fsencode, (secret, secret.strip(), unquoted(secret)))  # noqa: SLF001
+    return isinstance(security, _Files)
 
 
 @lru_cache(maxsize=MAX_KNOWN)

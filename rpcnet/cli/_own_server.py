@@ -1,0 +1,98 @@
+"""``rpcnet run`` with an application that is a ``Node`` or a ``Server``, whose settings are its own.
+
+An option for nodes is an error. A variable or a key of the file is compared with what the server has, because the
+application may have read it itself, and gets a warning if they differ.
+"""
+
+# ruff: noqa: SLF001 - the command is part of the package
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from operator import attrgetter
+from pathlib import Path
+
+import attrs
+import typer
+
+import rpcnet
+from rpcnet._assembly.node import NodeAssembly
+from rpcnet._assembly.server import ServerAssembly
+from rpcnet._net.security.identity import files_of, has_other_secret
+from rpcnet._net.variables import SECRET_VARIABLE
+from rpcnet._services.application import ApplicationConfigError, Server
+
+from ._node_options import NodeOptions, Profile
+from ._options import split_seeds
+from ._settings import configured, keys_in
+from ._unused import is_on_command_line, source_of, warn_of_other_variables, warn_unused
+
+_OF_THE_COMMAND = ("file", "metrics", "log_level", "as_json")
+"""The options that work with any application."""
+
+
+def check_own_server(context: typer.Context, options: NodeOptions, application: str, server: Server) -> None:
+    """Report the settings of the command that a server does not have.
+
+    Raises:
+        ApplicationConfigError: one of them is an option.
+    """
+    reason = f"{application} is a {type(server).__name__}, whose settings are its own: set it there"
+    assembly = server._assembly if isinstance(server, (rpcnet.Node, rpcnet.Server)) else None
+    in_effect = {} if assembly is None else _in_effect(options, assembly)
+    unused = []
+    for name in attrs.fields_dict(NodeOptions):
+        if name not in _OF_THE_COMMAND and (source := source_of(context, name)):
+            if is_on_command_line(context, name):
+                raise ApplicationConfigError(f"{source}: {reason}")
+            if not in_effect.get(name):
+                unused.append(source)
+    unused += [f"{key} in {options.file}" for key in _unused_keys(options.file, assembly)]
+    if assembly is not None and has_other_secret(assembly._security):
+        unused.insert(0, SECRET_VARIABLE)
+    for source in unused:
+        warn_unused(source, reason)
+    has_dashboard = isinstance(assembly, NodeAssembly) and assembly._dashboard is not None
+    warn_of_other_variables(context, reads=["RPCNET_NODE", *["RPCNET_DASHBOARD_TOKEN"] * has_dashboard])
+
+
+def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool]:
+    """Return whether a server has the value of an option, by its name."""
+    security = assembly._security
+    found = {
+        "name": options.name == (assembly._given_name or (security and security.name)),
+        "bind": options.bind == assembly._bind,
+        "advertise": options.advertise == assembly._advertise,
+        "drain_timeout": options.drain_timeout == assembly.config.drain_timeout,
+    }
+    for name, path in files_of(security).items():
+        found[name] = os.path.realpath(getattr(options, name) or "") == os.path.realpath(path)
+    if isinstance(assembly, NodeAssembly):
+        found["seeds"] = set(split_seeds(options.seeds)) <= {seed.label for seed in assembly._seeds}
+        found["tags"] = set(options.tags or ()) <= {f"{key}={value}" for key, value in assembly.tags.items()}
+        distances = {profile: _distance(profile, assembly.config) for profile in Profile}
+        found["profile"] = distances[options.profile] == min(distances.values())
+    return found
+
+
+def _distance(profile: Profile, config: rpcnet.NodeConfig) -> int:
+    """Return how many settings differ from a profile; an application may change some after it has chosen one."""
+    ours, theirs = (
+        (*attrs.astuple(each.gossip), *attrs.astuple(each.detector))
+        for each in (config, getattr(rpcnet.NodeConfig, profile.value)())
+    )
+    return sum(one != other for one, other in zip(ours, theirs, strict=True))
+
+
+def _unused_keys(file: Path | None, assembly: ServerAssembly | None) -> Iterator[str]:
+    """Yield the keys of a file that are fields of ``NodeConfig``, and that a server does not have."""
+    fields = attrs.fields_dict(rpcnet.NodeConfig).keys() - attrs.fields_dict(NodeOptions).keys()
+    keys = [key for key in keys_in(file) if key.partition(".")[0] in fields]
+    try:
+        wanted = assembly and configured(assembly.config, file)
+    except rpcnet.ConfigError:  # so the server has other values
+        wanted = None
+    for key in keys:
+        if assembly is None or wanted is None or attrgetter(key)(wanted) != attrgetter(key)(assembly.config):
+            yield key

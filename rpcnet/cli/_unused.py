@@ -1,0 +1,68 @@
+"""Warnings about settings that a command does not use.
+
+The rules of this file:
+
+* A setting takes effect, is overridden by one of higher precedence, or is named in a warning or an error. No warning
+  has a value, which may be a credential.
+* A command that serves has an environment of its own, so it reports every variable of another command. Other commands
+  do not, because probes and operators run them in the environment of a node.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from typing import Any
+
+import typer
+
+from rpcnet._net.variables import ALIASES, OF_EVERY_PROCESS, SECRET_VARIABLE, VARIABLES
+
+
+def warn_unused(setting: str, reason: str) -> None:
+    """Print that a setting has no effect."""
+    typer.echo(f"rpcnet: {setting} has no effect, because {reason}", err=True)
+
+
+def source_of(context: typer.Context, name: str) -> str | None:
+    """Return the option, the variable or the key of a file that has set a parameter; None if it has its default."""
+    parameter = next((each for each in context.command.params if each.name == name), None)
+    source = context.get_parameter_source(name)
+    if parameter is None or source is None or source.name == "DEFAULT":
+        return None
+    if source.name == "ENVIRONMENT":
+        return next((each for each in _variables_of(parameter) if os.environ.get(each)), _variables_of(parameter)[0])
+    return f"{name} in {context.params['file']}" if source.name == "DEFAULT_MAP" else parameter.opts[0]
+
+
+def is_on_command_line(context: typer.Context, name: str) -> bool:
+    """Return whether the command has a parameter, and got it as an option."""
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
+
+
+def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = ()) -> None:
+    """Report the variables that a serving command does not read.
+
+    Args:
+        context: the command.
+        reads: its variables that have no option.
+    """
+    options = {parameter.name: parameter for parameter in context.command.params}
+    used = {*reads, *OF_EVERY_PROCESS, *(each for option in options.values() for each in _variables_of(option))}
+    for variable in (*VARIABLES, *ALIASES):
+        name = variable.removeprefix("RPCNET_").lower()
+        if os.environ.get(variable) and variable not in used and not is_on_command_line(context, name):
+            hint = f"; pass {options[name].opts[0]}" if name in options else ""
+            warn_unused(variable, f"'rpcnet {context.command.name}' does not read it{hint}")
+
+
+def warn_of_unused_secret(context: typer.Context) -> None:
+    """Report a secret beside a certificate, unless that is an option, which overrides every variable."""
+    source = source_of(context, "cert")
+    if source and os.environ.get(SECRET_VARIABLE) and not is_on_command_line(context, "cert"):
+        warn_unused(SECRET_VARIABLE, f"{source} names a certificate")
+
+
+def _variables_of(parameter: Any) -> list[str]:
+    return [parameter.envvar] if isinstance(parameter.envvar, str) else list(parameter.envvar or ())
