@@ -4,15 +4,22 @@ The rules of this file:
 
 * A text becomes what a handler with the same annotation would get from ``rpcnet call``.
 * Only the annotations of the given arguments are read, so other parameters may have any type.
+* Without an annotation, the type of the default counts. Without that, a text is JSON or else a string.
 """
 
 from __future__ import annotations
 
+import datetime as dt
+import enum
 import inspect
+import logging
+import re
 import sys
 import types
 import typing
 from collections.abc import Callable
+from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 from rpcnet._core.codec.method_codec import compile_method
@@ -26,6 +33,11 @@ from rpcnet.service import MethodDefinition, definition_of, rpc, service
 
 from .invalid import InvalidInput
 from .values import Values
+
+log = logging.getLogger("rpcnet.node")
+
+_OF_DEFAULTS = (bool, float, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
+"""The types of defaults that count as an annotation, subclasses first."""
 
 
 @hides_variables
@@ -49,7 +61,12 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
 
 
 def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
-    method = _method_for(spec, name, _annotation(spec, found, parameter))
+    annotation = _annotation(spec, found, parameter)
+    if annotation in (bool, bool | None) and text in ("True", "False"):
+        return text == "True"
+    if annotation is Any and parameter.annotation is parameter.empty:
+        _check_untyped(f"{spec}: {name}", text)
+    method = _method_for(spec, name, annotation)
     try:
         return _convert(text, method)
     except InvalidInput as invalid:
@@ -61,7 +78,7 @@ def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, te
 
 def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:
     if parameter.annotation is parameter.empty:
-        return Any
+        return _type_of_default(parameter.default)
     function = inspect.unwrap(found.__init__ if isinstance(found, type) else getattr(found, "func", found))  # type: ignore[misc]
     names = {**getattr(sys.modules.get(found.__module__), "__dict__", {}), **getattr(function, "__globals__", {})}
     holder = types.SimpleNamespace(__annotations__={"value": parameter.annotation})
@@ -69,6 +86,22 @@ def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Para
         return typing.get_type_hints(holder, names, include_extras=True)["value"]
     except (NameError, AttributeError, TypeError, SyntaxError) as error:
         raise ApplicationConfigError(f"{spec}: {parameter.name}: its annotation cannot be read: {error}") from None
+
+
+def _type_of_default(default: object) -> Any:
+    if isinstance(default, enum.Enum):
+        return type(default) | None
+    if type(default) is int:
+        return int | float | None  # as in timeout=5
+    return next((kind | None for kind in _OF_DEFAULTS if isinstance(default, kind)), Any)
+
+
+def _check_untyped(what: str, text: str) -> None:
+    """Reject or report a text whose meaning depends on the type that its parameter lacks."""
+    if text in ("True", "False", "TRUE", "FALSE", "None"):
+        raise ApplicationConfigError(f"{what}: would be a string; write true, false or null, or annotate the parameter")
+    if re.fullmatch(r"\d+\.\d+0", text):
+        log.warning("%s: is a number, without its last 0; annotate the parameter as float or str", what)
 
 
 def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:

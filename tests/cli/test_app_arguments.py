@@ -61,6 +61,10 @@ async def make(name: str, **limits: int):
     return [Chat(Path(name), untyped=limits)]
 
 
+def archive(delete=False, version="1.9", wait=5, folder=Path(), device=Device.CPU, names=[], other=None):  # noqa: B006
+    return Chat(Path(), untyped=locals())
+
+
 chat = Chat(Path("ready"))
 DEFAULTS = {"keep": 30, "device": Device.CPU}
 
@@ -102,6 +106,32 @@ def test_arguments_are_converted_by_their_annotations(started):
     assert (type(given["version"]), str(given["price"])) == (str, "2.50")
 
 
+@pytest.mark.parametrize(
+    ("word", "value"),
+    [
+        ("delete=False", False),
+        ("delete=true", True),
+        ("version=1.10", "1.10"),
+        ("version=False", "False"),
+        ("wait=2", 2),
+        ("wait=2.5", 2.5),
+        ("wait=null", None),
+        ("folder=2024", Path("2024")),
+        ("device=GPU", Device.GPU),
+        ('names=["a"]', ["a"]),
+        ("other=false", False),
+    ],
+)
+def test_without_an_annotation_the_type_of_the_default_counts(started, word, value):
+    given = started("archive", word)["untyped"][word.partition("=")[0]]
+    assert (type(given), given) == (type(value), value)
+
+
+def test_a_number_that_may_be_a_version_is_reported(started, caplog):
+    assert started("archive", "other=1.10")["untyped"]["other"] == 1.1
+    assert "other: is a number, without its last 0" in caplog.text
+
+
 def test_a_function_gets_the_arguments(started):
     assert started("make", "name=x", "most=3") == {**DEFAULTS, "folder": Path("x"), "untyped": {"most": 3}}
 
@@ -136,6 +166,9 @@ def test_the_command_line_overrides_the_settings_file(started):
         ("Chat folder=a keep=0", "Chat: keep: "),
         ("Chat folder=a database=x", "Chat: database: its annotation cannot be read: name 'Connection'"),
         ("Chat folder=a lock=x", "Chat: lock cannot be given as text"),
+        ("archive delete=no", "archive: delete: expected bool"),
+        ("archive names=a", "archive: names: expected list"),
+        ("archive other=False", "archive: other: would be a string"),
         ("chat keep=1", "chat: takes no argument 'keep', because it is not a class or a function"),
     ],
 )
