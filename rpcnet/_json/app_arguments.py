@@ -5,6 +5,7 @@ The rules of this file:
 * A text becomes what a handler with the same annotation would get from ``rpcnet call``.
 * Only the annotations of the given arguments are read, so other parameters may have any type.
 * Without an annotation, the type of the default counts. Without that, a text is JSON or else a string.
+* An error shows no value, whatever its type: a password may be a plain string, or a part of a URL.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from __future__ import annotations
 import datetime as dt
 import enum
 import inspect
+import json
 import logging
 import re
 import sys
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -38,6 +40,8 @@ log = logging.getLogger("rpcnet.node")
 
 _OF_DEFAULTS = (bool, float, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
 """The types of defaults that count as an annotation, subclasses first."""
+_SHORTEST_SECRET = 4
+"""Shorter values are likely to be in a message by chance."""
 
 
 @hides_variables
@@ -70,10 +74,30 @@ def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, te
     try:
         return _convert(text, method)
     except InvalidInput as invalid:
-        raise ApplicationConfigError(f"{spec}: {invalid.inside(f'.{name}')}") from None
+        raise ApplicationConfigError(f"{spec}: {name}{invalid.path}: {_without(text, invalid.problem)}") from None
     except StatusError as error:
         problem = error.message.removeprefix(f"{method.full_name}: ").removeprefix("value").lstrip(": ")
-        raise ApplicationConfigError(f"{spec}: {name}: {problem}") from None
+        raise ApplicationConfigError(f"{spec}: {name}: {_without(text, problem)}") from None
+
+
+def _without(text: str, problem: str) -> str:
+    """Return a problem without the values in a text, which a validator may have repeated too."""
+    try:
+        values = list(_values_in(json.loads(text, parse_int=str, parse_float=str)))
+    except (ValueError, RecursionError):
+        values = [text]
+    for value in sorted(values, key=len, reverse=True):
+        if len(value) >= _SHORTEST_SECRET:
+            problem = problem.replace(repr(value)[1:-1], "...").replace(value, "...")
+    return problem.partition(", got ")[0]
+
+
+def _values_in(data: object) -> Iterator[str]:
+    if isinstance(data, str):
+        yield data
+    elif isinstance(data, (dict, list)):
+        for each in data.values() if isinstance(data, dict) else data:
+            yield from _values_in(each)
 
 
 def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:

@@ -7,10 +7,12 @@ import datetime as dt
 import enum
 import sys
 import threading
+import uuid
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import pydantic
 import pytest
 from annotated_types import Gt
 from typer.testing import CliRunner
@@ -63,6 +65,26 @@ async def make(name: str, **limits: int):
 
 def archive(delete=False, version="1.9", wait=5, folder=Path(), device=Device.CPU, names=[], other=None):  # noqa: B006
     return Chat(Path(), untyped=locals())
+
+
+class Database(pydantic.BaseModel):
+    password: pydantic.SecretStr | None = None
+    key: pydantic.SecretBytes | None = None
+    plain: Annotated[str, pydantic.Field(max_length=5)] = ""
+    pin: Annotated[int, pydantic.Field(lt=10)] = 0
+    url: pydantic.PostgresDsn | None = None
+    id: uuid.UUID | None = None
+    checked: str = ""
+
+    @pydantic.field_validator("checked")
+    @classmethod
+    def refuse(cls, value):
+        if value:
+            raise ValueError(f"{value!r} is not allowed")
+        return value
+
+
+def connect(database: Database): ...
 
 
 chat = Chat(Path("ready"))
@@ -174,6 +196,23 @@ def test_the_command_line_overrides_the_settings_file(started):
 )
 def test_a_wrong_argument_is_named(started, words, message):
     assert message in started(*words.split())
+
+
+@pytest.mark.parametrize("end", ["", "1" * 400], ids=["short", "long"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(f"database.{field} = %s" for field in ("password", "plain", "pin")),
+        *(f'database.{field} = "%s!"' for field in ("key", "plain", "pin", "id", "checked")),
+        'database.url = "mysql://me:%s@db"',
+        'database.pasword = "%s"',
+        'database = "password=%s"',
+    ],
+)
+def test_an_error_shows_no_value(started, line, end):
+    message = started("connect", settings="[arguments]\n" + line % f"86753090{end}")
+    assert "connect: database" in message
+    assert "86753090" not in message
 
 
 def test_an_agent_rejects_the_settings_of_an_application(tmp_path):
