@@ -42,6 +42,7 @@ from ._options import (
 )
 from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, Declared, keep_log_quiet, report_error
 from ._running import ending_signals, in_background
+from ._unused import is_on_command_line, source_of, warn_of_unused_secret, warn_unused
 from ._versions import Member, Members, StubMaker
 
 __all__ = ["Asked", "Question", "StubMaker", "asking"]
@@ -56,6 +57,7 @@ AskedOfMembers = Callable[[Members], Awaitable[None]]
 class Question:
     """The options that select a node and a timeout."""
 
+    context: typer.Context
     node: Annotated[
         str | None,
         typer.Option(
@@ -123,6 +125,8 @@ class Question:
             async with self._with_relay_as_seed()._reached(serving, changes_it=changes_it) as stub_of:  # noqa: SLF001
                 await ask(stub_of)
 
+        if changes_it and self.node is None and is_on_command_line(self.context, "seeds"):
+            warn_unused("--seed", f"the command changes the node at {LOCAL} unless --node names another")
         self._run(reach, needs_reader=needs_reader)
 
     def ask_members(self, ask: AskedOfMembers, *, where: str | None = None) -> None:
@@ -140,6 +144,9 @@ class Question:
         self._run(reach)
 
     def _run(self, reach: Callable[[], Awaitable[None]], *, needs_reader: bool = True) -> NoReturn:
+        warn_of_unused_secret(self.context)
+        if self.node is not None and ":" in self.node and is_on_command_line(self.context, "seeds"):
+            warn_unused("--seed", f"{source_of(self.context, 'node') or 'the node'} is an address")
         keep_log_quiet()
         try:
             code = trio.run(self._until_signal, partial(self._with_timeout, reach), needs_reader)

@@ -169,7 +169,12 @@ def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], C
     """
     attrs.resolve_types(options, include_extras=True)
     shared = [
-        inspect.Parameter(field.name, inspect.Parameter.KEYWORD_ONLY, default=field.default, annotation=field.type)
+        inspect.Parameter(
+            field.name,
+            inspect.Parameter.KEYWORD_ONLY,
+            default=inspect.Parameter.empty if field.default is attrs.NOTHING else field.default,
+            annotation=field.type,
+        )
         for field in attrs.fields(options)
     ]
 

@@ -12,6 +12,7 @@ import math
 import os
 import signal
 import socket
+import sys
 import time
 from base64 import b64decode
 from pathlib import Path
@@ -26,7 +27,7 @@ from rpcnet._net.security.secrets_file import (
     read_or_create_secret,
     refuse_key_as_path,
 )
-from rpcnet._net.variables import read_variable, secret_from_environment
+from rpcnet._net.variables import ignored_variables, read_variable, secret_from_environment
 from rpcnet.errors import ConfigError, RpcNetError, Unavailable
 
 from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, report_error, to_line
@@ -78,8 +79,10 @@ def quick_ping(words: list[str]) -> int | list[str]:
     node = options.place or options.node or read_variable("RPCNET_NODE")
     if node is None and not (read_variable("RPCNET_SEEDS") or read_variable("RPCNET_SEED")):
         node = LOCAL
-    if node is None or not options.timeout > 0:
+    if node is None or not options.timeout > 0 or (options.place and options.node):
         return words
+    for problem in ignored_variables():
+        print(f"rpcnet: {problem}", file=sys.stderr)
     try:
         answer = _ask(node, options.service, options.timeout / 2)
         if answer is None or HealthFlags.UNKNOWN_SERVICE in answer[0]:

@@ -18,6 +18,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from difflib import get_close_matches
+from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -96,6 +97,12 @@ def keys_in(path: Path | None) -> dict[str, object]:
     return found
 
 
+@cache
+def _read_pipe(path: Path) -> bytes:
+    """Read a file such as ``/dev/stdin`` only once, because it is empty the second time."""
+    return path.read_bytes()
+
+
 def _normalized(name: str) -> str:
     return name.strip().lower().replace("-", "_")
 
@@ -118,7 +125,7 @@ class _File:
     def __init__(self, path: Path) -> None:
         self._path = path
         try:
-            self._text = decode_text(path.read_bytes())
+            self._text = decode_text(path.read_bytes() if path.is_file() else _read_pipe(path))
             self._lines = self._text.split("\n")
             written = tomllib.loads(self._text)
         except OSError as error:

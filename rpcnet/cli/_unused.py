@@ -46,7 +46,7 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
 
     Args:
         context: the command.
-        reads: its variables that have no option.
+        reads: its variables that have no option. Those of a node include ``RPCNET_NODE``, for its probes.
     """
     options = {parameter.name: parameter for parameter in context.command.params}
     used = {*reads, *OF_EVERY_PROCESS, *(each for option in options.values() for each in _variables_of(option))}

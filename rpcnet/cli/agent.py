@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import typer
+
 from ._node_options import NodeOptions, running_node
 from ._serving import run_until_signal, serve
+from ._unused import warn_of_other_variables, warn_of_unused_secret
 
 __all__ = ["agent"]
 
 
 @running_node
-def agent(options: NodeOptions) -> None:
+def agent(options: NodeOptions, context: typer.Context) -> None:
     """Run a member of a cluster, and print the cluster's events.
 
     The first line reports that the node is ready, with its name and address. Then follows one line per event, beginning
@@ -25,6 +28,8 @@ def agent(options: NodeOptions) -> None:
 
     async def run() -> int:
         node = options.node()
+        warn_of_unused_secret(context)
+        warn_of_other_variables(context, reads=["RPCNET_NODE"])
         return await serve(
             node,
             drain_timeout=node.config.drain_timeout,

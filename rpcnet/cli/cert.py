@@ -99,6 +99,9 @@ def issue(
         raise SecurityError(f"{directory / 'ca.pem'}: names no cluster; create an authority with 'rpcnet cert init'")
     now = time.time()
     expires = min(now + days * _DAY, authority.not_valid_after_utc.timestamp())
+    if expires < now + (days - 1) * _DAY:
+        until = f"{authority.not_valid_after_utc:%Y-%m-%d}"
+        typer.echo(f"rpcnet: --days {days}: the certificates expire earlier, with their authority on {until}", err=True)
     files: dict[Path, bytes] = {}
     for name in names:
         key = Ed25519PrivateKey.generate()

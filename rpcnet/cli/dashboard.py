@@ -13,6 +13,7 @@ from rpcnet._dashboard import ClusterSource, dashboard_task
 
 from ._asking import Question, StubMaker, asking
 from ._running import started_in_background
+from ._unused import warn_of_other_variables
 
 __all__ = ["dashboard"]
 
@@ -31,6 +32,7 @@ def dashboard(
     dashboard is read-only. If other machines can reach the address, browsers need the token in RPCNET_DASHBOARD_TOKEN.
     """
     serve = dashboard_task(bind)
+    warn_of_other_variables(question.context, reads=["RPCNET_DASHBOARD_TOKEN"])
 
     async def ask(stub_of: StubMaker) -> None:
         seen = await stub_of(rpcnet.Admin).info()

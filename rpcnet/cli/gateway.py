@@ -30,6 +30,7 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import printable, report_error
+from ._unused import warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if TYPE_CHECKING:
     from rpcnet.ext.gateway import Gateway
@@ -104,6 +105,7 @@ class _Options:
 @sharing(_Options)
 def gateway(
     options: _Options,
+    context: typer.Context,
     *,
     expose: Annotated[list[str], _repeatable("--expose", "SERVICE[.METHOD]", "What can be called")],
 ) -> None:
@@ -146,6 +148,10 @@ def gateway(
         needs_worker=not options.wait_for_worker,
     )
     security = security_of(options.ca, options.cert, options.key)
+    warn_of_unused_secret(context)
+    warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
+    if options.hosts and read_variable(TOKEN_VARIABLE):
+        warn_unused("--allow-host", "a gateway with a token answers to every host name")
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         code = server.run(

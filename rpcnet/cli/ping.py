@@ -17,6 +17,7 @@ from rpcnet._net.security.health_datagrams import HealthFlags
 from ._asking import Question, StubMaker, asking
 from ._lines import print_raw
 from ._quick_ping import check_flags, health_line
+from ._unused import is_on_command_line, warn_unused
 
 __all__ = ["ping"]
 
@@ -51,4 +52,6 @@ def ping(
             await print_raw(health_line(flags, seconds, as_json=question.as_json))
             check_flags(flags, ready=ready)
 
+    if place is not None and is_on_command_line(question.context, "node"):
+        warn_unused("--node", "the argument names the node")
     (question if place is None else attrs.evolve(question, node=place)).ask(ask)

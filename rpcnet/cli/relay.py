@@ -28,6 +28,7 @@ from ._options import (
 )
 from ._outcomes import report_error
 from ._running import ending_signals, in_background
+from ._unused import warn_of_other_variables, warn_of_unused_secret
 
 __all__ = ["relay"]
 
@@ -66,7 +67,7 @@ class _Options:
 
 
 @sharing(_Options)
-def relay(options: _Options) -> None:
+def relay(options: _Options, context: typer.Context) -> None:
     """Let clients reach a cluster through one TCP address, until Ctrl-C.
 
     Run it beside the cluster. Commands and clients then take ws://HOST:PORT instead of a node, also through a forwarded
@@ -78,6 +79,8 @@ def relay(options: _Options) -> None:
     """
     require_wsproto()
     check_setting("--bind", options.bind, is_dialled=False)
+    warn_of_unused_secret(context)
+    warn_of_other_variables(context)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("rpcnet.relay").setLevel(logging.INFO)
     try:

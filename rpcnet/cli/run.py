@@ -13,6 +13,7 @@ The rules of ``--reload``:
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
@@ -50,6 +51,7 @@ from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
 from ._settings import arguments_in
+from ._unused import source_of, warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if sys.platform == "win32":
     import msvcrt
@@ -101,7 +103,9 @@ def run(
 
     arguments = _arguments(options.file, words)
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
-    imported = cache(partial(_load, application, arguments, workers, {**limits, "max_memory_bytes": max_memory}))
+    imported = cache(
+        partial(_load, context, application, arguments, workers, {**limits, "max_memory_bytes": max_memory})
+    )
     serving = partial(_serve, options, context, application, imported, arguments if workers is None else Hidden({}))
     run_until_signal(serving, imported, options.log_level)
 
@@ -111,13 +115,15 @@ def _arguments(file: Path | None, words: list[str] | None) -> Arguments:
     return Hidden({name: ArgumentText(text) for name, text in texts.items()})
 
 
-def _load(application: str, arguments: Arguments, workers: str | None, limits: Mapping[str, Any]) -> object:
+def _load(
+    context: typer.Context, application: str, arguments: Arguments, workers: str | None, limits: Mapping[str, Any]
+) -> object:
     """Import the application, or return a pool whose processes will."""
     given = {name: value for name, value in limits.items() if value is not None}
     if workers is None:
         for name in given:
-            flag = name.removesuffix("_bytes").replace("_", "-")
-            raise ApplicationConfigError(f"--{flag}: needs --workers, because only a worker process can be replaced")
+            source = source_of(context, name.removesuffix("_bytes"))
+            raise ApplicationConfigError(f"{source}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
     search_current_directory()  # worker processes get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
@@ -134,9 +140,13 @@ async def _serve(
     found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):
         server: Server = options.node(found)
+        warn_of_unused_secret(context)
+        warn_of_other_variables(context, reads=["RPCNET_NODE"])
     else:
         check_own_server(context, options, application, found)
         server = found
+    if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
+        warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
     with reloading_on_hangup([pool.reload for pool in getattr(getattr(server, "_assembly", None), "pools", ())]):
         return await serve(
