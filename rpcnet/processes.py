@@ -114,8 +114,12 @@ class ProcessPool:
         """The name of the middleware in the worker processes."""
         self.client_middleware: str | None = client_middleware
         """The name of their client middleware."""
-        self._arguments = _pickled({} if arguments is None else arguments)
+        self._set_arguments({} if arguments is None else arguments)
         self._on_reload: list[Callable[[], None]] = []
+
+    def _set_arguments(self, arguments: Mapping[str, object]) -> None:
+        """Set the arguments of the processes that start from now on."""
+        self._arguments = _pickled(arguments)
 
     def __repr__(self) -> str:
         """Return the application and the number of processes."""

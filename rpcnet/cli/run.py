@@ -35,7 +35,6 @@ from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._services.application import (
     ApplicationConfigError,
     Arguments,
-    ArgumentText,
     Server,
     import_application,
     make_application,
@@ -43,14 +42,13 @@ from rpcnet._services.application import (
 )
 from rpcnet._util.hidden import Hidden
 
+from ._arguments import ArgumentSource
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
-from ._options import pairs
 from ._own_server import check_own_server
 from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
-from ._settings import arguments_in
 from ._unused import source_of, warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if sys.platform == "win32":
@@ -91,6 +89,7 @@ def run(
     after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
 
     With --workers, only worker processes import MODULE, and SIGHUP replaces them one by one without a failed call.
+    The new ones get the [arguments] that the file of --config has then.
 
     --reload is for development, and needs the extra [reload].
     """
@@ -101,18 +100,13 @@ def run(
     if ends_with is not None:
         _end_with(ends_with)
 
-    arguments = _arguments(options.file, words)
+    source = ArgumentSource(options.file, words)
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
     imported = cache(
-        partial(_load, context, application, arguments, workers, {**limits, "max_memory_bytes": max_memory})
+        partial(_load, context, application, source.at_start, workers, {**limits, "max_memory_bytes": max_memory})
     )
-    serving = partial(_serve, options, context, application, imported, arguments if workers is None else Hidden({}))
+    serving = partial(_serve, options, context, application, imported, source, has_workers=workers is not None)
     run_until_signal(serving, imported, options.log_level)
-
-
-def _arguments(file: Path | None, words: list[str] | None) -> Arguments:
-    texts = arguments_in(file) | pairs("the argument", words)
-    return Hidden({name: ArgumentText(text) for name, text in texts.items()})
 
 
 def _load(
@@ -135,8 +129,11 @@ async def _serve(
     context: typer.Context,
     application: str,
     imported: Callable[[], object],
-    arguments: Arguments,
+    source: ArgumentSource,
+    *,
+    has_workers: bool,
 ) -> int:
+    arguments: Arguments = Hidden({}) if has_workers else source.at_start
     found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):
         server: Server = options.node(found)
@@ -148,7 +145,9 @@ async def _serve(
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
-    with reloading_on_hangup([pool.reload for pool in getattr(getattr(server, "_assembly", None), "pools", ())]):
+    pools = getattr(getattr(server, "_assembly", None), "pools", ())
+    reload = partial(source.reload, pools, passes_arguments=has_workers)
+    with reloading_on_hangup([partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else ()):
         return await serve(
             server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
         )
