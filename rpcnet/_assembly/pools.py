@@ -110,6 +110,7 @@ class ProcessPools:
         number = 0
         for described in services:
             definition, forwarders = definition_from(described), {}
+            supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
                 forwarders[name] = Forwarder(supervisor, number, method, self._owner)
                 number += 1
