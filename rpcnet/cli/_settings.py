@@ -15,6 +15,7 @@ import contextlib
 import json
 import re
 import tomllib
+import unicodedata
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from difflib import get_close_matches
@@ -103,6 +104,15 @@ def _read_pipe(path: Path) -> bytes:
     return path.read_bytes()
 
 
+def _syntax_hint(text: str, problem: str) -> str:
+    """Name the character at which TOML is invalid if it only looks like a space or a quote; or suggest quotes."""
+    if place := re.search(r"line (\d+), column (\d+)", problem):
+        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+        if not found.isascii() and not found.isalnum():
+            return f"; the character there is U+{ord(found):04X} {unicodedata.name(found, '')}".rstrip()
+    return '; text needs quotes around it, as in name = "till"' if "Invalid value" in problem else ""
+
+
 def _normalized(name: str) -> str:
     return name.strip().lower().replace("-", "_")
 
@@ -131,7 +141,7 @@ class _File:
         except OSError as error:
             raise rpcnet.ConfigError(f"{path}: {error.strerror}") from None
         except tomllib.TOMLDecodeError as error:
-            hint = '; text needs quotes around it, as in name = "till"' if "Invalid value" in str(error) else ""
+            hint = _syntax_hint(self._text, str(error))
             raise rpcnet.ConfigError(f"{path}: is not valid TOML: {error}{hint}") from None
         except ValueError as error:
             raise rpcnet.ConfigError(f"{path}: {error}") from None

@@ -195,3 +195,9 @@ def test_a_command_reports_a_variable_that_no_option_reads(monkeypatch: pytest.M
         "rpcnet: the environment variable 'RPCNET_SEEDZ' has no effect; did you mean RPCNET_SEEDS?",
         "rpcnet: /none: No such file or directory",
     ]
+
+
+def test_a_character_that_only_looks_like_a_space_is_named(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text('name =\u00a0"till"\n', "utf-8")
+    result = CliRunner().invoke(app, ["agent", "--config", str(tmp_path / "node.toml")])
+    assert result.stderr.endswith("the character there is U+00A0 NO-BREAK SPACE\n")
