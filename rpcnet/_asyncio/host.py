@@ -33,40 +33,45 @@ async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]
     Raises:
         CallCancelled: the function was cancelled, but not from here.
     """
-    loop, context = bridge.loop, copy_context()
+    context = copy_context()
     context.run(bridge.make_current)
-    sleeper = trio.lowlevel.current_task()
-    future: asyncio.Task[Outcome[T]] | None = None
-    raise_cancel: Callable[[], object] | None = None
+    hosted = _HostedTask[T]()
+    bridge.loop.call_soon(hosted.begin, bridge.loop, function, context)
+    result: T = await trio.lowlevel.wait_task_rescheduled(hosted.abort)
+    return result
 
-    def begin() -> None:
-        nonlocal future
-        if raise_cancel is not None and not is_waiting():
-            return
-        future = loop.create_task(_without_exit(function), context=context)
-        future.add_done_callback(done_cb)
-        if raise_cancel is not None:
-            abort(raise_cancel)
 
-    def is_waiting() -> bool:
-        """Return whether the cancelled Trio task has not been resumed without the asyncio task."""
-        return getattr(sleeper.custom_sleep_data, "on_done", None) is done_cb
+class _HostedTask(Generic[T]):
+    """An asyncio task for which the current Trio task waits."""
 
-    def done_cb(done: asyncio.Task[Outcome[T]]) -> None:
-        if raise_cancel is None or is_waiting():
-            trio.lowlevel.reschedule(sleeper, _outcome_of(done, raise_cancel))
+    def __init__(self) -> None:
+        self._sleeper = trio.lowlevel.current_task()
+        self._task: asyncio.Task[Outcome[T]] | None = None
+        self._raise_cancel: Callable[[], object] | None = None
 
-    def abort(cancel: Callable[[], object]) -> trio.lowlevel.Abort:
-        nonlocal raise_cancel
-        raise_cancel = cancel
-        if future is not None:
-            future.cancel()
-        sleeper.custom_sleep_data = AsyncioWait(future, done_cb, cancel)
+    @property
+    def _is_awaited(self) -> bool:
+        """False if the cancelled Trio task has been resumed without the asyncio task."""
+        return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
+
+    def begin(self, loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[T]], context: Context) -> None:
+        if self._is_awaited:
+            self._task = loop.create_task(_without_exit(function), context=context)
+            self._task.add_done_callback(self._on_done)
+            if self._raise_cancel is not None:
+                self.abort(self._raise_cancel)
+
+    def abort(self, raise_cancel: Callable[[], object]) -> trio.lowlevel.Abort:
+        self._raise_cancel = raise_cancel
+        if self._task is not None:
+            self._task.cancel()
+        self._sleeper.custom_sleep_data = AsyncioWait(self._task, self._on_done, raise_cancel)
         return trio.lowlevel.Abort.FAILED
 
-    loop.call_soon(begin)
-    result: T = await trio.lowlevel.wait_task_rescheduled(abort)
-    return result
+    def _on_done(self, task: asyncio.Task[Outcome[T]]) -> None:
+        self._task = None  # it keeps its error, whose traceback leads here
+        if self._is_awaited:
+            trio.lowlevel.reschedule(self._sleeper, _outcome_of(task, self._raise_cancel))
 
 
 async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:
@@ -134,6 +139,8 @@ class CallerIterator(Generic[T]):
     async def aclose(self) -> None:
         """End the iteration, and wait until the iterable is closed. Called from Trio."""
         self._is_closed = True
+        self._ending = None  # its traceback refers to this object
+        self._answers.clear()
         if self._task is not None:  # set before the first __anext__ continues, since the loop keeps callbacks in order
             self._task.cancel()
             await self._ended.wait()
@@ -163,9 +170,13 @@ class CallerIterator(Generic[T]):
 
     def _end(self, task: asyncio.Task[None]) -> None:
         error = CallCancelled("the asyncio task was cancelled") if task.cancelled() else task.exception()
-        self._ending = error or StopAsyncIteration()
+        self._task = None
         self._ended.set()
-        self._set_answer(Error(self._ending))
+        if self._is_closed:
+            self._set_answer(Error(StopAsyncIteration()))
+        else:
+            self._ending = error or StopAsyncIteration()
+            self._set_answer(Error(self._ending))
 
     def _set_answer(self, answer: Outcome[T]) -> None:
         self._answers.append(answer)

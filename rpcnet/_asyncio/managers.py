@@ -49,18 +49,19 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._guest_task: BridgedTask[None] | None = None
         self._task: asyncio.Task[Any] | None = None
         self._value: T | None = None
-        self._is_interrupted = False
+        self._is_entered = self._is_interrupted = False
 
     async def __aenter__(self) -> T:
         """Enter the block in Trio. If cancelled, wait until it has been exited again."""
-        if self._task is not None:
+        if self._is_entered:
             raise RuntimeError("a block can be entered once; create a new one to start again")
-        self._task = asyncio.current_task()
+        self._task, self._is_entered = asyncio.current_task(), True
         bridge = self._bridge = await acquire_bridge() if self._bridge is None else self._bridge.keep()
         try:
             self._guest_task = guest_task = bridge.start(self._hold_open, bridge.deadline())
             await guest_task.reported()
         except BaseException:
+            self._task = None
             await bridge.release()
             raise
         guest_task.on_done = self._interrupt
@@ -75,6 +76,9 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         try:
             return await self._end(self._guest_task, error)
         finally:
+            self._guest_task.forget()
+            self._task = self._error = None  # each of these can lead back here, through a traceback
+            del error, traceback
             await self._bridge.release()
 
     async def _hold_open(self, guest_task: BridgedTask[None]) -> None:
@@ -98,13 +102,12 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             self._leave.set()
         else:
             guest_task.cancel()
-        cancelled = await guest_task.wait()
-        failure = guest_task.failure
-        if failure is not None and failure is not error and not isinstance(failure, asyncio.CancelledError):
-            raise failure
-        if cancelled is not None:
-            raise cancelled
-        return isinstance(error, Exception) and failure is None
+        try:
+            await guest_task.wait()
+        finally:
+            if guest_task.failure is not error and not isinstance(guest_task.failure, asyncio.CancelledError | None):
+                raise guest_task.failure
+        return isinstance(error, Exception) and guest_task.failure is None
 
     def _explain(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
         """End a block that was interrupted because the Trio block has ended. Its error replaces the cancellation."""

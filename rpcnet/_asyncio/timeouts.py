@@ -45,7 +45,7 @@ class _Timeout(AsyncContextDecorator):
     _task: asyncio.Task[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
     _group: dict[_Timeout, asyncio.Task[Any]] | None = None
-    has_expired = False
+    _is_entered = has_expired = False
 
     def __init__(self, delay: float) -> None:
         self._delay = delay
@@ -58,9 +58,9 @@ class _Timeout(AsyncContextDecorator):
         task = asyncio.current_task(loop)
         if task is None:
             raise RuntimeError("timeout() is for asyncio tasks")
-        if self._task is not None:
+        if self._is_entered:
             raise RuntimeError("a timeout can be entered once; create a new one")
-        self._task, self._cancelling = task, task.cancelling()
+        self._task, self._cancelling, self._is_entered = task, task.cancelling(), True
         self._until = until = loop.time() + self._delay
         self._outer = outer = deadlines.get(task)
         deadlines[task] = until if outer is None or until < outer else outer
@@ -73,7 +73,7 @@ class _Timeout(AsyncContextDecorator):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        task = self._task
+        task, self._task = self._task, None  # a task keeps its error, whose traceback may lead here
         if self._outer is None:
             deadlines.pop(task, None)
         else:
@@ -84,6 +84,7 @@ class _Timeout(AsyncContextDecorator):
             self._timer.cancel()
         is_only_reason = self.has_expired and task is not None and task.uncancel() <= self._cancelling
         if is_only_reason and isinstance(error, asyncio.CancelledError):
+            del task
             raise TimeoutError from error
 
     def arm(self, task: asyncio.Task[Any]) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from rpcnet._util.checks import is_number
+from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import ConfigError, DeadlineExceeded, RpcNetError
 from rpcnet.events import NodeInfo
 
@@ -60,7 +61,7 @@ async def call_each(
             try:
                 results[node] = await call(node)
             except RpcNetError as error:
-                results[node] = error
+                results[node] = as_result(error)
 
     with trio.move_on_after(math.inf if within is None else within):
         async with trio.open_nursery() as nursery:

@@ -28,6 +28,7 @@ from rpcnet._net.rpc.cancelled_calls import Cleanup
 from rpcnet._util.blocks import Block
 from rpcnet._util.checks import check_whole, is_number
 from rpcnet._util.threads import check_run, check_thread
+from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.errors import ConfigError
 from rpcnet.selectors import Selector
 
@@ -145,7 +146,10 @@ class StartingChild:
             self._scope.cancel()
             raise
         if self._error is not None:
-            raise self._error
+            try:
+                raise self._error
+            finally:
+                self._error = None  # its traceback refers to this object
         if not self._values:
             await trio.lowlevel.checkpoint()  # if the nursery was cancelled around both, the cancellation strikes here
             raise RuntimeError(f"{self._method} was cancelled before it had started")
@@ -332,5 +336,9 @@ def _check_timeout(timeout: object) -> None:
 
 @asynccontextmanager
 async def _opened(stub_of: StubMaker, where: Selector, settings: ChildSettings) -> AsyncGenerator[ClusterNursery, None]:
-    async with trio.open_nursery() as nursery:
-        yield ClusterNursery(nursery, stub_of, where, settings)
+    try:
+        async with trio.open_nursery() as nursery:
+            yield ClusterNursery(nursery, stub_of, where, settings)
+    except BaseException as error:
+        clear_own_frames(error)
+        raise

@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
+from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import RpcNetError
 
 from .argument_copies import Arguments
@@ -99,9 +100,10 @@ class ScatterWindow:
 
     def fail(self, slot: Slot, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
+        slot.error = None
         if self._is_result(error):
             slot.peer = None
-            self.finish(slot, error)
+            self.finish(slot, as_result(error))
         else:
             self.abort(error)
 
@@ -125,15 +127,21 @@ class ScatterWindow:
                 if not self._is_result(error):
                     self.abort(error)
                     return None
-                slot.result, slot.peer = error, None
+                slot.result, slot.peer = as_result(error), None
         self.latest = slot
         return slot
 
     def raise_error(self) -> None:
         """Raise the error that ended everything, if there is one, and only once."""
         if self._error is not None:
-            error, self._error = self._error, None
-            raise error
+            try:
+                raise self._error
+            finally:
+                self._error = None
+
+    def forget_error(self) -> None:
+        """Drop an error that nobody is going to read; the frames behind it refer to this window."""
+        self._error = None
 
     def _is_result(self, error: Exception) -> bool:
         return self.returns_errors and isinstance(error, RpcNetError)

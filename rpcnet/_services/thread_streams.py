@@ -36,6 +36,7 @@ import trio
 
 from rpcnet._types.arrays import is_array
 from rpcnet._util.threads import Portal, has_real_threads, run_abandonable, run_with_portal
+from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.files import blocks_of, opened_file
 
 from .around import Around
@@ -196,12 +197,15 @@ async def values_from_thread(
             nursery.cancel_scope.cancel("the stream was left")
     except trio.Cancelled as cancelled:
         failure = failure or cancelled
+    except BaseException:
+        del failure  # its traceback refers to this frame
+        raise
     try:
         if failure is not None:
             raise failure
     finally:
-        if values.error is not None:  # the generator failed while it was closed
-            raise values.error
+        del failure
+        values.raise_error()  # if the generator has failed while it was closed
 
 
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
@@ -234,8 +238,8 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             raise trio.BusyResourceError("another task reads this stream")
         while not self._values:
             if self._is_over:
-                error, self.error = self.error, None
-                raise error or StopAsyncIteration
+                self.raise_error()
+                raise StopAsyncIteration
             self._news = trio.Event()
             self._is_waiting = True
             self._request.set()
@@ -249,6 +253,14 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             if self._added - self._taken <= AHEAD_BYTES // 2:
                 self._request.set()
         return value  # type: ignore[no-any-return]
+
+    def raise_error(self) -> None:
+        """Raise the error that ended the function, if there is one, and only once."""
+        if self.error is not None:
+            try:
+                raise self.error
+            finally:
+                self.error = None
 
     def leave(self) -> None:
         """Stop giving values to readers."""
@@ -269,6 +281,9 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
                 await run_with_portal(lambda portal: self._produce(portal, start), limiter=limiter)
         except Exception as error:  # noqa: BLE001 - the reader gets it, after the values
             self.error = error
+        except BaseException as error:
+            clear_own_frames(error)
+            raise
         finally:
             self._is_over = True
             self._news.set()

@@ -15,13 +15,17 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from threading import get_ident
 from typing import Any, Protocol, TypeVar
 
 import trio
+from outcome import Outcome, capture
 
 from .context import ServingRun
+from .tracebacks import clear_own_frames
 from .trio_internals import is_worker_thread, runs_inline
 
 T = TypeVar("T")
@@ -59,8 +63,29 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.Ca
 
     Cancelling waits until the function returns; it can notice with ``trio.from_thread.check_cancelled()``.
     """
-    result: T = await _runner.get()(function, *args, limiter=limiter)
-    return result
+    return await run_without_cycles(_runner.get(), partial(function, *args), limiter=limiter)
+
+
+async def run_without_cycles(runner: ThreadRunner, function: Callable[[], T], **options: Any) -> T:
+    """Run a function in a thread, and pass its outcome around Trio, whose frames form a cycle with an error."""
+    outcomes: list[Outcome[T]] = []
+    is_awaited = True
+
+    def run() -> None:
+        outcomes.append(capture(function))
+        if not is_awaited:
+            drop()
+
+    def drop() -> None:
+        with suppress(IndexError):
+            clear_own_frames(getattr(outcomes.pop(), "error", None))
+
+    try:
+        await runner(run, **options)
+        return outcomes.pop().unwrap()
+    finally:
+        is_awaited = False
+        drop()
 
 
 def uses_trio_threads() -> bool:
@@ -108,8 +133,8 @@ async def run_abandonable(function: Callable[[Portal], T]) -> T:
 
     What the function runs through the portal is not cancelled with the task.
     """
-    limiter = trio.CapacityLimiter(1)
-    return await trio.to_thread.run_sync(function, _TrioPortal(), abandon_on_cancel=True, limiter=limiter)
+    run, limiter = partial(function, _TrioPortal()), trio.CapacityLimiter(1)
+    return await run_without_cycles(trio.to_thread.run_sync, run, abandon_on_cancel=True, limiter=limiter)
 
 
 turn_portal: ContextVar[Portal | None] = ContextVar("rpcnet portal", default=None)

@@ -71,12 +71,14 @@ def _serve(client, jobs_of):
         for plan in client.plans():
             for job in jobs_of(client.method(cluster, plan, timeout=plan.timeout), plan):
                 (for_main_thread.put if plan.interrupted_by == "caller" else start_thread)(job)
+            del job
         for_main_thread.put(None)
 
     with client.connect(rpcnet.ext.sync.connect_cluster) as cluster:
         start_thread(follow, cluster)
         while job := for_main_thread.get():
             job()
+            del job
 
 
 def from_threads(client):

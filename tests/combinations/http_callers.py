@@ -65,6 +65,7 @@ def _carry_out_plans(client, port):
     for plan in client.plans():
         for call in calls_of(plan):
             start_thread(_make_call, port, call)
+        del call
 
 
 def _make_call(port, call):

@@ -27,8 +27,9 @@ from typing import Any, cast
 
 import attrs
 import trio
-from outcome import Outcome, capture
+from outcome import Outcome, Value, capture
 
+from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet._util.trio_internals import ThreadWait
 
 _SHORT_WAIT = 0.0 if sys.platform == "win32" else 0.0005  # the timers of Windows are too coarse
@@ -59,7 +60,12 @@ class Job(ThreadWait):
 
     async def result(self) -> Any:
         """Wait for the function, and return its result. Cancelling waits until it returns."""
-        return await self.wait_for_thread() if self.outcome is None else self.outcome.unwrap()
+        try:
+            return await self.wait_for_thread() if self.outcome is None else self.outcome.unwrap()
+        except BaseException as error:
+            clear_own_frames(error)
+            self.outcome = Value(None)  # the traceback refers to this job
+            raise
 
 
 class HandlerThreads:
@@ -136,6 +142,7 @@ class HandlerThreads:
             with self._lock:
                 self._looking += 1
                 job.outcome = outcome
+                del outcome  # the traceback of an error leads to this frame
                 self._ended.append(job)
                 if job in self._awaited:
                     self._awaited.remove(job)

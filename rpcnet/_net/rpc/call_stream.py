@@ -22,6 +22,7 @@ from rpcnet._core.calls.bodies import encode_error, size_error
 from rpcnet._core.calls.flow import GrowthBudget, ReceiveWindow, SendCredit
 from rpcnet._core.calls.framing import ITEM, Frame, FrameKind, encode_frame, encode_head
 from rpcnet._core.codec.typed_arrays import strings_of
+from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import CallCancelled, RpcNetError, StatusError
 
 LARGE_BYTES = 4096
@@ -233,7 +234,7 @@ class CallStream:
                 return body
             if self._ended or self.is_over:
                 if self.error is not None:
-                    raise self.error
+                    raise without_traceback(self.error)
                 return None
             await self._wait()
 
@@ -247,7 +248,7 @@ class CallStream:
             self._window.clear()
             await self._wait()
         if self.error is not None:
-            raise self.error
+            raise without_traceback(self.error)
         return self.result
 
     async def wait_accepted(self) -> None:
@@ -259,7 +260,7 @@ class CallStream:
         while not self._accepted and not self._ended:
             await self._wait()
         if not self._accepted and self.error is not None:
-            raise self.error
+            raise without_traceback(self.error)
 
     async def _wait(self) -> None:
         if self._receiver is not None:

@@ -20,6 +20,7 @@ import trio
 
 from rpcnet._core.codec.bulky import Bulky, is_abandoned, is_bulky
 from rpcnet._core.codec.private_copies import OuterCopy
+from rpcnet._util.threads import run_without_cycles
 
 T = TypeVar("T")
 
@@ -109,11 +110,11 @@ async def _run(purpose: str, convert: Callable[[], T]) -> T:
     limiter = limiters.setdefault(purpose, trio.CapacityLimiter(1))
     has_ended = trio.Event()
 
-    def run() -> list[T]:
+    def run() -> T:
         is_abandoned.set(has_ended.is_set)  # in the thread's copy of the context
-        return [convert()]  # in a list that is emptied, so that the thread keeps no reference
+        return convert()
 
     try:
-        return (await trio.to_thread.run_sync(run, abandon_on_cancel=True, limiter=limiter)).pop()
+        return await run_without_cycles(trio.to_thread.run_sync, run, abandon_on_cancel=True, limiter=limiter)
     finally:
         has_ended.set()

@@ -37,6 +37,7 @@ from rpcnet._services.around import Around
 from rpcnet._services.direct import close_iterator
 from rpcnet._services.thread_streams import CLOSE_TIMEOUT, is_in_memory, values_from_thread
 from rpcnet._util.threads import Portal, check_thread
+from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import Aborted, RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 
@@ -131,7 +132,7 @@ class ReceivedValues(Generic[T]):
     async def chunk(self) -> Sequence[T]:
         """Return the values that have arrived, for a thread; wait for the first, and return none after the last."""
         if self._failure is not None:
-            raise self._failure
+            raise without_traceback(self._failure)
         try:
             values = [await anext(self)]
         except StopAsyncIteration:
@@ -142,7 +143,7 @@ class ReceivedValues(Generic[T]):
             try:
                 values.append(self._decode(body))
             except RpcNetError as error:  # raised after the values before it
-                self._failure = error
+                self._failure = without_traceback(error)
                 break
         return values
 

@@ -26,6 +26,7 @@ import trio
 
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.context import call_maker, served_call, serving_run
+from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.errors import DeadlineExceeded, Unavailable
 
 NEVER = float("inf")
@@ -181,6 +182,7 @@ class Job:
                 self.wait()
         except BaseException:
             self.cancel()
+            self.error = None
             raise
         return self.result()
 
@@ -224,6 +226,7 @@ class Job:
 
     def fail(self, error: BaseException) -> None:
         """End the job with an error, unless it is over."""
+        clear_own_frames(error)
         if not self.is_over:
             self.error = _as_timeout(error) if type(error) is DeadlineExceeded else error
             self._end()

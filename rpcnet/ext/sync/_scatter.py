@@ -123,6 +123,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     def _collect(self, slot: Slot, job: Job) -> None:
         """Pass the outcome of a call to the window, or raise the error that ends everything."""
         if self._ends_all(job):
+            del self._jobs[slot]
             self._close()  # also for an error that is not an Exception: a job raises it once, and then returns None
             job.result()
         if isinstance(job, UnaryCall):
@@ -137,6 +138,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             _, job = self._jobs.popitem()
             if not job.is_over:
                 job.cancel()
+            job.error = None
 
 
 @attrs.frozen

@@ -1,0 +1,83 @@
+"""Keep errors out of reference cycles, so that a call that has failed is freed without the garbage collector.
+
+An error refers to the frames of its traceback, and each of those to its variables and to the frame that called it. If
+any of these variables leads back to the error, all of them stay in memory: arguments, bodies, tensors. The collector
+counts objects and not bytes, so it may come hundreds of megabytes late.
+
+The rules of this file:
+
+* Where an error leaves rpcnet, or ends in it, :func:`clear_own_frames` drops the variables of the frames that it has
+  passed. So only the outermost function, and the objects that the application holds, must let go of it themselves.
+* The text of a traceback never changes. The application's variables stay until the error has been reported.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from types import FrameType
+from typing import TypeVar
+
+E = TypeVar("E", bound=BaseException)
+_OWN_MODULES = ("rpcnet.", "trio.", "trio_asyncio.", "outcome.", "asyncio.", "contextlib.")
+
+
+def clear_own_frames(error: BaseException | None) -> None:
+    """Drop the variables that rpcnet and its event loops have left behind an error."""
+    for frame in _finished_frames(error):
+        if f"{frame.f_globals.get('__name__')}.".startswith(_OWN_MODULES):
+            _clear(frame)
+
+
+def clear_all_frames(error: BaseException) -> None:
+    """Drop all variables behind an error that has been reported, including those of the application."""
+    for frame in _finished_frames(error):
+        _clear(frame)
+
+
+def as_result(error: E) -> E:
+    """Return an error to be stored in place of a result, without the frames that would refer to that place."""
+    clear_own_frames(error)
+    return error.with_traceback(None)
+
+
+def without_traceback(error: E) -> E:
+    """Return a copy of an error, for an object that keeps the original to raise it again."""
+    copy = type(error).__new__(type(error))
+    copy.args, copy.__cause__ = error.args, error.__cause__
+    vars(copy).update(vars(error))
+    return copy
+
+
+def _clear(frame: FrameType) -> None:
+    frame.clear()
+    if sys.version_info < (3, 13):
+        frame.f_locals  # noqa: B018 - refreshes the copy of the variables that an error tracker has caused
+
+
+def _finished_frames(error: BaseException | None) -> dict[FrameType, None]:
+    frames: dict[FrameType, None] = {}  # ordered, because finalizers run when they are cleared
+    for each in _with_causes(error):
+        traceback = each.__traceback__
+        while traceback is not None:
+            frame: FrameType | None = traceback.tb_frame
+            # Clearing a suspended coroutine would close it. The collector tracks a frame once it has finished.
+            while frame is not None and frame not in frames and gc.is_tracked(frame):
+                frames[frame] = None
+                frame = frame.f_back
+            traceback = traceback.tb_next
+    return frames
+
+
+def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
+    left, seen = [error], set[int]()
+    while left:
+        if (each := left.pop()) is not None and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            left += (
+                each.__cause__,
+                each.__context__,
+                *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()),
+            )
