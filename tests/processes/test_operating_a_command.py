@@ -84,6 +84,27 @@ async def test_a_reload_follows_the_link_to_a_new_release_and_a_breakpoint_says_
         await until(lambda: "is skipped: a worker process has no terminal; run without --workers" in output())
 
 
+async def test_a_reload_passes_the_arguments_in_the_settings_of_the_new_release(signs):
+    source = "import shop\ndef make(label: str, end: str):\n    shop.RELEASE = label + end\n    return shop.Shop"
+    for name in ("first", "second"):
+        (write_release(signs, name) / "app.py").write_text(source, "utf-8")
+        (signs / name / "node.toml").write_text(f"name = {name!r}\n[arguments]\nlabel = {name!r}\nend = '?'", "utf-8")
+    current = signs / "current"
+    current.symlink_to("first")
+    words = (*RUN, "app:make", "end=!", "--workers=1", "--config=node.toml")
+    async with (
+        command(*words, directory=current, environment={"PWD": str(current)}) as (node, output),
+        connected(node, output) as connection,
+    ):
+        current.unlink()
+        current.symlink_to("second")
+        node.send_signal(signal.SIGHUP)
+        while (release := await connection.stub(Shop).release())[1] == "first":  # noqa: ASYNC110 - another process
+            await trio.sleep(0.05)
+        assert release[0] == "second!"
+        assert "the change of name has no effect until a restart" in output()
+
+
 @pytest.mark.parametrize("has_workers", [True, False])
 async def test_sighup_during_the_start_waits_until_it_is_known_whether_there_are_workers(signs, has_workers):
     source = f"""
