@@ -1,12 +1,12 @@
 """An application with the setup of Sentry that the manual shows. Its events stay in memory."""
 
 import asyncio
+import functools
 import json
-import logging
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import sentry_sdk
-from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 import rpcnet
@@ -21,14 +21,16 @@ class Sink(Transport):
             EVENTS.append(event)
 
 
-sentry_sdk.init(
+sentry_sdk.init = functools.partial(
+    sentry_sdk.init,
     "http://key@127.0.0.1/1",
-    integrations=[LoggingIntegration(event_level=logging.ERROR)],
     transport=Sink,
     attach_stacktrace=True,
     auto_enabling_integrations=False,  # they import every library that is installed
 )
-sentry_sdk.set_tag("service", "shop")
+PAGE = (Path(__file__).parents[2] / "docs/reference/observability.md").read_text("utf-8")
+exec(PAGE.partition("## Sentry")[2].split("```")[1].removeprefix("py"))
+sentry_sdk.set_tag("shift", "early")
 
 
 def visit(user: str) -> None:

@@ -51,7 +51,7 @@ def test_a_call_has_scopes_of_its_own(cluster, place, method):
     first, second = json.loads(cluster.call("Shop.take_events"))
     assert "user" not in second
     assert "pays" not in json.dumps(second.get("breadcrumbs"))
-    assert second.get("tags", {}) == ({} if place == "program" else {"service": "shop"})
+    assert second["tags"] == {"service": "shop"} | ({} if place == "program" else {"shift": "early"})
     assert first["contexts"]["trace"]["trace_id"] != second["contexts"]["trace"]["trace_id"]
 
 
