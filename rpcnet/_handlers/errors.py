@@ -6,12 +6,14 @@ The rules of this file:
   ``Internal``.
 * A status from a call that the handler made keeps the path of nodes, even if the handler raised another exception
   because of it. If that call found no node, the status is ``Unavailable``.
-* A group with a single error is replaced by that error, because it comes from a nursery.
+* A group with a single error is replaced by that error, because it comes from a nursery. A group of errors with one
+  status is replaced by the first, so that the status does not depend on how many tasks failed at the same time.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._util.middleware import sole_error
@@ -21,6 +23,7 @@ from rpcnet.errors import (
     Hop,
     Internal,
     NoWorkers,
+    Status,
     StatusError,
     Unavailable,
     error_for_status,
@@ -34,6 +37,27 @@ def is_or_has(error: BaseException, kinds: type[BaseException] | tuple[type[Base
     return error.subgroup(kinds) is not None if isinstance(error, BaseExceptionGroup) else isinstance(error, kinds)
 
 
+def leading_error(error: BaseException) -> BaseException:
+    """Return the first error of a group if it is the only one, or if all have one status; otherwise the argument."""
+    first, *others = _leaves(error)
+    status = _status_code(first)
+    return first if all(status is not None and _status_code(other) is status for other in others) else error
+
+
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from _leaves(inner)
+    else:
+        yield error
+
+
+def _status_code(error: BaseException) -> Status | None:
+    if isinstance(error, StatusError):
+        return error.status
+    return Status.UNAVAILABLE if isinstance(error, NoWorkers) else None
+
+
 def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> StatusError | None:
     """Return the error to send for an exception of a handler; None if the handler did not declare it.
 
@@ -41,7 +65,7 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
         Bulky: it is declared, its fields are bulky, and ``may_block`` is False.
         TypeError: it is declared, but a field does not have the annotated type or cannot be sent.
     """
-    error = sole_error(error)
+    error = leading_error(error)
     if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
         return CallCancelled("the asyncio task was cancelled")
     if isinstance(error, NoWorkers) and not isinstance(error, StatusError):

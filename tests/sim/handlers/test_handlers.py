@@ -265,14 +265,14 @@ def test_a_handler_that_ignores_its_cancellation_delays_only_itself() -> None:
     careless(scenario)
 
 
-def test_a_single_error_from_the_nursery_of_a_handler_is_unwrapped_and_several_are_internal() -> None:
+def test_the_first_declared_error_from_the_nursery_of_a_handler_is_unwrapped() -> None:
     async def scenario(_: Careless, stub: Careless) -> None:
         with pytest.raises(OutOfPaper) as caught:
             await stub.in_a_nursery(1)
         assert caught.value.tray == 0
-        with pytest.raises(rpcnet.Internal) as several:
+        with pytest.raises(OutOfPaper) as several:
             await stub.in_a_nursery(2)
-        assert several.value.message == "Careless.in_a_nursery failed with ExceptionGroup"
+        assert several.value.tray == 0
 
     careless(scenario)
 
