@@ -6,6 +6,8 @@ The rules of this file:
   entered in the order of the services, and left in reverse.
 * They are left after the node has drained, said goodbye and cancelled the remaining handlers. Then they have a limited
   time, in which nothing else cancels them.
+* A cancelled start cancels only the one that is being entered. Those before it keep their tasks and their asyncio loop,
+  and are left as usual.
 * An error while entering is raised as the error of the start, without a group. A later error, from a nursery of a
   service or while leaving, crashes the node, because the state of its services is unknown.
 """
@@ -53,6 +55,12 @@ class ServiceLifetimes:
         self._loop = table.asyncio
         self._on_crash: Callable[[Exception], None] | None = None
         """Set while all are entered, until a failure has been reported."""
+        self._entering: trio.CancelScope | None = None
+        """Surrounds the one that is being entered."""
+        self._settled = trio.Event()
+        """Set when entering has ended, with or without success."""
+        self._are_entered = False
+        self._start_failure: Exception | None = None
         self._leaving, self._left = trio.Event(), trio.Event()
         self._task: trio.lowlevel.Task | None = None
 
@@ -78,21 +86,24 @@ class ServiceLifetimes:
             return
         outcome: BaseException | None = None
         async with trio.open_nursery() as nursery:
-            async with trio.open_nursery() as beside:
-                beside.start_soon(meanwhile)
-                outcome = await nursery.start(self._hold_open, on_crash, exit_timeout)
-                beside.cancel_scope.shield = True  # once they are entered, a cancellation has to leave them too
-                beside.cancel_scope.cancel()
-            if outcome is None:
-                try:
+            nursery.start_soon(self._hold_open, on_crash, exit_timeout)
+            try:
+                async with trio.open_nursery() as beside:
+                    beside.start_soon(meanwhile)
+                    await self._settled.wait()
+                    beside.cancel_scope.cancel()
+                if self._are_entered:
                     yield
-                except BaseException as error:  # noqa: BLE001 - raised again below, ungrouped, once all have been left
-                    outcome = error
-                self._leaving.set()
-                with trio.CancelScope(shield=True):
-                    await self._wait_exited(exit_timeout())
+            except BaseException as error:  # noqa: BLE001 - raised again below, ungrouped, once all have been left
+                outcome = error
+            self._leaving.set()
+            if self._entering is not None:
+                self._entering.cancel(reason="the start was cancelled")
+            with trio.CancelScope(shield=True):
+                await self._settled.wait()
+                await self._wait_exited(exit_timeout())
             nursery.cancel_scope.shield = True
-        if outcome is not None:
+        if (outcome := self._start_failure or outcome) is not None:
             raise outcome
 
     async def _wait_exited(self, exit_timeout: float) -> None:
@@ -103,50 +114,52 @@ class ServiceLifetimes:
             await end_tasks({self._task: "leaving the service objects"}.copy, self._left)
 
     @enable_ki_protection
-    async def _hold_open(
-        self,
-        on_crash: Callable[[Exception], None],
-        exit_timeout: Callable[[], float],
-        *,
-        task_status: trio.TaskStatus[Exception | None],
-    ) -> None:
+    async def _hold_open(self, on_crash: Callable[[Exception], None], exit_timeout: Callable[[], float]) -> None:
         self._task = current_task()
         note_app_context()
         serving_run.set(current_serving_run())  # for the blocking client of the node
-        failure: Exception | None = None
-        are_entered = False
-        scope = trio.CancelScope()
+        scope = trio.CancelScope(shield=True)
         try:
             with scope:
                 async with AsyncExitStack() as stack:
                     try:
-                        for manager in self._managers:
-                            await stack.enter_async_context(manager)
-                            note_app_context()
-                        are_entered = scope.shield = True
-                        self._on_crash = on_crash
-                        task_status.started(None)
-                        await self._leaving.wait()
+                        if await self._enter_all(stack, exit_timeout):
+                            self._are_entered, self._on_crash = True, on_crash
+                            self._settled.set()
+                            await self._leaving.wait()
                     except Exception as error:
                         add_hint(error, "in __aenter__")
-                        failure = error
+                        self._start_failure = error
                         raise
                     finally:
+                        self._entering = None
+                        self._settled.set()
                         if self._loop is not None:
                             self._loop.is_ending = True
-                        scope.shield = True
                         scope.deadline = trio.current_time() + exit_timeout()
         except Exception as error:  # noqa: BLE001 - reported through the callback
-            failure = failure or error
-        self._left.set()
+            if self._are_entered:
+                self._report(error)
+            elif self._start_failure is None:
+                self._start_failure = error
+        finally:
+            self._left.set()
         if scope.cancelled_caught and exit_timeout():
             log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
-        if failure is None:
-            return
-        if are_entered:
-            self._report(failure)
-        else:
-            task_status.started(failure)
+
+    async def _enter_all(self, stack: AsyncExitStack, exit_timeout: Callable[[], float]) -> bool:
+        """Enter each in a cancel scope of its own; return False if the start is cancelled between two of them."""
+        for manager in self._managers:
+            if self._leaving.is_set():
+                return False
+            self._entering = stack.enter_context(trio.CancelScope())
+            exiting = stack.enter_context(trio.CancelScope())
+            await stack.enter_async_context(manager)
+            note_app_context()
+            if self._entering.cancel_called:  # too late to stop it, so it gets its time to exit too
+                exiting.shield, exiting.deadline = True, trio.current_time() + exit_timeout()
+        self._entering = None
+        return True
 
     @asynccontextmanager
     async def _reporting(self) -> AsyncGenerator[None, None]:
