@@ -7,6 +7,8 @@ The rules of this file:
 * The goodbye is shielded too, and must limit its own duration.
 * Errors of the body are raised without a group. A crash of the services cancels the body and raises
   :class:`NodeCrashed`.
+* Ctrl-C never lands in the services or in a task that they start: it would cancel their nurseries, and with them the
+  calls that should drain. Trio delivers it to the main task instead. It is raised without a group.
 """
 
 from __future__ import annotations
@@ -17,8 +19,10 @@ from typing import Protocol
 
 import trio
 
-from rpcnet._net.environment import clean_context
+from rpcnet._net.environment import clean_context, current_environment
 from rpcnet._util.context import logged_as
+from rpcnet._util.middleware import sole_error
+from rpcnet._util.trio_internals import protect_task_tree
 from rpcnet.errors import NodeCrashed
 
 
@@ -54,7 +58,7 @@ async def serving(
     """
     crashes: list[Exception] = []
     outcome: list[BaseException] = []
-    async with trio.open_nursery() as nursery:
+    async with _ungrouped_interrupt(), trio.open_nursery() as nursery:
         scope = trio.CancelScope(shield=True)
         started, failure = trio.Event(), list[Exception]()
 
@@ -86,6 +90,17 @@ async def serving(
         raise outcome[0]
 
 
+@asynccontextmanager
+async def _ungrouped_interrupt() -> AsyncGenerator[None, None]:
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        if isinstance(interrupt := sole_error(group), KeyboardInterrupt):
+            raise interrupt from None
+        raise
+
+
+@trio.lowlevel.enable_ki_protection
 async def _serve(
     services: Services,
     scope: trio.CancelScope,
@@ -93,6 +108,8 @@ async def _serve(
     started: trio.Event,
     failure: list[Exception],
 ) -> None:
+    if not hasattr(current_environment(), "usual_engine"):  # the watchdog of a simulation interrupts stuck tasks
+        protect_task_tree()
     try:
         with scope:
             async with trio.open_nursery() as nursery:

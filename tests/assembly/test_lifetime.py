@@ -218,3 +218,13 @@ async def test_services_run_in_a_clean_context(autojump_clock: MockClock) -> Non
     async with serving(services, services.enter):
         assert WHOSE.get() == "the opener's"
     assert services.context == "nobody"
+
+
+async def test_ctrl_c_during_the_goodbye_is_raised_without_a_group() -> None:
+    class Interrupted(Recorded):
+        async def goodbye(self) -> None:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        async with serving(Interrupted(), trio.lowlevel.checkpoint):
+            pass
