@@ -10,6 +10,7 @@ import trio
 from ._clients.registries import NodeRegistry, WorkerRegistry
 from ._core.detector.detector import DetectorSnapshot
 from ._core.partition.partition import PartitionSnapshot
+from ._core.registry.snapshots import RegistrySnapshot
 from ._tasks.bus import Bus
 from ._tasks.channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 from .events import NodeInfo, NodeState, PartitionStatus
@@ -90,8 +91,11 @@ class ClusterMembership:
 
         From 0 to about 3 while the node is not suspected (based on the latest probe), up to the threshold while it is
         suspected, and infinite after it has failed or left; 0 for this node and for unknown nodes.
+
+        Args:
+            node_id: the id or the name of the node.
         """
-        snapshot = self._bus.latest(DetectorSnapshot)
+        snapshot, node_id = self._bus.latest(DetectorSnapshot), self._id_of(node_id)
         is_judged = node_id != self.local.id and any(node.id == node_id for node in self.members())
         return snapshot.phi(node_id, trio.current_time()) if snapshot is not None and is_judged else 0.0
 
@@ -101,11 +105,20 @@ class ClusterMembership:
         Estimates come from coordinates (Vivaldi; Dabek et al. 2004), which nodes learn from probes and share by gossip.
         For a new node, they become accurate within about a minute. None if nothing is known about the node yet; 0 for
         this node.
+
+        Args:
+            node_id: the id or the name of the node.
         """
+        node_id = self._id_of(node_id)
         if node_id == self.local.id:
             return 0.0
         snapshot = self._bus.latest(DetectorSnapshot)
         return None if snapshot is None else snapshot.rtt(node_id)
+
+    def _id_of(self, id_or_name: str) -> str:
+        registry = self._bus.latest(RegistrySnapshot)
+        found = None if registry is None else registry.get(id_or_name)
+        return id_or_name if found is None else found.id
 
     @property
     def partition(self) -> PartitionView:

@@ -30,7 +30,7 @@ class EventStream:
     async def __anext__(self) -> ClusterEvent:
         """Return the next event. A checkpoint; cancelling loses nothing."""
         check_run(self._thread)
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await trio.lowlevel.checkpoint()
         try:
             return await self._mailbox.get()
         except trio.EndOfChannel:
