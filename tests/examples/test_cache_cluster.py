@@ -208,6 +208,31 @@ def test_both_sides_of_a_partition_agree_after_it_heals() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
+def test_after_a_partition_the_last_write_or_deletion_wins() -> None:
+    async def scenario(caches: Caches) -> None:
+        minority, majority = caches.holders("deleted"), caches.others("deleted")
+        busy, quiet = minority[0].cache, majority[0].cache
+        await busy.set("deleted", b"old")
+        caches.cluster.partition([member.handle for member in minority], [member.handle for member in majority])
+        await trio.sleep(30)
+        await busy.set_many({f"other{number}": b"" for number in range(50)})
+        await busy.set("written", b"earlier")
+        await trio.sleep(1)
+        await quiet.set("written", b"later")
+        assert not await quiet.delete("deleted")
+        await trio.sleep(1)
+        assert await busy.touch("deleted")
+        assert await busy.touch("written")
+        caches.cluster.repair()
+        await caches.cluster.converged(within=60)
+        await trio.sleep(5)
+        assert await caches.read_everywhere("deleted") == {None}
+        assert await caches.read_everywhere("written") == {b"later"}
+
+    simulate(scenario)
+
+
 def test_two_concurrent_writes_of_one_node_have_two_versions_and_one_wins_everywhere() -> None:
     """Found by the campaign (``--workload cache --seed 37``): replicas kept the first value and never agreed."""
 

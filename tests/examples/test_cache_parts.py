@@ -34,7 +34,7 @@ CASES: list[tuple[Change, Applied, Applied]] = [
     (Count("k", -9, 2, 4.0), done(b"0", 4.0, 0), done(b"0")),
     (Count("k", (1 << 64) - 7), Applied(Outcome.ABSENT), done(b"0")),
     (Touch("k", 5.0), Applied(Outcome.ABSENT), done(b"7", 5.0)),
-    (Delete("k"), Applied(Outcome.ABSENT), done(None, None, 0)),
+    (Delete("k"), Applied(Outcome.ABSENT, Entry(NEW, None)), done(None, None, 0)),
 ]
 
 

@@ -2,9 +2,10 @@
 
 The rules of this file:
 
-* Every write has a version: a counter above all that the writer has seen (Lamport, 1978), then the writer. The higher
-  version always wins, so all nodes end up with the same entry, in whatever order they received the writes.
-* A deletion is an entry without a value, and has a version like any other.
+* Every write has a version: the time of a hybrid logical clock, then the writer. The higher version always wins, so all
+  nodes end up with the same entry, in whatever order they received the writes.
+* A deletion is an entry without a value (a tombstone), and has a version like any other. It is written even if the key
+  seems absent, because an unreachable node may hold it.
 * Lifetimes are sent as durations, because nodes do not share a clock.
 * A change is data, and is sent to the node that decides about its key; see ``writing``. A change that depends on the
   current value, such as counting or comparing, must not be applied twice. The others may be repeated.
@@ -47,7 +48,7 @@ class Version:
     """Determines which of two writes is the later one."""
 
     counter: int
-    """Higher than every counter that the writer had seen."""
+    """The writer's clock in microseconds since 1970, raised above every counter that it had seen."""
     writer: str
     """The writer, which decides between concurrent writes."""
 
@@ -244,6 +245,8 @@ class Touch:
         """Return the effect on an existing value, or on None."""
         if live is None:
             return Applied(Outcome.ABSENT)
+        # The value stays as old as it is. Otherwise it would beat a later write or deletion across a partition.
+        version = Version(live.version.counter + 1, version.writer)
         return Applied(Outcome.DONE, attrs.evolve(live, version=version, seconds_left=self.seconds))
 
 
@@ -260,7 +263,7 @@ class Delete:
 
     def apply(self, live: Entry | None, version: Version) -> Applied:
         """Return the effect on an existing value, or on None."""
-        return Applied(Outcome.ABSENT) if live is None else Applied(Outcome.DONE, Entry(version, None))
+        return Applied(Outcome.ABSENT if live is None else Outcome.DONE, Entry(version, None))
 
 
 Change: TypeAlias = Put | Extend | Count | Touch | Delete

@@ -7,12 +7,13 @@ The rules of this file:
 * If that node cannot be reached, the next one decides. A change that may have been applied is repeated only if that is
   harmless; otherwise the caller is told that the outcome is unknown.
 * On a side of a partition that may not continue, changes that depend on the current value are rejected: the other side
-  may be changing the same number. Plain values are written on both sides, and the higher version wins.
+  may be changing the same number. Plain values are written on both sides, and the later write wins.
 * If a replica does not answer, a hint is recorded, and another node stores the value in its place.
 """
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -154,7 +155,7 @@ class Writer:
     def _next(self, entry: Entry | None) -> Version:
         if entry is not None:
             self.see(entry.version.counter)
-        self._counter += 1
+        self._counter = max(self._counter + 1, int(time.time() * 1e6))
         own = self._peers.node.membership.local
         return Version(self._counter, f"{own.id}/{own.boot_id}")
 
