@@ -31,6 +31,7 @@ nav:
   - Call services:
       - calls.md
       - asyncio.md
+      - trio.md
       - blocking.md
       - gateway.md
       - gateway-json.md
