@@ -221,4 +221,5 @@ def test_a_node_a_worker_process_a_client_the_gateway_and_the_relay(tmp_path, fi
     text = site.text() + text_of_error(raised.value)
     assert "_stack_reporter.py, pid: self = " in text
     assert ("event of Sentry" in text) == bool(find_spec("sentry_sdk"))
-    assert lines_with(PLANTED, text) == []
+    shown = lines_with(PLANTED, text)
+    assert not shown, "\n".join(shown)
