@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import socket
 import time
@@ -169,6 +170,7 @@ def test_ctrl_c_in_a_handler_ends_the_program() -> None:
 
     with pytest.raises(KeyboardInterrupt):
         run_program(main())
+    gc.collect()  # asyncio logs the interrupted task when it is freed, which must not happen in another test
 
 
 @in_loops("asyncio")

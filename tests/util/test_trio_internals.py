@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import select
+import sys
 import threading
 from collections import deque
 
@@ -197,3 +199,37 @@ async def test_the_default_limiter_can_be_chosen() -> None:
     with internals.default_limiter_from(lambda: limiter):
         assert await trio.to_thread.run_sync(lambda: limiter.borrowed_tokens) == 1
     assert trio.to_thread.current_default_thread_limiter() is not limiter
+
+
+async def test_the_innermost_scope_changes_only_inside_a_further_one():
+    outer = internals.innermost_scope()
+    with trio.CancelScope():
+        await trio.lowlevel.checkpoint()
+        assert internals.innermost_scope() is not outer
+    assert internals.innermost_scope() is outer
+    assert await trio.to_thread.run_sync(internals.innermost_scope) is None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")
+def test_a_host_runs_the_turns_of_a_guest():
+    ticks, reports, event = [], [], trio.Event()
+    trio.lowlevel.start_guest_run(event.wait, run_sync_soon_threadsafe=ticks.append, done_callback=reports.append)
+    guest = internals.SteppedGuest(ticks.pop())
+    guest.report_to(lambda: reports.append("work"), lambda: reports.append("close"))
+    while guest.turn() == 0:
+        pass
+    trio.lowlevel.current_trio_token().run_sync_soon(int)
+    readable, _, _ = select.select([guest.descriptor], [], [], 0)
+    event.set()
+    while guest.turn() is not None:
+        pass
+    assert (readable, ticks, reports) == ([guest.descriptor], [], ["work", "close", capture(lambda: None)])
+
+
+async def test_descendants_inherit_the_protection_from_ctrl_c():
+    async def child():
+        assert trio.lowlevel.currently_ki_protected()
+
+    internals.protect_task_tree()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(child)
