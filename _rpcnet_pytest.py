@@ -28,13 +28,21 @@ if TYPE_CHECKING:
     from rpcnet.testing import SimulatedCluster
 
 _CLUSTER, _SEED = "simulated_cluster", "rpcnet_seed"
-_MARKER = "rpcnet(seed=0, seeds=1, limit=3600.0, nodes=0): how a test runs in a simulated cluster of rpcnet"
-_KINDS: dict[str, tuple[type, ...]] = {"seed": (int,), "seeds": (int,), "limit": (int, float), "nodes": (int,)}
+_MARKER = "rpcnet(seed=0, seeds=1, limit=3600.0, nodes=0, strict=False, allow_errors=()): how a simulated test runs"
+_KINDS: dict[str, tuple[type, ...]] = {
+    "seed": (int,),
+    "seeds": (int,),
+    "limit": (int, float),
+    "nodes": (int,),
+    "strict": (bool,),
+    "allow_errors": (tuple,),
+}
 
 _MAX_SEEDS = 100_000
 """The maximum for one test, because pytest keeps an item per seed for the whole session."""
 
 _running: ContextVar[pytest.Item] = ContextVar("_running")
+_search: ContextVar[Any] = ContextVar("_search", default=None)
 
 
 # --- options and fixtures
@@ -138,7 +146,7 @@ def _asked(node: pytest.Item) -> dict[str, Any]:
         said = ", ".join([*map(repr, mark.args), *(f"{name}={value!r}" for name, value in mark.kwargs.items())])
         for name, value in mark.kwargs.items():
             asked.setdefault(name, value)
-            if isinstance(value, bool) or not isinstance(value, _KINDS.get(name, ())):
+            if isinstance(value, bool) != (name == "strict") or not isinstance(value, _KINDS.get(name, ())):
                 raise pytest.UsageError(f"{node.nodeid}: @pytest.mark.rpcnet({said}); there is {_MARKER}")
         if mark.args:
             raise pytest.UsageError(f"{node.nodeid}: @pytest.mark.rpcnet({said}); there is {_MARKER}")
@@ -185,7 +193,12 @@ def _simulated(test: Callable[..., Any]) -> Callable[..., None]:
 
         item = _running.get()
         bound = functools.update_wrapper(functools.partial(test, *args), test)
-        run_test(bound, kwargs, seed=_seed_of(item), asked=_asked(item))
+        once = functools.partial(run_test, bound, kwargs, seed=_seed_of(item), asked=_asked(item))
+        if (search := _search.get()) is not None:
+            fixtures = getattr(item, "fixturenames", ())
+            search.run(once, [value for name, value in kwargs.items() if name not in fixtures])
+        else:
+            once()
 
     simulated.runs_simulated = True  # type: ignore[attr-defined]
     return simulated
@@ -200,6 +213,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if not hasattr(item.obj if given is None else given.inner_test, "runs_simulated"):
         pytest.fail(f"{item.originalname} takes {_CLUSTER}: it must be an async function", pytrace=False)
     for name in _async_fixtures(item):
+        if name == "nursery":
+            pytest.fail(
+                f"{item.originalname} takes {_CLUSTER} and nursery, which only exists in a run of pytest-trio; "
+                "the simulation has a run of its own: write `async with trio.open_nursery()` in the test",
+                pytrace=False,
+            )
         pytest.fail(
             f"{item.originalname} takes {_CLUSTER} and {name}, an async fixture; but there is a cluster only while the "
             f"test itself runs: make {name} a plain function, which may return an async one for the test to call",
@@ -213,7 +232,9 @@ def _async_fixtures(item: pytest.Function) -> Iterator[str]:
     wanted = [*info.argnames, *(name for mark in item.iter_markers("usefixtures") for name in mark.args)]
     for name in wanted:
         for fixture in info.name2fixturedefs.get(name, ())[-1:]:
-            if inspect.iscoroutinefunction(fixture.func) or inspect.isasyncgenfunction(fixture.func):
+            needs_trio = name == "nursery" and fixture.func.__module__.startswith("pytest_trio")
+            needs_trio |= getattr(fixture.func, "_force_trio_fixture", False)
+            if needs_trio or inspect.iscoroutinefunction(fixture.func) or inspect.isasyncgenfunction(fixture.func):
                 yield name
             wanted += [below for below in fixture.argnames if below not in wanted]
 
@@ -221,8 +242,14 @@ def _async_fixtures(item: pytest.Function) -> Iterator[str]:
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Record which test is running."""
-    token = _running.set(item)
+    test, search = getattr(item, "obj", None), None
+    if hasattr(test, "hypothesis") and _CLUSTER in getattr(item, "fixturenames", ()):
+        from rpcnet.testing._searching import Search  # noqa: PLC0415 - see above
+
+        search = Search(test)
+    token, of_search = _running.set(item), _search.set(search)
     yield
+    _search.reset(of_search)
     _running.reset(token)
 
 
@@ -231,15 +258,21 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Add the command that repeats a failed test to its report."""
+    """Add what happened, and the command that repeats it, to the report of a failed test."""
+    is_ours = not {_CLUSTER, _SEED}.isdisjoint(getattr(item, "fixturenames", ()))
+    notes: list[str] = getattr(call.excinfo.value, "__notes__", []) if is_ours and call.excinfo else []
+    said = [note for note in notes if note.startswith("What happened:")]
+    for note in said:
+        notes.remove(note)  # or the traceback would show it too
     made = yield
     report = None if made.excinfo else made.get_result()
-    if report is None or not report.failed or {_CLUSTER, _SEED}.isdisjoint(getattr(item, "fixturenames", ())):
+    if report is None or not report.failed or not is_ours:
         return
-    notes: list[str] = [] if call.excinfo is None else getattr(call.excinfo.value, "__notes__", [])
     if report.when == "call" or any(note.startswith("Seed ") for note in notes):  # fixtures may run scenarios, too
-        said = [f"Seed {_seed_of(item)}. The same again: {_command(item)}"]
+        said.append(f"Seed {_seed_of(item)}. The same again: {_command(item)}")
         said += [note for note in notes if note.startswith("The trace is ")]
+        if os.environ.get("PYTHONHASHSEED", "") in ("", "random"):
+            said.append("PYTHONHASHSEED is not set. If your code iterates over sets, set it to make runs repeatable.")
         report.sections.append(("rpcnet", "\n".join(said)))
 
 

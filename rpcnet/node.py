@@ -11,6 +11,7 @@ from ._util.blocks import AsyncOnly
 from ._util.checks import checked, flattened
 from ._util.late_imports import import_late, late_types
 from ._util.middleware import Middleware
+from ._util.observers import report_node
 from .config import NodeConfig
 from .errors import NotFound
 from .events import ClusterEvent, QueryReceived
@@ -142,14 +143,23 @@ class Node(AsyncOnly):
 
     async def __aenter__(self) -> Self:
         """Bind the port, start the tasks and join the cluster."""
-        await self._assembly.enter()
+        report_node(self, "joining")
+        try:
+            await self._assembly.enter()
+        except BaseException:
+            report_node(self, "closed")
+            raise
+        report_node(self, "open")
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
         """Drain, leave the cluster and close."""
-        return await self._assembly.exit(kind, error, traceback)
+        try:
+            return await self._assembly.exit(kind, error, traceback)
+        finally:
+            report_node(self, "closed")
 
     @property
     def _running(self) -> NodeAssembly:

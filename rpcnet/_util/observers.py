@@ -6,7 +6,8 @@ types. An observer must not raise.
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -27,14 +28,15 @@ class CallObserver(Protocol):
         """Note the end of the handler; the answer is None if its caller has cancelled it."""
 
 
-class RunObserver(Protocol):
+class RunObserver(NamedTuple):
     """Watches what the tasks of a simulation open."""
 
-    def on_endpoint(self, endpoint: Any) -> CallObserver:
-        """Return the observer for a new ``Endpoint``."""
-
-    def on_node(self, node: Any, state: str) -> None:
-        """Note that a ``Node`` is ``"joining"``, ``"open"`` or ``"closed"``."""
+    on_endpoint: Callable[[Any], CallObserver]
+    """Returns the observer for a new ``Endpoint``."""
+    on_node: Callable[[Any, str], None]
+    """Notes that a ``Node`` is ``"joining"``, ``"open"`` or ``"closed"``."""
+    background: Callable[[], trio.Nursery]
+    """Returns a nursery that ends with the calling process."""
 
 
 run_observer: trio.lowlevel.RunVar[RunObserver | None] = trio.lowlevel.RunVar("rpcnet observer", None)
@@ -48,6 +50,13 @@ def observer_for(endpoint: object) -> CallObserver | None:
     """Return the observer for a new endpoint; None outside a simulation."""
     observer = _current()
     return None if observer is None else observer.on_endpoint(endpoint)
+
+
+def background_nursery() -> trio.Nursery:
+    """Return a nursery that ends with the calling simulated process."""
+    if (observer := _current()) is None:
+        raise RuntimeError("this is not a simulated cluster")
+    return observer.background()
 
 
 def report_node(node: object, state: str) -> None:

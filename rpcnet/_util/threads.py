@@ -2,8 +2,8 @@
 
 The rules of this file:
 
-* A simulation replaces the way to run functions, for the whole run of Trio. It starts no threads, except for functions
-  that exchange values with Trio while they run; those run while the event loop waits.
+* A simulation replaces the way to run functions, for the whole run of Trio. Its threads only run while the event loop
+  waits for them.
 * Anything that a program opens belongs to the Trio run that opened it. Using it from elsewhere would wake tasks in the
   wrong run, so it is rejected before anything has changed.
 * A thread has only one run of Trio at a time, so comparing threads identifies the run, and costs almost nothing. An
@@ -16,9 +16,8 @@ import os
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
-from threading import get_ident
+from threading import get_ident, local
 from typing import Any, Protocol, TypeVar
 
 import trio
@@ -63,16 +62,16 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.Ca
 
     Cancelling waits until the function returns; it can notice with ``trio.from_thread.check_cancelled()``.
     """
-    return await run_without_cycles(_runner.get(), partial(function, *args), limiter=limiter)
+    return await run_without_cycles(_runner.get(), function, *args, limiter=limiter)
 
 
-async def run_without_cycles(runner: ThreadRunner, function: Callable[[], T], **options: Any) -> T:
+async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *args: Any, **options: Any) -> T:
     """Run a function in a thread, and pass its outcome around Trio, whose frames form a cycle with an error."""
     outcomes: list[Outcome[T]] = []
     is_awaited = True
 
-    def run() -> None:
-        outcomes.append(capture(function))
+    def run(*args: Any) -> None:
+        outcomes.append(capture(function, *args))
         if not is_awaited:
             drop()
 
@@ -81,7 +80,7 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[[], T], **
             clear_own_frames(getattr(outcomes.pop(), "error", None))
 
     try:
-        await runner(run, **options)
+        await runner(run, *args, **options)
         return outcomes.pop().unwrap()
     finally:
         is_awaited = False
@@ -137,13 +136,36 @@ async def run_abandonable(function: Callable[[Portal], T]) -> T:
     return await run_without_cycles(trio.to_thread.run_sync, run, abandon_on_cancel=True, limiter=limiter)
 
 
-turn_portal: ContextVar[Portal | None] = ContextVar("rpcnet portal", default=None)
-"""In a thread of a simulation, its only way into Trio."""
+class Turn(Portal, Protocol):
+    """The portal of a simulated thread, and its only way to wait."""
+
+    task: trio.lowlevel.Task
+    """The task that waits for the thread."""
+
+    def sleep(self, seconds: float) -> None:
+        """Let virtual time pass."""
+
+
+class _ThreadData(local):
+    turn: Turn | None = None
+
+
+_this_thread = _ThreadData()
+
+
+def current_turn() -> Turn | None:
+    """Return the portal of this thread if it takes turns with the event loop of a simulation."""
+    return _this_thread.turn
+
+
+def set_turn(turn: Turn | None) -> None:
+    """Set what :func:`current_turn` returns in this thread."""
+    _this_thread.turn = turn
 
 
 def run_from_thread(function: Callable[[], Awaitable[T]], token: trio.lowlevel.TrioToken) -> T:
     """Run an async function for any thread: in the task that waits for the thread, or else in a new one of a run."""
-    if (portal := turn_portal.get()) is not None:
+    if (portal := current_turn()) is not None:
         return portal.run(function)
     return trio.from_thread.run(function, trio_token=None if is_worker_thread() else token)
 
@@ -213,7 +235,7 @@ def in_asyncio_task() -> bool:
 
 def in_event_loop() -> bool:
     """Whether the current code belongs to Trio or asyncio, so that it must not block."""
-    if trio.lowlevel.in_trio_run():
+    if trio.lowlevel.in_trio_run() and current_turn() is None:
         return not runs_inline()
     running_loop = getattr(_modules.get("asyncio"), "_get_running_loop", None)
     return running_loop is not None and running_loop() is not None

@@ -23,6 +23,7 @@ import attrs
 import trio
 from trio.lowlevel import Task
 
+from rpcnet._util.threads import current_turn
 from rpcnet._util.trio_internals import ConvertedDeadlines, encloses, task_inside
 
 from ._pausing import ancestry
@@ -97,7 +98,10 @@ class NodeClocks:
     def _current_time(self) -> float:
         """Replace the clock's method. The run loop, which is not in a task, reads true time."""
         now = self._true()
-        clock = self.clock_of(trio.lowlevel.current_task()) if trio.lowlevel.in_trio_task() else None
+        if trio.lowlevel.in_trio_task():
+            clock = self.clock_of(trio.lowlevel.current_task())
+        else:
+            clock = None if (turn := current_turn()) is None else self.clock_of(turn.task)
         return now if clock is None else clock.local(now)
 
     def clock_of(self, task: Task) -> NodeClock | None:

@@ -8,7 +8,8 @@ The rules of this file:
   start, its host is treated like one whose node has ended.
 * A node that starts while none runs joins through those that began to start before it: of several nodes that start at
   once, the first founds the cluster.
-* Operations on hosts are in ``_host_faults.py``, those on the network in ``_network_faults.py``.
+* Operations on hosts are in ``_host_faults.py``, those on the network in ``_network_faults.py``. How a process
+  lives and dies is in ``_processes.py``.
 * After the run, operations raise RuntimeError; the recorded state can still be read.
 
 ``play`` applies a schedule of faults:
@@ -29,16 +30,19 @@ The rules of this file:
 from __future__ import annotations
 
 import heapq
+import inspect
+import re
+import signal
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import combinations, count
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 import attrs
 import trio
 
-from rpcnet._net.addresses import format_address
-from rpcnet._net.environment import set_environment_here
+from rpcnet._net.addresses import Address, format_address, parse_address
 from rpcnet._net.security.identity import Security
 from rpcnet._net.seeds.seeds import SeedSource
 from rpcnet._simulator.membership.scenario import (
@@ -58,14 +62,13 @@ from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._util.checks import check_number, check_whole
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
-from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
 from rpcnet.node import Node
 
 from ._arguments import check_call, check_node
-from ._host_faults import HostFaults
-from ._killing import ShieldOpener
 from ._network_faults import NetworkFaults
-from ._nodes import Job, SimulatedNode, Start, differs
+from ._nodes import Job, NodeToCome, SimulatedNode, differs
+from ._processes import RETRY_INTERVAL, Processes
+from ._programs import ProgramEnvironment
 from ._schedules import (
     Bounce,
     ClockDrift,
@@ -79,14 +82,14 @@ from ._schedules import (
     SlowLink,
     end_of,
 )
+from ._virtual import simulated_security
 
 __all__ = ["SimulatedCluster", "SimulatedNode"]
 
 T = TypeVar("T")
 _MAX_START = 10_000
 _MAX_WAIT = 1e9
-_SECRET = bytes.fromhex("6f1c1b7d2a93de4580c46b0e97f32a5d1e88c07b45f9a6d3")
-_RETRY_INTERVAL = 1.0
+_HOST_NAME = re.compile(r"[A-Za-z][\w.-]{0,62}")
 _JITTER = 0.2
 _TAG = "updated"
 _DIGITS = 9
@@ -96,19 +99,7 @@ End: TypeAlias = Callable[[], None]
 Step: TypeAlias = Callable[[], Awaitable[None]]
 
 
-def _describe(event: ClusterEvent) -> str:
-    match event:
-        case NodeEvent(node=node):
-            return f"{type(event).__name__} {node.name} boot={node.boot_id} inc={node.incarnation} {node.state.value}"
-        case LinkDegraded(node=node):
-            return f"LinkDegraded {node.name}"
-        case EventsDropped(count=count):
-            return f"EventsDropped {count}"
-        case _:
-            return type(event).__name__
-
-
-class SimulatedCluster(HostFaults, NetworkFaults):
+class SimulatedCluster(Processes, NetworkFaults):
     """Start nodes and inject faults; created by :func:`rpcnet.testing.run`.
 
     Args:
@@ -119,7 +110,7 @@ class SimulatedCluster(HostFaults, NetworkFaults):
 
     def __init__(self, nursery: trio.Nursery, network: MemoryNetwork, recorder: Recorder) -> None:
         super().__init__(nursery, network, recorder)
-        self._security = Security.shared_secret(_SECRET, cluster="simulation")
+        self._security = simulated_security()
         self._active_faults = ActiveFaults(self)
 
     @property
@@ -177,54 +168,87 @@ class SimulatedCluster(HostFaults, NetworkFaults):
         return [await self._start(make) for _ in range(count)]
 
     async def _start(self, make: Callable[[str, str, Sequence[str | SeedSource] | None], Node]) -> SimulatedNode:
-        name, host = f"n{len(self._nodes)}", self._network.next_host()
+        name, host = self._next_name(), self._network.next_host()
         address = format_address(host)
         node = SimulatedNode(name, address, make(name, address, None), self._environment.host())
-        node.environment.clock = partial(self._local_time, node)
         node.make = partial(make, name)
+        return await self._add(node)
+
+    def _next_name(self) -> str:
+        taken = {node.name.lower() for node in self._nodes}
+        return next(name for number in count(len(taken)) if (name := f"n{number}") not in taken)
+
+    async def _add(self, node: SimulatedNode) -> SimulatedNode:
+        node.environment.clock = partial(self._local_time, node)
         self._nodes.append(node)
-        self._recorder.know(name, host)
+        self._recorder.know(node.name, parse_address(node.address))
         await self._bring_up(node)
         return node
 
-    async def _bring_up(self, node: SimulatedNode) -> None:
-        start = Start()
-        self._nursery.start_soon(self._live, node, start)
-        try:
-            await start.over.wait()
-        except trio.Cancelled:
-            with trio.CancelScope(shield=True):
-                await self._kill(node)
-            raise
-        if start.error is not None:
-            raise start.error
-        if not start.has_succeeded:
-            raise trio.BrokenResourceError(f"{node.name} ended before it had started")
+    async def spawn(
+        self, program: Callable[..., Awaitable[object]], *args: Any, name: str | None = None
+    ) -> SimulatedNode:
+        """Run a program on a new host, and return its handle once it has begun. A checkpoint.
+
+        The program opens its own nodes, servers or clients, whose default security is that of the cluster. It has
+        virtual time and seeded randomness. An undeclared exception in it or in its handlers fails the run.
+
+        Args:
+            program: an async function. :meth:`bounce` calls it again.
+            *args: its arguments. They survive its crashes, like a database.
+            name: the name of the host, also in the simulated DNS; by default n0, n1 and so on. A node that binds no
+                particular port is at ``name:7946``.
+
+        Raises:
+            ConfigError: the program is not a function, or the name is invalid or taken.
+        """
+        self._check_goes_on()
+        if inspect.iscoroutine(program):
+            program.close()
+        if not callable(program):
+            raise ConfigError(f"spawn: {program!r}: must be an async function; write spawn(main, *args)")
+        name = self._next_name() if name is None else name
+        if not isinstance(name, str) or not _HOST_NAME.fullmatch(name):
+            raise ConfigError(f"spawn: name = {name!r}: must be a host name that begins with a letter")
+        if any(node.name.lower() == name.lower() for node in self._nodes):
+            raise ConfigError(f"spawn: name = {name!r}: another host has this name")
+        self._make_virtual()
+        address = self._network.next_host()
+        self._network.set_name(name, [address[0]])
+        environment = ProgramEnvironment(self._environment, name, address, partial(self._on_bind, name))
+        node, main = cast("Node", NodeToCome()), partial(program, *args)
+        return await self._add(SimulatedNode(name, format_address(address), node, environment, program=main))
+
+    def _on_bind(self, name: str, address: Address) -> None:
+        self._recorder.know(name, address)
+        self._notify()
 
     def _seeds(self, name: str) -> list[str]:
         """Return the seeds of a new node: running nodes, or else nodes that began to start before it."""
-        others = [node for node in self._nodes if node.name != name]
+        others = [
+            node
+            for node in self._nodes
+            if node.name != name and (node.program is None or node.environment.process.nodes)
+        ]
         running = [node.address for node in others if node.is_running]
         return (running or [node.address for node in others if not node.ended.is_set()])[:3]
 
     async def crash(self, node: SimulatedNode) -> None:
         """Crash a node and its host, without a goodbye; unsent data is lost. A checkpoint.
 
-        Every task on the node ends, even if it is shielded from cancellation. If the scenario itself waits for
+        None of its code runs while the scenario does, not even a ``finally``. If the scenario itself waits for
         something through the node, that wait may never end: in a real process, the waiting code would have died too.
         See :meth:`run_on`. A node that is still starting also ends; a node that is down stays down.
         """
         check_node(node, self._network, "crash")
         self._note_fault(node.name, "crashes")
-        self._network.crash(node.host)
-        await self._kill(node)
+        await self._kill(node, self._network.crash)
 
     async def kill(self, node: SimulatedNode) -> None:
         """Kill a node's process, without a goodbye; its host stays up and reports the port as closed. A checkpoint."""
         check_node(node, self._network, "kill")
         self._note_fault(node.name, "is killed")
-        self._network.kill(node.host)
-        await self._kill(node)
+        await self._kill(node, self._network.kill)
 
     async def bounce(
         self, node: SimulatedNode, *, seeds: Sequence[str | SeedSource] | None = None, wipe: bool = False
@@ -232,7 +256,7 @@ class SimulatedCluster(HostFaults, NetworkFaults):
         """Crash a node and restart it with the same name, address and snapshot file.
 
         A checkpoint. A node that is down restarts too. Its services are new objects, created by the functions passed to
-        :meth:`start`.
+        :meth:`start`. A program is called again with the same arguments; :meth:`converged` waits for its node.
 
         Args:
             node: the node to restart.
@@ -244,11 +268,11 @@ class SimulatedCluster(HostFaults, NetworkFaults):
             trio.BrokenResourceError: it was ended, or bounced again, before it had started.
         """
         check_node(node, self._network, "bounce")
+        if node.program is not None and seeds is not None:
+            raise ConfigError(f"bounce: {node.name} runs a program, which chooses its own seeds")
         while not node.ended.is_set():
             await self.crash(node)
-        if node.make is None:
-            raise RuntimeError(f"{node.name} was never started")
-        made = node.make(node.address, seeds)
+        made = node.node if node.make is None else node.make(node.address, seeds)
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
             node.disk.files.clear()
@@ -259,33 +283,22 @@ class SimulatedCluster(HostFaults, NetworkFaults):
     async def stop(self, node: SimulatedNode) -> None:
         """Stop a node gracefully: its block exits and it says goodbye. A checkpoint.
 
-        A paused node does so after it resumes; a node that is down stays down.
+        A program gets SIGTERM through ``trio.open_signal_receiver``, or is cancelled if it has no receiver for that. A
+        paused node stops after it resumes; a node that is down stays down.
         """
         check_node(node, self._network, "stop")
         self._note_fault(node.name, "leaves")
-        node.scope.cancel(reason="stopped by the scenario")
+        if receivers := node.environment.process.signal_receivers:
+            with suppress(trio.WouldBlock):  # pending signals merge
+                receivers[-1].send_nowait(signal.SIGTERM)
+        else:
+            node.scope.cancel(reason="stopped by the scenario")
         await node.ended.wait()
 
     async def end(self) -> None:
         """End every node at once, without a goodbye, and close the cluster."""
-        for node in self._nodes:
-            self._network.crash(node.host)
-            await self._kill(node)
+        await self._end_processes()
         self._is_over = True
-
-    async def _kill(self, node: SimulatedNode) -> None:
-        if node.ended.is_set():
-            await trio.lowlevel.checkpoint()
-            return
-        node.node._kill()  # noqa: SLF001 - there is no public way to kill a node
-        node.scope.cancel(reason="crashed by the scenario")
-        if node.task is not None and node.killing is None:
-            node.killing = ShieldOpener(node.task, node.tasks)
-            node.killing.begin()
-        self._end_lag(node)
-        node.is_paused = False
-        self._thaw(node, None)
-        await node.ended.wait()
 
     async def run_on(self, node: SimulatedNode, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run an async function as a task of a node, and return its result. A checkpoint.
@@ -307,38 +320,12 @@ class SimulatedCluster(HostFaults, NetworkFaults):
             raise trio.BrokenResourceError(f"{node.name} does not run")
         job = Job(function, args)
         node.tasks.start_soon(job.run, node.environment, name=f"{node.name}: {function!r}")
-        return await job.result(node.name)
-
-    async def _live(self, handle: SimulatedNode, start: Start) -> None:
-        handle.task = root = trio.lowlevel.current_task()
-        self._clocks.put(root, handle.clock)
-        set_environment_here(handle.environment)
+        jobs = node.environment.process.jobs
+        jobs[job.over] = None
         try:
-            with start.telling(), handle.scope:
-                async with handle.node:
-                    await self._be(handle, start)
+            return await job.result(node.name)
         finally:
-            handle.is_running = False
-            if handle.killing is not None:
-                handle.killing.end()
-                handle.killing = None
-            self._end_lag(handle)
-            self._clocks.remove(root)
-            handle.ended.set()
-            self._notify()
-
-    async def _be(self, handle: SimulatedNode, start: Start) -> None:
-        """Run inside the block of a node: start it, then record its events."""
-        try:
-            async with trio.open_nursery() as handle.tasks:
-                handle.is_running = True
-                self._begin_lag(handle)
-                async with handle.node.events() as events:
-                    start.succeed()
-                    async for event in events:
-                        self._note(handle.name, _describe(event), "event", event.cause)
-        finally:
-            handle.tasks = None
+            del jobs[job.over]
 
     # --- schedules
 
@@ -354,12 +341,20 @@ class SimulatedCluster(HostFaults, NetworkFaults):
             JoinError: a restarting node reached no seed, although all faults were over.
         """
         self._check_goes_on()
-        await play(self, self._active_faults, schedule)
+        self._recorder.schedules.extend(schedule.faults if isinstance(schedule, FaultSchedule) else ())
+        self._n_schedules += 1
+        try:
+            await play(self, self._active_faults, schedule)
+        finally:
+            self._n_schedules -= 1
 
     # --- waiting
 
     async def converged(self, *, within: float = 30.0) -> None:
         """Wait until every running node sees exactly the running nodes as alive. A checkpoint.
+
+        A program takes part with its first node, among the nodes with the same cluster name. One that has opened no
+        port yet is waited for, but at most once.
 
         Raises:
             AssertionError: they do not agree within that many virtual seconds; the message shows each differing view.
@@ -368,28 +363,57 @@ class SimulatedCluster(HostFaults, NetworkFaults):
         check_number("converged: within", within, 0.0, _MAX_WAIT)
         with trio.move_on_after(within):
             seen_last: list[SimulatedNode] = []
-            while not self._agree(seen_last):
+            while self._silent() or self._joining() or not self._agree(seen_last):
                 await self._changed.wait()
             await trio.lowlevel.checkpoint()
             return
+        silent = self._silent()
+        for node in silent:
+            node.environment.process.may_open_node = False
         views = "\n".join(self._disagreements())
-        raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
+        if views or not silent:
+            raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
+
+    def _silent(self) -> list[SimulatedNode]:
+        return [node for node in self.running if node.program and node.environment.process.may_open_node]
+
+    def _joining(self) -> list[SimulatedNode]:
+        """Return the programs whose node is still to come: it is joining, or they had one before a restart."""
+        return [
+            node
+            for node in self.running
+            if node.program
+            and (process := node.environment.process).member is None
+            and (process.nodes or process.owes_node)
+        ]
 
     def _agree(self, seen_last: list[SimulatedNode]) -> bool:
         """Return whether all agree. Nodes that differed last time are checked first: most often they still differ."""
         expected = self._expected()
-        for node in (*[node for node in seen_last if node.is_running], *self.running):
-            if differs(node, expected):
+        for node in (*[node for node in seen_last if node in expected], *expected):
+            if differs(node, expected[node]):
                 seen_last[:] = [node]
                 return False
         return True
 
-    def _expected(self) -> dict[str, str]:
-        return {node.node.id: node.name for node in self.running}
+    def _expected(self) -> dict[SimulatedNode, dict[str, str]]:
+        """Return the names that each member should see, by id."""
+        members = [node for node in self.running if node.program is None or node.environment.process.member]
+        has_programs = any(node.program for node in members)
+        clusters: dict[str, dict[str, str]] = {}
+        expected = {}
+        for node in members:
+            security = node.node._assembly._security if has_programs else None  # noqa: SLF001 - not public
+            expected[node] = clusters.setdefault(security.cluster if security else "", {})
+            expected[node][node.node.id] = node.name
+            for other, has_joined in node.environment.process.nodes.items() if node.program else ():
+                if has_joined and (security := other._assembly._security):  # noqa: SLF001 - as above
+                    clusters.setdefault(security.cluster, {})[other.id] = other.name
+        return expected
 
     def _disagreements(self) -> list[str]:
-        expected = self._expected()
-        return list(filter(None, (differs(node, expected) for node in self.running)))
+        joining = [f"{node.name} has not joined" for node in self._joining()]
+        return [*joining, *filter(None, (differs(*pair) for pair in self._expected().items()))]
 
 
 @attrs.define(eq=False)
@@ -619,9 +643,8 @@ class _Player:
             case Pause() | Lag() | ClockDrift():
                 if not self._is_down(nodes[fault.node], fault):
                     self._last(place, end_of(fault), [self._active.begin(fault, nodes[fault.node])])
-            case Partition(groups=groups):
-                stops = [sum(groups[: number + 1]) for number in range(len(groups))]
-                parts = [nodes[stop - size : stop] for stop, size in zip(stops, groups, strict=True)]
+            case Partition():
+                parts = [[nodes[number] for number in side] for side in fault.sides]
                 links = [(a, b) for one, other in combinations(parts, 2) for a in one for b in other]
                 cuts = [self._active.begin_on_link(fault, *way) for a, b in links for way in ((a, b), (b, a))]
                 self._last(place, end_of(fault), cuts)
@@ -682,9 +705,12 @@ class _Player:
         await verb(node)
 
     async def _update_tags(self, node: SimulatedNode, fault: UpdateTags) -> None:
+        if node.program is not None and node.environment.process.member is None:
+            self._note(node, f"has no node, so this has no effect: {fault}")
+            return
         try:
             await self._cluster.run_on(node, node.node.update_tags, {_TAG: f"{fault.at:g}"})
-        except trio.BrokenResourceError:
+        except (trio.BrokenResourceError, RuntimeError):  # the latter if its node has left
             self._note(node, f"is down, so this has no effect: {fault}")
 
     # --- restarting
@@ -701,7 +727,7 @@ class _Player:
                     self.failure = error
                     return
                 self._note(node, "reaches no seed and ends")
-                await trio.sleep(_RETRY_INTERVAL)
+                await trio.sleep(RETRY_INTERVAL)
             except trio.BrokenResourceError:
                 if self._lives[node] == life:
                     raise

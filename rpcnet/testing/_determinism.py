@@ -88,7 +88,7 @@ def compare(first: FinishedRun, second: FinishedRun) -> NotDeterministic | None:
     has_same_end = type(first.error) is type(second.error)
     if has_same_end and (first is second or first.recorder.is_like(second.recorder)):
         return None
-    found = first_difference(first.recorder.complete, second.recorder.complete)
+    found = first_difference(first.recorder.compared, second.recorder.compared)
     text = str(found) if found is not None else "what is left of their traces is equal"
     moments = [run.recorder.ended_at for run in (first, second)]
     if moments[0] != moments[1] and None not in moments:

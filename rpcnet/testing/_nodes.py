@@ -1,10 +1,15 @@
-"""The handle of a simulated node, which survives restarts, and the tasks that run on the node."""
+"""The handle of a simulated node, which survives restarts; its process, which does not; and its jobs."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import hashlib
+import inspect
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import copy_context
+from functools import partial
 from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
 import attrs
 import trio
@@ -13,6 +18,7 @@ from rpcnet._net.addresses import parse_address
 from rpcnet._net.environment import current_environment, set_environment_here
 from rpcnet._net.seeds.seeds import SeedSource
 from rpcnet._simulator.net.memory import SimulatedDisk, SimulatedEnvironment
+from rpcnet.errors import ConfigError
 from rpcnet.events import NodeState
 from rpcnet.node import Node
 
@@ -20,6 +26,8 @@ from ._clocks import NodeClock
 from ._killing import ShieldOpener
 
 T = TypeVar("T")
+_DEFAULT_THREADS = 40
+"""As in Trio."""
 
 
 def simulated_environment() -> SimulatedEnvironment:
@@ -34,6 +42,13 @@ def simulated_environment() -> SimulatedEnvironment:
     return environment
 
 
+class NodeToCome:
+    """Stands for the node of a program until it has one."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"node.{name}: this program has not opened a node yet; await cluster.converged() first")
+
+
 @attrs.define(eq=False)
 class SimulatedNode:
     """The handle of a simulated node; it stays valid when the node crashes and restarts."""
@@ -43,7 +58,7 @@ class SimulatedNode:
     address: str
     """Its address; every node has a host of its own."""
     node: Node
-    """The :class:`~rpcnet.Node` of the latest start."""
+    """The :class:`~rpcnet.Node` of the latest start. For a program, its first one, once that has joined."""
     environment: SimulatedEnvironment = attrs.field(factory=simulated_environment)
     """Its access to the host: network, disk, randomness and time."""
     clock: NodeClock = attrs.field(factory=NodeClock)
@@ -67,7 +82,9 @@ class SimulatedNode:
     lagging: trio.CancelScope | None = None
     """Cancels its lag."""
     killing: ShieldOpener | None = None
-    """Makes it end immediately when it is killed."""
+    """Makes it end immediately when the run is over."""
+    program: Callable[[], Awaitable[object]] | None = None
+    """The program, if it comes from ``spawn``."""
 
     @property
     def host(self) -> str:
@@ -95,17 +112,96 @@ class Start:
         self.has_succeeded = True
         self.over.set()
 
-    @contextmanager
-    def telling(self) -> Iterator[None]:
-        """Pass an error raised before the node has joined to the waiting task."""
-        try:
-            yield
-        except Exception as error:
-            if self.has_succeeded:
-                raise
-            self.error = error
-        finally:
-            self.over.set()
+
+@attrs.define(eq=False)
+class Process:
+    """One life of a node or a program, or the scenario itself."""
+
+    name: str
+    environment: SimulatedEnvironment
+    background: trio.Nursery
+    """Runs tasks until the process ends."""
+    host: SimulatedNode | None = None
+    """None for the scenario."""
+    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    is_strict: bool = False
+    """Whether it has virtual time and seeded randomness, and every undeclared exception fails the run."""
+    seed: str = ""
+    task: trio.lowlevel.Task | None = None
+    start: Start = attrs.field(factory=Start)
+    is_dead: bool = False
+    """Whether it was killed."""
+    is_unwound: trio.Event = attrs.field(factory=trio.Event)
+    may_open_node: bool = True
+    """Whether a program has opened no port yet, so that it may still turn out to be a member."""
+    owes_node: bool = False
+    """Whether the previous process of the host had a node, and this one has had none yet."""
+    nodes: dict[Node, bool] = attrs.field(factory=dict)
+    """Its nodes, and whether each has joined."""
+    endpoints: WeakSet[Any] = attrs.field(factory=WeakSet)
+    jobs: dict[trio.Event, None] = attrs.field(factory=dict)
+    """What the callers of ``run_on`` wait for."""
+    exit_callbacks: list[Callable[[], object]] = attrs.field(factory=list)
+    signal_receivers: list[trio.MemorySendChannel[int]] = attrs.field(factory=list)
+    """Those that take SIGTERM."""
+    limiter: trio.CapacityLimiter = attrs.field(factory=lambda: trio.CapacityLimiter(_DEFAULT_THREADS))
+    """Its default for ``trio.to_thread``: a dead process would keep the tokens of a shared one."""
+    _draws: Counter[tuple[float, int]] = attrs.field(factory=Counter)
+
+    @property
+    def is_program(self) -> bool:
+        return self.host is not None and self.host.program is not None
+
+    @property
+    def member(self) -> Node | None:
+        """Its first node, if that has joined."""
+        return next((node if has_joined else None for node, has_joined in self.nodes.items()), None)
+
+    def random_bytes(self, size: int) -> bytes:
+        """Return seeded bytes. They depend on the time, so a library that draws only once shifts no later ones."""
+        key = self.environment.network.clock(), size
+        if self._draws and next(iter(self._draws))[0] != key[0]:
+            self._draws.clear()
+        self._draws[key] += 1
+        return hashlib.shake_128(f"{self.seed} {key} {self._draws[key]}".encode()).digest(size)
+
+    def cancel(self) -> None:
+        """Cancel its tasks; its nodes will say no goodbye."""
+        for node in self.nodes:
+            node._kill()  # noqa: SLF001 - there is no public way to kill a node
+        self.scope.cancel(reason="crashed by the scenario")
+
+    def close(self) -> None:
+        """Close its ports and subscriptions, which the scenario may be using."""
+        for endpoint in self.endpoints:
+            endpoint.close()
+        for node in self.nodes:
+            node._assembly.hub.close()  # noqa: SLF001 - as above
+
+
+def current_process() -> Process | None:
+    """Return the simulated process of the calling code, if any. This works in every thread."""
+    if not trio.lowlevel.in_trio_run():
+        return None
+    process = getattr(current_environment(), "process", None)
+    return process if isinstance(process, Process) else None
+
+
+def on_exit(callback: Callable[[], object]) -> None:
+    """Call a plain function when the calling simulated process ends, also by a crash; the latest one first.
+
+    Fakes use it to do what a kernel or a database does for a dead client: close its connection, or roll back. For the
+    scenario itself, the function is called at the end of the run.
+
+    Raises:
+        ConfigError: it is not a plain function.
+        RuntimeError: the caller is not in a simulation.
+    """
+    if not callable(callback) or inspect.iscoroutinefunction(callback):
+        raise ConfigError(f"on_exit: {callback!r}: must be a plain function")
+    if (process := current_process()) is None:
+        raise RuntimeError("on_exit only works inside a simulation")
+    process.exit_callbacks.append(partial(copy_context().run, callback))
 
 
 @attrs.define(eq=False)

@@ -70,11 +70,12 @@ class FreezableQueue(deque[Task]):
 
     def append(self, task: Task) -> None:
         """Add a task that has become runnable."""
-        for above in ancestry(task) if self._stops else ():
-            stop = self._stops.get(above)
-            if stop is not None:
-                stop.kept_back.append(task)
+        stops, above = self._stops, task
+        while stops and (nursery := above.parent_nursery) is not None:  # as `ancestry`, which is slower
+            if above in stops:
+                stops[above].kept_back.append(task)
                 return
+            above = nursery.parent_task
         super().append(task)
 
 

@@ -17,6 +17,7 @@ import re
 import threading
 import traceback
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -28,16 +29,21 @@ from trio.testing import MockClock
 from rpcnet._net.environment import set_environment
 from rpcnet._net.variables import read_variable
 from rpcnet._simulator.net.memory import STARTS_AT, MemoryNetwork, SimulatedEnvironment, thread_seconds
-from rpcnet._simulator.net.memory_threads import no_threads
+from rpcnet._simulator.net.memory_threads import no_threads, threads_of_run
 from rpcnet._simulator.traces.recorder import MAX_ENTRIES, Recorder
+from rpcnet._simulator.traces.summary import summary
 from rpcnet._simulator.traces.trace import Trace
 from rpcnet._util.checks import check_number, check_whole
+from rpcnet._util.middleware import sole_error
 from rpcnet._util.threads import set_portal_runner
 from rpcnet._util.trio_internals import seeded_scheduler
 from rpcnet.errors import ConfigError, NodeCrashed
 
 from ._cluster import SimulatedCluster
 from ._determinism import FinishedRun, compare, is_check_wanted
+from ._observing import described
+from ._processes import Supervision
+from ._virtual import strict_process
 from ._watchdog import MAX_TURNS, STUCK_AFTER, Watchdog
 
 TRACE_DIR_VARIABLE = "RPCNET_TRACE_DIR"
@@ -70,12 +76,15 @@ class Repeating:
         return self.directory is not None
 
     def explain(self, error: BaseException, *recorders: Recorder) -> None:
-        """Save the trace of each run, and add notes to the error: how to reproduce it, and where the traces are."""
+        """Save the trace of each run, and add notes to the error: how to reproduce it, and what happened."""
         test = f", in {self.test}" if self.test else ""
         error.add_note(f"Seed {self.seed}. The same again: rpcnet.testing.run({self.scenario}, seed={self.seed}){test}")
         if self.directory is not None:
             for number, recorder in enumerate(recorders, 1):
                 error.add_note(self._save(self.directory, recorder, f"-run{number}" if len(recorders) > 1 else ""))
+        faults = [f"Fault: {fault}".replace(", order=()", "") for fault in recorders[0].schedules]
+        if lines := [*faults, *summary(recorders[0].without_messages, described(sole_error(error)))]:
+            error.add_note("\n".join(["What happened:", *lines]))
 
     def _save(self, directory: Path, recorder: Recorder, suffix: str) -> str:
         name = re.sub(r"[^A-Za-z0-9_.\[\]=-]+", "-", self.test or self.scenario).strip("-")[-_MAX_NAME:]
@@ -105,6 +114,8 @@ def run(
     max_trace_entries: int = MAX_ENTRIES,
     max_turns: int = MAX_TURNS,
     stuck_after: float | None = STUCK_AFTER,
+    strict: bool = False,
+    allow_errors: tuple[type[BaseException], ...] = (),
 ) -> Trace:
     """Run a scenario in virtual time and return its trace. Synchronous: call it from an ordinary test function.
 
@@ -125,6 +136,8 @@ def run(
         max_trace_entries: how many events and faults the trace keeps, and how many messages; the latest of each.
         max_turns: the maximum of turns of Trio's scheduler at one virtual instant.
         stuck_after: real seconds that the scenario may run without returning to Trio; None for no limit.
+        strict: whether the scenario and the nodes from ``start`` are treated like programs from ``spawn``.
+        allow_errors: the exceptions that programs, handlers and periodic methods may raise without failing the run.
 
     Raises:
         ConfigError: an argument is out of range, or the scenario is not an async function; a ValueError.
@@ -133,17 +146,13 @@ def run(
         NotDeterministic: it was run twice, and the runs differed; an AssertionError.
         NodeCrashed: a node of the cluster had an internal error.
     """
+    __tracebackhide__ = True
     _check(scenario, seed, max_trace_entries)
     repeating = Repeating.of(scenario, seed, trace_dir)
     checks = is_check_wanted() if check_determinism is None else check_determinism
-    bounds = _Bounds(starts_at, limit, max_turns, stuck_after)
-
-    def once() -> FinishedRun:
-        recorder = Recorder(seed, max_entries=max_trace_entries, keeps_messages=checks or repeating.saves)
-        if trace_messages:
-            recorder.show_messages()
-        return FinishedRun(recorder, _run_once(scenario, seed, bounds, recorder))
-
+    bounds = _Bounds(starts_at, limit, max_turns, stuck_after, strict, allow_errors)
+    keeps = checks or repeating.saves
+    once = partial(_record, scenario, seed, bounds, max_trace_entries, keeps=keeps, shows=trace_messages)
     first = once()
     second = once() if checks else first
     error = _explained(first, second, repeating)
@@ -153,6 +162,16 @@ def run(
         finally:
             del error, first, second
     return first.recorder.trace
+
+
+def _record(
+    scenario: ScenarioFunction, seed: int, bounds: _Bounds, max_entries: int, *, keeps: bool, shows: bool
+) -> FinishedRun:
+    """Run a scenario with a new recorder, which may keep messages, and show them."""
+    recorder = Recorder(seed, max_entries=max_entries, keeps_messages=keeps)
+    if shows:
+        recorder.show_messages()
+    return FinishedRun(recorder, _run_once(scenario, seed, bounds, recorder))
 
 
 def _explained(first: FinishedRun, second: FinishedRun, repeating: Repeating) -> BaseException | None:
@@ -172,8 +191,13 @@ class _Bounds:
     limit: float
     max_turns: int
     stuck_after: float | None
+    is_strict: bool
+    allowed: tuple[type[BaseException], ...]
 
     def __attrs_post_init__(self) -> None:
+        kinds = self.allowed if isinstance(self.allowed, tuple) else [None]
+        if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+            raise ConfigError(f"allow_errors = {self.allowed!r}: must be a tuple of exception classes")
         if not 0.0 <= self.starts_at <= _MAX_STARTS_AT:
             raise ConfigError(f"starts_at = {self.starts_at!r}: must be seconds between 0 and {_MAX_STARTS_AT:g}")
         if not self.limit > 0.0:
@@ -196,19 +220,29 @@ def _run_once(scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: 
     """Run a scenario and return the error that it raised, if any."""
     clock = MockClock(autojump_threshold=0)
     watchdog = Watchdog(clock, max_turns=bounds.max_turns, stuck_after=bounds.stuck_after)
+    supervision = Supervision(seed, bounds.is_strict, bounds.allowed)
+    live = partial(_live, scenario, supervision, bounds, recorder, watchdog)
     try:
-        with watchdog, seeded_scheduler(seed), no_threads(thread_seconds):
-            error = trio.run(_live, scenario, seed, bounds, recorder, watchdog, clock=clock, instruments=[watchdog])
+        with (
+            watchdog,
+            seeded_scheduler(seed),
+            no_threads(thread_seconds, lambda: strict_process() is not None),
+            watchdog.threads.installed(),
+            supervision.patches,
+        ):
+            error = trio.run(live, clock=clock, instruments=[watchdog])
     except BaseException as other:
         if watchdog.error is None and not isinstance(other, Exception):
             raise
         error = other
-    return watchdog.error or error
+    return supervision.failure or watchdog.error or error
 
 
 async def _live(
-    scenario: ScenarioFunction, seed: int, bounds: _Bounds, recorder: Recorder, watchdog: Watchdog
+    scenario: ScenarioFunction, supervision: Supervision, bounds: _Bounds, recorder: Recorder, watchdog: Watchdog
 ) -> BaseException | None:
+    seed = supervision.seed
+    threads_of_run.set(watchdog.threads)
     network = MemoryNetwork(Random(seed))
     if recorder.keeps_messages:
         network.observer = recorder.carry
@@ -221,25 +255,38 @@ async def _live(
         async with trio.open_nursery() as nursery:
             await nursery.start(network.run)
             cluster = SimulatedCluster(nursery, network, recorder)
+            cluster._supervise(supervision)  # noqa: SLF001 - not for scenarios
             try:
-                with trio.move_on_after(bounds.limit) as scope:
-                    watchdog.bind(scope)
-                    await _called(scenario, cluster)
-                if scope.cancelled_caught:
-                    late = f"the scenario is not done after {bounds.limit} virtual seconds (seed {seed})"
-                    error = TimeoutError(f"{late}; it stood here:{watchdog.stood}")
-            except (trio.Cancelled, KeyboardInterrupt, SystemExit, GeneratorExit):
-                raise
+                with supervision.scope:
+                    error = await _error_of(scenario, cluster, seed, bounds.limit, watchdog)
+                recorder.ended_at = network.clock()
+                await cluster.end()
             except BaseException as other:
-                if isinstance(other, BaseExceptionGroup) and not isinstance(other, Exception):
-                    raise
-                error = other
-            recorder.ended_at = network.clock()
-            await cluster.end()
+                if not isinstance(other, GeneratorExit):  # then the watchdog has abandoned the run
+                    cluster._abort()  # noqa: SLF001 - as above
+                raise
             nursery.cancel_scope.cancel(reason="the scenario is over")
     except ExceptionGroup as group:
         return _most_telling(group, error)
     return error
+
+
+async def _error_of(
+    scenario: ScenarioFunction, cluster: SimulatedCluster, seed: int, limit: float, watchdog: Watchdog
+) -> BaseException | None:
+    __tracebackhide__ = True
+    try:
+        with trio.move_on_after(limit) as scope:
+            watchdog.bind(scope)
+            await _called(scenario, cluster)
+    except (trio.Cancelled, KeyboardInterrupt, SystemExit, GeneratorExit):
+        raise
+    except BaseException as error:
+        if isinstance(error, BaseExceptionGroup) and not isinstance(error, Exception):
+            raise
+        return error
+    late = f"the scenario is not done after {limit} virtual seconds (seed {seed})"
+    return TimeoutError(f"{late}; it stood here:{watchdog.stood}") if scope.cancelled_caught else None
 
 
 def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[object]:

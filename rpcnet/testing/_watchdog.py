@@ -32,6 +32,8 @@ from typing import Self
 import trio
 from trio.testing import MockClock
 
+from rpcnet._simulator.net.memory_threads import SimulatedThreads
+
 from ._killing import open_shields
 
 MAX_TURNS = 100_000
@@ -70,6 +72,8 @@ class Watchdog(trio.abc.Instrument):
     ) -> None:
         self.error: ScenarioStuck | None = None
         """The error that it found, if any."""
+        self.threads = SimulatedThreads()
+        """The simulated threads. During the turn of one, it is watched instead of the event loop."""
         self.stood = ""
         """Where the scenario was waiting at its limit, one line per place; empty if it did not reach the limit."""
         self._scope: trio.CancelScope | None = None
@@ -197,7 +201,8 @@ class Watchdog(trio.abc.Instrument):
 
     def _frame(self) -> FrameType | None:
         """Return the current frame of the watched thread. Keeping it would keep the scenario's objects alive."""
-        return sys._current_frames().get(self._watched.ident or 0)  # noqa: SLF001 - documented, for debuggers
+        thread = self.threads.running or self._watched.ident or 0
+        return sys._current_frames().get(thread)  # noqa: SLF001 - documented, for debuggers
 
     def _bark(self, frame: FrameType | None, seconds: float) -> None:
         stack = "".join(traceback.format_list(_below_trio(traceback.extract_stack(frame))))

@@ -4,7 +4,7 @@ pytest finds the plugin automatically; there is nothing to import from here. It 
 
 * the fixture ``simulated_cluster`` for async tests, which run inside :func:`rpcnet.testing.run`;
 * the fixture ``rpcnet_seed`` for tests that call ``run`` themselves;
-* the marker ``@pytest.mark.rpcnet(seed=, seeds=, limit=, nodes=)``;
+* the marker ``@pytest.mark.rpcnet(seed=, seeds=, limit=, nodes=, strict=, allow_errors=)``;
 * the options ``--rpcnet-seed``, ``--rpcnet-seeds``, ``--rpcnet-check-determinism`` and ``--rpcnet-trace-dir``.
 
 The hooks are in ``_rpcnet_pytest.py``, which explains why they are not here.
@@ -13,13 +13,14 @@ The hooks are in ``_rpcnet_pytest.py``, which explains why they are not here.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
 
 from ._cluster import SimulatedCluster
+from ._processes import leaves_of
 from ._run import TRACE_DIR_VARIABLE, run
 
 __all__ = ["ClusterToCome", "run_test"]
@@ -60,7 +61,7 @@ def run_test(
         test: the test function.
         arguments: the values of its fixtures; placeholders are replaced by the cluster.
         seed: the seed of the run.
-        asked: ``limit`` and ``nodes`` from its marker, if given.
+        asked: the options from its marker.
     """
     __tracebackhide__ = True
     to_come = {name: value for name, value in arguments.items() if isinstance(value, ClusterToCome)}
@@ -80,7 +81,8 @@ def run_test(
 
     scenario.__qualname__ = getattr(test, "__qualname__", scenario.__qualname__)
     try:
-        run(scenario, seed=seed, limit=asked.get("limit", 3600.0), trace_dir=folder)
+        options = {name: asked[name] for name in ("limit", "strict", "allow_errors") if name in asked}
+        run(scenario, seed=seed, trace_dir=folder, **options)
     except BaseExceptionGroup as group:
         outcome = _outcome_in(group)
         if outcome is None:
@@ -92,17 +94,9 @@ def run_test(
 
 def _outcome_in(group: BaseExceptionGroup) -> BaseException | None:
     """Return the exception that pytest must see without a group: Ctrl-C, or a single outcome such as a skip."""
-    leaves = list(_leaves(group))
+    leaves = list(leaves_of(group))
     stops = [leaf for leaf in leaves if isinstance(leaf, KeyboardInterrupt)]
     words = [leaf for leaf in leaves if isinstance(leaf, _OUTCOMES)]
     if stops:
         return stops[0]
     return words[0] if len(words) == len(leaves) == 1 else None
-
-
-def _leaves(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _leaves(inner)
-    else:
-        yield error

@@ -3,7 +3,6 @@
 ``fault_schedules(nodes=3, seconds=20)`` draws schedules. Hypothesis reports an example with as few faults as possible,
 of the simplest kinds, at early and round times, on nodes with low numbers::
 
-    @settings(deadline=None)
     @given(schedule=fault_schedules(nodes=3, seconds=20))
     async def test_the_cache_survives(simulated_cluster: SimulatedCluster, schedule: FaultSchedule) -> None: ...
 
@@ -81,6 +80,9 @@ _RATES = (0.1, -0.1, 0.01, -0.01)
 _TURNS = ((1.5, 0.5), (0.3, 0.1), (0.1, 0.1), (0.05, 0.01))
 _LATE_BY = (0.05, 0.01, 0.1, 0.3)
 _AMOUNTS = 4
+_MAX_SHUFFLED = 30
+_WEIGHTS: dict[type[ClusterFault], int] = {Pause: 6, Bounce: 8, Partition: 8}
+"""Among all kinds, these are drawn more often, because most bugs of applications need one of them."""
 _ROUNDEST_FIRST = sorted(
     range(1000), key=lambda thousandths: (thousandths % 100 != 0, thousandths % 10 != 0, thousandths)
 )
@@ -96,6 +98,16 @@ class _Numbers:
     second: int
     seconds: float
     amount: int
+    shuffle: int
+
+    @property
+    def order(self) -> tuple[int, ...]:
+        """The nodes of all groups but the last; empty if they are in the order of their numbers."""
+        left, rest, order = list(range(self.nodes)), self.shuffle, []
+        for _ in range(self.nodes - self.groups[-1]):
+            rest, place = divmod(rest, len(left))
+            order.append(left.pop(place))
+        return () if order == list(range(len(order))) else tuple(order)
 
     @property
     def link(self) -> tuple[int, int]:
@@ -117,7 +129,7 @@ _MADE: dict[type[ClusterFault], Callable[[_Numbers], ClusterFault]] = {
     ProcessKilled: lambda of: ProcessKilled(of.at, of.first),
     HostGone: lambda of: HostGone(of.at, of.first),
     Bounce: lambda of: Bounce(of.at, of.first, of.seconds, wipe=of.amount % 2 == 1),
-    Partition: lambda of: Partition(of.at, of.groups, of.seconds),
+    Partition: lambda of: Partition(of.at, of.groups, of.seconds, of.order),
     Block: lambda of: Block(of.at, *of.link, of.seconds),
     Hold: lambda of: Hold(of.at, *of.link, of.seconds),
     Loss: lambda of: Loss(of.at, *of.link, _PROBABILITIES[of.amount], of.seconds),
@@ -149,7 +161,7 @@ def fault_schedules(
         nodes: the number of nodes.
         seconds: the time by which all faults have ended.
         kinds: the kinds of faults, the simplest first; None for all kinds that are possible with this many nodes, in
-            the order of ``SIMPLEST_FIRST``.
+            the order of ``SIMPLEST_FIRST``, with more pauses, bounces and partitions than others.
         max_faults: the maximum number of faults.
         survivors: the number of nodes that are never permanently gone.
 
@@ -169,6 +181,8 @@ def fault_schedules(
             raise ConfigError(f"kinds: {kind!r} is not a fault, or needs more than {nodes} nodes, or fewer survivors")
     if not chosen:
         raise ConfigError(f"fault_schedules: kinds = {kinds!r}: must be one kind at least")
+    if kinds is None:
+        chosen = [kind for kind in chosen for _ in range(_WEIGHTS.get(kind, 1))]
     return _schedules(tuple(chosen), nodes, seconds, max_faults, survivors)
 
 
@@ -194,6 +208,7 @@ class _Slot:
     where: int
     length: float
     amount: int
+    shuffle: int
 
 
 @st.composite
@@ -211,7 +226,7 @@ def _schedules(  # noqa: PLR0917 - called by Hypothesis
             continue
         second, first = divmod(made_of.where, nodes)
         length = min(max(made_of.length, _SHORTEST), left)
-        fault = _MADE[kinds[made_of.kind]](_Numbers(nodes, at, first, second, length, made_of.amount))
+        fault = _MADE[kinds[made_of.kind]](_Numbers(nodes, at, first, second, length, made_of.amount, made_of.shuffle))
         if isinstance(fault, _GONE):
             if len(gone | {fault.node}) > nodes - survivors:
                 continue
@@ -229,6 +244,7 @@ def _slots(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: floa
         where=draw(st.integers(0, nodes * max(1, nodes - 1) - 1)),
         length=draw(_times(seconds)),
         amount=draw(st.integers(0, _AMOUNTS - 1)),
+        shuffle=draw(st.integers(0, math.factorial(min(nodes, _MAX_SHUFFLED)) - 1)),
     )
 
 

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import rpcnet
-from rpcnet._simulator.net.memory_threads import run_inline
+from rpcnet._simulator.net.memory_threads import run_plain
 from rpcnet._util.threads import set_thread_runner
 from rpcnet.ext.prometheus import ClientCalls, Exporter, serve_metrics
 from rpcnet.testing import SimulatedCluster, run
@@ -218,7 +218,7 @@ class Scanner:
 
 def test_waiting_calls_are_counted_by_service_on_both_sides() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        set_thread_runner(functools.partial(run_inline, seconds=5))
+        set_thread_runner(functools.partial(run_plain, seconds=5))
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=1))
         async with rpcnet.Node("a", services=[Model(), Scanner()], config=config) as node:
 

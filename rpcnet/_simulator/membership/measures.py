@@ -112,7 +112,7 @@ def _until_complete(world: World, start: float, after: float) -> float:
 
 
 def _measure_partition(fault: Partition, world: World, samples: Samples) -> None:
-    side = [number for number, size in enumerate(fault.groups) for _ in range(size)]
+    side = [group for _, group in sorted((node, group) for group, nodes in enumerate(fault.sides) for node in nodes)]
     end = fault.at + fault.seconds
     separate = world.log.first_moment(
         lambda o, s: side[o] != side[s],

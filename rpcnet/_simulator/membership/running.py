@@ -147,8 +147,7 @@ def _plan(world: World, place: int, fault: Fault, versions: dict[int, int]) -> N
             world.at(fault.at, lambda: world.block(fault.source, fault.destination))
             world.at(fault.at + fault.seconds, lambda: world.network.unblock(fault.source, fault.destination))
         case Partition():
-            groups = [range(sum(fault.groups[:i]), sum(fault.groups[: i + 1])) for i in range(len(fault.groups))]
-            world.at(fault.at, lambda: world.partition(*groups))
+            world.at(fault.at, lambda: world.partition(*fault.sides))
             world.at(fault.at + fault.seconds, world.unite)
         case Restart():
             _plan_restart(world, fault)

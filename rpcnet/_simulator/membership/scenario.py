@@ -11,7 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import math
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Any, Literal, get_args
 
 import attrs
@@ -104,6 +104,14 @@ class Partition:
     at: float
     groups: tuple[int, ...]
     seconds: float
+    order: tuple[int, ...] = ()
+    """The nodes that fill the groups first; the others follow by number. ``groups=(1, 4), order=(3,)`` isolates 3."""
+
+    @property
+    def sides(self) -> tuple[tuple[int, ...], ...]:
+        """The numbers of the nodes in each group."""
+        nodes = iter(dict.fromkeys([*self.order, *range(sum(self.groups))]))
+        return tuple(tuple(islice(nodes, size)) for size in self.groups)
 
 
 @attrs.frozen
@@ -179,6 +187,12 @@ _RANGES = {
 """The ranges of the fields of faults."""
 
 
+def _check_order(where: str, order: Any, nodes: int) -> None:
+    is_list = isinstance(order, tuple | list) and all(type(node) is int and 0 <= node < nodes for node in order)
+    if not is_list or len(set(order)) < len(order):
+        raise ConfigError(f"{where} = {order!r}: must be different numbers of nodes, 0 to {nodes - 1}")
+
+
 def check_fault(what: str, fault: Any, nodes: int) -> None:
     """Check the fields of a fault of any kind, also those of :mod:`rpcnet.testing`.
 
@@ -201,6 +215,8 @@ def check_fault(what: str, fault: Any, nodes: int) -> None:
             is_list = isinstance(value, tuple | list) and all(isinstance(size, int) and size > 0 for size in value)
             if not is_list or sum(value) != nodes:
                 raise ConfigError(f"{where} = {value}: must be sizes that add up to {nodes} nodes")
+        elif field.name == "order":
+            _check_order(where, value, nodes)
         elif not isinstance(value, bool):
             raise ConfigError(f"{where} = {value!r}: must be True or False")
     if hasattr(fault, "source") and fault.source == fault.destination:
@@ -284,7 +300,8 @@ def _moved(fault: Fault, old: int, new: int) -> Fault:
         if new < len(fault.groups):
             raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
         ends = [max(i + 1, round(sum(fault.groups[: i + 1]) * new / old)) for i in range(len(fault.groups))]
-        return attrs.evolve(fault, groups=tuple(end - start for start, end in pairwise([0, *ends])))
+        order = tuple(dict.fromkeys(node * new // old for node in fault.order))
+        return attrs.evolve(fault, order=order, groups=tuple(end - start for start, end in pairwise([0, *ends])))
     if isinstance(fault, Block):
         source = fault.source * new // old
         destination = fault.destination * new // old

@@ -29,7 +29,7 @@ from .latency import AnyLatency, Latency
 from .memory_links import DatagramKind, DatagramObserver, Link, LinkSettings
 from .memory_network import MemoryNetwork, NetworkStatistics
 from .memory_port import MemoryPort
-from .memory_threads import run_in_turns, run_inline
+from .memory_threads import run_in_turns, run_plain
 
 __all__ = [
     "STARTS_AT",
@@ -130,6 +130,8 @@ class SimulatedEnvironment:
         """The duration of functions that would run in threads."""
         self.clock: Callable[[], float] = trio.current_time
         """The clock on which the wall clock is based."""
+        self.process: Any = None
+        """The latest process of the host, in a simulated cluster."""
 
     def host(self) -> SimulatedEnvironment:
         """Return the environment of another host: the same network and seed, a new disk and clock."""
@@ -234,11 +236,11 @@ class SimulatedEnvironment:
     async def run_in_thread(
         self, function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None
     ) -> T:
-        """Run a synchronous function inline, after a delay that depends on the seed; return its result.
+        """Run a synchronous function in turns, after a delay that depends on the seed; return its result.
 
         A checkpoint. Cancelling waits until the function has returned.
         """
-        return await run_inline(function, *args, seconds=self.draw_thread_time(), limiter=limiter)
+        return await run_plain(function, *args, seconds=self.draw_thread_time(), limiter=limiter)
 
     async def run_with_portal(
         self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None = None

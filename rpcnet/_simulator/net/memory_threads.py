@@ -1,52 +1,113 @@
-"""Synchronous functions in a simulation: instead of in a thread, they run inline after a delay.
+"""Synchronous functions in a simulation: their threads take turns with the event loop, in virtual time.
 
 The rules of this file:
 
-* This applies to functions passed to the environment, and to all uses of ``trio.to_thread``, such as a handler, Trio's
-  file functions or asyncio's executor: a real thread would take real time, which does not exist in virtual time.
-* After its delay, a function runs in the only thread, at one instant of virtual time. So it sees the state of that
-  instant, and real time does not affect the order of anything.
-* A thread cannot be interrupted, and neither can the delay: a cancelled caller waits for its end, the function runs,
-  and ``trio.from_thread.check_cancelled()`` raises in it.
-* A function that exchanges values with Trio cannot run inline, because it waits in between. It gets a thread, and the
-  two take turns: the thread only runs while the event loop waits for it, after a delay each time. Once a
-  node has values that are loaded on demand, every plain handler of the run may have to wait, and gets such a thread.
-* ``trio.from_thread.run`` and ``run_sync`` need a thread to wait in. They raise RuntimeError, as in Trio's own thread,
-  with a note that explains why.
-* A function passed to ``trio.to_thread`` belongs to the calling task: its delay is measured by the clock of that node,
-  it pauses with the node, and it does not run if the node is killed. An abandoned function still runs, and the nursery
-  of the task waits for its delay.
+* A thread only runs while the event loop waits for it, so real time does not affect the order of anything. It may
+  therefore use the run, for example to read ``trio.current_time()``.
+* A turn ends at ``time.sleep``, at a lock that is taken (``memory_locks.py``), and whenever the thread needs Trio, as
+  for a call or a value of a stream. A seeded delay comes before the first turn, and after each use of Trio.
+* A thread cannot be interrupted, and neither can its delays: a cancelled caller waits for their end, and
+  ``trio.from_thread.check_cancelled()`` raises in the function.
+* A thread belongs to the calling task: its delays are measured by the clock of that node, and it pauses and dies with
+  the node. An abandoned function still runs, and the nursery of the task waits for it.
+* Outside of programs, functions for ``trio.to_thread`` get no thread. They run inline after their delay, as released
+  tests expect, and ``trio.from_thread.run`` raises RuntimeError in them.
 """
 
 from __future__ import annotations
 
 import contextvars
 import inspect
+import threading
+import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
-from rpcnet._util.threads import Portal, turn_portal
-from rpcnet._util.trio_internals import set_thread_state, thread_state, threads_started_by
+from rpcnet._util.threads import Portal, current_turn, set_turn
+from rpcnet._util.trio_internals import lend_run, set_thread_state, thread_state, threads_started_by
+
+from .memory_locks import locks_take_turns
+from .patching import replaced
 
 T = TypeVar("T")
 _WHY = (
-    "in a simulation a plain function runs in the thread of Trio itself, so that nothing depends on threads: "
-    "trio.from_thread.check_cancelled works in it, trio.from_thread.run and run_sync do not"
+    "in a simulation a plain function runs in the thread of Trio itself if it is passed to trio.to_thread, so "
+    "trio.from_thread.run and run_sync fail in it; they work in programs from spawn(), and with strict=True"
 )
 
 
+class SimulatedThreads:
+    """The threads of one run."""
+
+    def __init__(self) -> None:
+        self.running: int | None = None
+        """The id of the thread whose turn it is."""
+        self.unfinished: dict[_Turns, None] = {}
+        """The functions that have had a turn, and may hold locks."""
+        self._loop = threading.get_ident()
+        self._patches = ExitStack()
+        self._watches_locks = False
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Let sleeps, locks and ``trio.from_thread`` end turns inside the block."""
+        with (
+            self._patches,
+            replaced(time, "sleep", current_turn, lambda turn, seconds: turn.sleep(seconds)),
+            replaced(trio.from_thread, "run", current_turn, _run_from_thread),
+            replaced(trio.from_thread, "run_sync", current_turn, _run_sync_from_thread),
+        ):
+            yield
+
+    def suspend(self, turns: _Turns) -> None:
+        """Note that a function waits for its next turn. Until the first one does, no lock needs watching."""
+        self.unfinished[turns] = None
+        if not self._watches_locks:
+            self._watches_locks = True
+            self._patches.enter_context(locks_take_turns(self._give_way))
+
+    def _give_way(self, seconds: float) -> bool:
+        """Let the threads run that may hold a lock; return False if there are none."""
+        if (turn := current_turn()) is not None:
+            if all(other is turn for other in self.unfinished):
+                return False
+            turn.sleep(seconds)
+            return True
+        # A blocked event loop stops virtual time, so the holder would never wake up by itself.
+        return threading.get_ident() == self._loop and sum(each.wake() for each in list(self.unfinished)) > 0
+
+
+threads_of_run: trio.lowlevel.RunVar[SimulatedThreads | None] = trio.lowlevel.RunVar("rpcnet simulated threads", None)
+
+
+def _run_from_thread(turn: Portal, function: Callable[..., Awaitable[T]], *args: Any, **_token: object) -> T:
+    return turn.run(function, *args)
+
+
+def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, **_token: object) -> T:
+    async def call() -> T:
+        return function(*args)
+
+    return turn.run(call)
+
+
+# --- trio.to_thread
+
+
 @contextmanager
-def no_threads(seconds: Callable[[], float | None]) -> Iterator[None]:
-    """Run functions inline instead of in Trio's threads inside the block, each after a delay.
+def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bool] = bool) -> Iterator[None]:
+    """Simulate the threads of ``trio.to_thread`` inside the block.
 
     Args:
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
-            and a thread is started.
+            and an ordinary thread is started.
+        takes_turns: returns whether the function gets a thread that takes turns, instead of running inline.
     """
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
@@ -55,10 +116,14 @@ def no_threads(seconds: Callable[[], float | None]) -> Iterator[None]:
         if needed is None or nursery is None:
             trio.lowlevel.start_thread_soon(function, deliver, name)
         else:
-            nursery.start_soon(_run_later, needed, function, deliver, name=name)
+            nursery.start_soon(_run_for_trio if takes_turns() else _run_later, needed, function, deliver, name=name)
 
     with threads_started_by(start):
         yield
+
+
+async def _run_for_trio(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
+    deliver(await acapture(_Turns(function, sets_state=False).finish, lambda: seconds))
 
 
 async def _run_later(seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]) -> None:
@@ -69,38 +134,23 @@ async def _run_later(seconds: float, function: Callable[[], T], deliver: Callabl
         deliver(Error(killed))
         raise
     result = capture(function)
-    if isinstance(result, Error):
-        _explain(result.error)
+    if isinstance(result, Error) and "call it from a thread" in str(result.error):
+        result.error.add_note(_WHY)
     deliver(result)
 
 
-def _explain(error: BaseException) -> None:
-    if isinstance(error, RuntimeError) and "call it from a thread" in str(error) and not hasattr(error, "__notes__"):
-        error.add_note(_WHY)
+# --- turns
 
 
-async def run_inline(
+async def run_plain(
     function: Callable[..., T], *args: Any, seconds: float, limiter: trio.CapacityLimiter | None = None
 ) -> T:
-    """Wait for a delay, then run a function inline, and return its result. A checkpoint.
-
-    Args:
-        function: the function to run.
-        *args: its arguments.
-        seconds: the delay in virtual time.
-        limiter: limits how many functions run at a time, including those in their delay.
-    """
-    await trio.lowlevel.checkpoint_if_cancelled()
-    limiter = limiter or trio.to_thread.current_default_thread_limiter()
-    place = object()
-    await limiter.acquire_on_behalf_of(place)
-    try:
-        with trio.CancelScope(shield=True):
-            await trio.sleep(seconds)
-        with _as_in_thread(await _cancellation_check()):
-            return contextvars.copy_context().run(_called, function, *args)
-    finally:
-        limiter.release_on_behalf_of(place)
+    """Run a function that needs no portal, with a constant delay; see :func:`run_in_turns`."""
+    result = await run_in_turns(lambda _: function(*args), seconds=lambda: seconds, limiter=limiter)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(f"expected a plain function, but {function!r} is asynchronous")
+    return result
 
 
 async def run_in_turns(
@@ -110,74 +160,122 @@ async def run_in_turns(
 
     Args:
         function: the function to run.
-        seconds: returns the delay in virtual time before each turn of the thread.
-        limiter: limits how many functions run at a time.
+        seconds: returns the delay in virtual time before a turn of the thread.
+        limiter: limits how many functions run at a time, including those in their delay.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     limiter = limiter or trio.to_thread.current_default_thread_limiter()
-    portal = _TurnPortal()
-    await limiter.acquire_on_behalf_of(portal)
+    place, context = object(), contextvars.copy_context()
+    await limiter.acquire_on_behalf_of(place)
     try:
-        context = contextvars.copy_context()
-        context.run(turn_portal.set, portal)
-        trio.lowlevel.start_thread_soon(lambda: portal.begin(lambda: context.run(function, portal)), portal.asked.put)
-        answer: Outcome[Any] = Value(None)
-        while True:
-            try:
-                with trio.CancelScope(shield=True):
-                    await trio.sleep(seconds())
-            except trio.Cancelled as killed:  # its node has crashed
-                answer = Error(killed)
-            portal.answers.put((thread_state(await _cancellation_check(), _NoToken()), answer))
-            asked = portal.asked.get()  # the turn of the thread: meanwhile, the event loop stands still
-            if isinstance(asked, Outcome):
-                result: T = asked.unwrap()
-                return result
-            answer = await acapture(asked)
+        turns: _Turns = _Turns(lambda: context.run(function, turns), sets_state=True)
+        result: T = await turns.finish(seconds)
+        return result
     finally:
-        limiter.release_on_behalf_of(portal)
+        limiter.release_on_behalf_of(place)
 
 
 class _NoToken:
-    """Rejects ``trio.from_thread.run``, which would wait for an event loop that stands still."""
+    """Rejects Trio's own ``from_thread.run``, which would wait for an event loop that stands still."""
 
     def run_sync_soon(self, *_: object) -> NoReturn:
-        raise RuntimeError(_WHY)
+        raise RuntimeError("in a simulation, call trio.from_thread.run by this full name, instead of importing it")
 
 
-class _TurnPortal:
-    """The portal of a thread that takes turns with the event loop."""
+class _Turns:
+    """A function in a thread that takes turns with the event loop, and its portal; see ``Turn``.
 
-    def __init__(self) -> None:
-        self.asked: SimpleQueue[Any] = SimpleQueue()
-        """An async function to run for the thread, or its outcome."""
-        self.answers: SimpleQueue[tuple[dict[str, Any], Outcome[Any]]] = SimpleQueue()
-        """Trio's data for the thread, and the answer to what it asked."""
+    Args:
+        function: the function.
+        sets_state: whether ``trio.from_thread.check_cancelled`` has to be set up; ``trio.to_thread`` does it itself.
+    """
 
-    def begin(self, function: Callable[[], T]) -> T:
+    def __init__(self, function: Callable[[], object], *, sets_state: bool) -> None:
+        self.task = trio.lowlevel.current_task()
+        self._unstarted = [function]
+        self._sets_state = sets_state
+        self._threads = threads_of_run.get()
+        self._requests: SimpleQueue[Any] = SimpleQueue()
+        self._answers: SimpleQueue[Outcome[Any]] = SimpleQueue()
+        self._request: Any = None
+        """What ended the last turn: an async function to run, seconds to sleep, or the outcome."""
+        self._state: dict[str, Any] = {}
+        self._sleep: trio.CancelScope | None = None
+
+    # --- in the event loop
+
+    async def finish(self, seconds: Callable[[], float]) -> Any:
+        """Give the thread its turns, and return its result."""
+        try:
+            while not isinstance(self._request, Outcome):
+                is_sleep = isinstance(self._request, float)
+                answer = await acapture(self._request) if callable(self._request) else Value(None)
+                try:
+                    with trio.CancelScope(shield=True) as scope:
+                        self._sleep = scope if is_sleep else None
+                        await trio.sleep(self._request if is_sleep else seconds())
+                except trio.Cancelled as killed:  # its process is dead, and the run is ending
+                    answer = Error(killed)
+                self._sleep = None
+                if not scope.cancel_called:
+                    self._state = thread_state(await _cancellation_check(), _NoToken())
+                    self._give_turn(answer)
+            return self._request.unwrap()
+        finally:
+            self._request = None
+
+    def wake(self) -> bool:
+        """Give the thread a turn now if it sleeps, and its process is alive; return whether it had one."""
+        if self._sleep is None or not self._sleep.shield or not isinstance(self._request, float):
+            return False
+        self._sleep.cancel()
+        self._give_turn(Value(None))
+        return True
+
+    def _give_turn(self, answer: Outcome[Any]) -> None:
+        if self._unstarted:
+            trio.lowlevel.start_thread_soon(partial(lend_run(), self._begin), self._requests.put)
+        self._answers.put(answer)
+        self._request = self._requests.get()  # meanwhile, the event loop stands still
+        if self._threads is not None:
+            self._threads.running = None
+            if isinstance(self._request, Outcome):
+                self._threads.unfinished.pop(self, None)
+            else:
+                self._threads.suspend(self)
+
+    # --- in the thread
+
+    def _begin(self) -> object:
+        function = self._unstarted.pop()
+        set_turn(self)
         try:
             self._wait()
             return function()
         finally:
+            set_turn(None)
             set_thread_state({})
 
     def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-        async def asked() -> T:
-            return await function(*args)
-
-        self.asked.put(asked)
+        self._requests.put(partial(function, *args))
         result: T = self._wait()
         return result
 
     def run_soon(self, function: Callable[[], object]) -> None:
-        async def asked() -> None:
-            function()
+        _run_sync_from_thread(self, function)
 
-        self.run(asked)
+    def sleep(self, seconds: float) -> None:
+        if not seconds >= 0:
+            raise ValueError("sleep length must be non-negative")
+        self._requests.put(float(seconds))
+        self._wait()
 
     def _wait(self) -> Any:
-        data, answer = self.answers.get()
-        set_thread_state(data)
+        answer = self._answers.get()
+        if self._threads is not None:
+            self._threads.running = threading.get_ident()
+        if self._sets_state:
+            set_thread_state(self._state)
         return answer.unwrap()
 
 
@@ -194,23 +292,3 @@ async def _cancellation_check() -> Callable[[], None]:
             raise pending
 
     return check
-
-
-@contextmanager
-def _as_in_thread(check_cancelled: Callable[[], None]) -> Iterator[None]:
-    set_thread_state(thread_state(check_cancelled, trio.lowlevel.current_trio_token()))
-    try:
-        yield
-    except RuntimeError as error:
-        _explain(error)
-        raise
-    finally:
-        set_thread_state({})
-
-
-def _called(function: Callable[..., T], *args: Any) -> T:
-    result = function(*args)
-    if inspect.iscoroutine(result):
-        result.close()
-        raise TypeError(f"expected a plain function, but {function!r} is asynchronous")
-    return result

@@ -5,7 +5,9 @@ The rules of this file:
 * Entries are recorded as tuples, and converted to objects when the trace is requested.
 * The latest events and faults are kept up to a limit, and messages up to the same limit, so that messages never
   displace events. Where older entries are missing, the trace has an entry of the kind ``"gap"``.
-* Discarded entries still count when two recordings are compared.
+* Calls and the log have that limit too. They are always in the complete trace, but otherwise only if they come from a
+  strict process: the values of others need not depend on the seed alone.
+* Discarded entries still count when two recordings are compared. The log and hidden calls do not count.
 * Only the size of a datagram is kept, and its kind, which the first byte shows. The other bits are as random as
   encryption keys.
 * Addresses are converted to node names when the trace is created: a datagram may arrive before its node is known.
@@ -25,6 +27,8 @@ from .trace import EntryKind, Message, Trace, TraceEntry
 
 MAX_ENTRIES = 100_000
 """The default limit on events and faults in a trace, and on messages."""
+_MAX_SCHEDULES = 6
+_DETAILS = "calls and lines of the log"
 
 _Noted = tuple[int, float, str, str, EntryKind, int]
 _Carried = tuple[int, float, str, Address, Address, int, str, str, int]
@@ -64,6 +68,11 @@ class Recorder:
         self._count = 0
         self._noted: deque[_Noted] = deque()
         self._carried: deque[_Carried] = deque()
+        self._details: deque[tuple[_Noted, bool]] = deque()
+        self._shown_calls = 0
+        """A hash of all calls that are shown."""
+        self.schedules: deque[object] = deque(maxlen=_MAX_SCHEDULES)
+        """The latest faults of schedules, for the report of a failure."""
         self._gaps: dict[str, tuple[int, int, float]] = {}
         self._fingerprint = 0
         self._nodes: dict[str, None] = {}
@@ -90,6 +99,17 @@ class Recorder:
         if len(self._noted) > self._max:
             self._drop("events and faults", self._noted)
 
+    def detail(self, at: float, node: str, what: str, kind: EntryKind, cause: int, *, is_shown: bool) -> None:
+        """Record a step of a call or a line of the log. It shares the place of the entry before it."""
+        self._details.append(((self._count, at, node, what, kind, cause), is_shown))
+        if is_shown:
+            self._made = None
+            if kind == "call":
+                self._shown_calls = hash((self._shown_calls, at, node, what))
+        if len(self._details) > self._max:
+            (place, then, *_), _ = self._details.popleft()
+            self._gaps[_DETAILS] = (place, self._gaps.get(_DETAILS, (0, 0, 0.0))[1] + 1, then)
+
     def carry(  # noqa: PLR0917 - the signature of a network observer
         self, fate: str, at: float, source: Address, destination: Address, data: bytes, reason: str, number: int
     ) -> None:
@@ -111,6 +131,7 @@ class Recorder:
         """Return whether another recorder has recorded the same, including discarded entries; within one process."""
         return (
             self._fingerprint == other._fingerprint
+            and self._shown_calls == other._shown_calls
             and self._noted == other._noted
             and self._carried == other._carried
             and self._names == other._names
@@ -127,18 +148,29 @@ class Recorder:
 
     @property
     def complete(self) -> Trace:
-        """The trace so far, with all recorded messages."""
-        return self._trace(0)
+        """The trace so far, with all recorded messages, calls and lines of the log."""
+        return self._trace(0, has_hidden=True)
 
-    def _trace(self, shows_after: float) -> Trace:
+    @property
+    def compared(self) -> list[TraceEntry]:
+        """The entries that are equal in two runs with one seed."""
+        return [entry for entry in self._trace(0) if entry.kind != "log"]
+
+    @property
+    def without_messages(self) -> Trace:
+        """The complete trace, except for datagrams."""
+        return self._trace(math.inf, has_hidden=True)
+
+    def _trace(self, shows_after: float, *, has_hidden: bool = False) -> Trace:
         shown = (_carried(one, self._names) for one in self._carried if one[0] > shows_after)
-        parts = (self._told_gaps(shows_after), map(_noted, self._noted), shown)
+        details = [_noted(one) for one, is_shown in self._details if is_shown or has_hidden]
+        parts = (map(_noted, self._noted), shown, self._told_gaps(shows_after, has_details=bool(details)), details)
         entries = (entry for _, entry in merge(*parts, key=lambda pair: pair[0]))
         return Trace(entries, seed=self._seed, nodes=self._nodes)
 
-    def _told_gaps(self, shows_after: float) -> Iterator[tuple[int, TraceEntry]]:
-        for what, (place, count, at) in sorted(self._gaps.items(), key=lambda item: item[1]):
-            if what != "messages" or place > shows_after:
+    def _told_gaps(self, shows_after: float, *, has_details: bool) -> Iterator[tuple[int, TraceEntry]]:
+        for what, (place, count, at) in sorted(self._gaps.items(), key=lambda item: item[1][::2]):
+            if {"messages": place > shows_after, _DETAILS: has_details}.get(what, True):
                 yield place, TraceEntry(at, "trace", f"{count} {what} up to here are not kept", "gap")
 
 

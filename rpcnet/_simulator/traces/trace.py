@@ -29,8 +29,8 @@ MAX_LOADED = 2_000_000
 MAX_AT = 1e12
 """The latest time of an entry in a file, in virtual seconds."""
 
-EntryKind = Literal["event", "fault", "message", "gap"]
-"""An event that a node reported; a fault of a node or of the network; a datagram; entries that were discarded."""
+EntryKind = Literal["event", "fault", "message", "gap", "call", "log"]
+"""An event of a node; a fault; a datagram; discarded entries; a step of a call; a line of the application's log."""
 
 
 @attrs.frozen
@@ -58,7 +58,7 @@ class Message:
 
 @attrs.frozen
 class TraceEntry:
-    """One event of a node, one fault, or one datagram."""
+    """One event of a node, one fault, one step of a call, one line of the log, or one datagram."""
 
     at: float
     """The time in virtual seconds."""
@@ -67,10 +67,10 @@ class TraceEntry:
     what: str
     """The description; for a message, its fate in one word."""
     kind: EntryKind = "fault"
-    """An ``"event"`` that a node reported, a ``"fault"``, a ``"message"``, or a ``"gap"`` of discarded entries."""
+    """``"event"``, ``"fault"``, ``"call"``, ``"log"``, ``"message"``, or a ``"gap"`` of discarded entries."""
     cause: int = 0
     """The cause. Events of one node with the same number come from the same datagram, timer or command; entries of one
-    message have its number. 0 if there is none.
+    message or call have its number. 0 if there is none.
     """
     message: Message | None = None
     """The datagram, for messages."""

@@ -133,7 +133,7 @@ def current_node() -> ClusterClient:
     the caller. Closing it has no effect.
 
     Raises:
-        RuntimeError: this is not a handler of a node, or the node is simulated.
+        RuntimeError: this is not a handler of a node.
     """
     node = rpcnet.current_node()
     if not hasattr(node, "client"):

@@ -21,14 +21,16 @@ from rpcnet._clients.stubs import RemoteMethod, Stub
 from rpcnet._clients.timeouts import checked_timeout
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._util.context import serving_run
+from rpcnet._util.threads import current_serving_run, current_turn
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
 from rpcnet.service import MethodDefinition, Shape, contract_of_method, definition_of
 
-from ._calls import Stream, UnaryCall, call_with_requests
-from ._jobs import BridgedTask, ThreadBridge, check_not_finalizing, deadline_after
+from ._calls import Stream, call_with_requests, unary_job
+from ._jobs import BridgedTask, ThreadBridge, TurnBridge, check_not_finalizing, deadline_after
+from ._simulated import SimulatedClients
 from ._threads import ClientThread, Opener, process
 
 _P = ParamSpec("_P")
@@ -56,6 +58,8 @@ class OwnConnection:
         peer: what it connects to, for errors.
     """
 
+    _simulated: SimulatedClients | None = None
+
     def __init__(self, opener: Opener, peer: str) -> None:
         self._opener = opener
         self._peer = peer
@@ -70,9 +74,11 @@ class OwnConnection:
             self._thread.stop()
 
     def __getstate__(self) -> dict[str, object]:
-        return vars(self) | {"_thread": None}
+        return vars(self) | {"_thread": None, "_simulated": None}
 
     def opened(self, until: float) -> tuple[ThreadBridge, Any]:
+        if (turn := current_turn()) is not None:
+            return turn.run(self._opened_in_simulation, until)
         thread = self._thread
         if thread is None or not thread.is_usable:
             check_not_finalizing()
@@ -85,11 +91,19 @@ class OwnConnection:
                     self._thread = thread
         return thread.opened(until)
 
+    async def _opened_in_simulation(self, until: float) -> tuple[ThreadBridge, Any]:
+        if self._is_closed:
+            raise Unavailable("the client has been closed", never_ran=True)
+        self._simulated, run = self._simulated or SimulatedClients(self._opener), current_serving_run()
+        return TurnBridge(run.token, run.thread, run.pid), await self._simulated.opened(until)
+
     def close(self) -> None:
         if sys.is_finalizing():  # the thread has been stopped, perhaps while it held the lock
             return
         with process().lock:
             self._is_closed = True
+        if self._simulated is not None:
+            self._simulated.close()
         if self._thread is not None:
             self._thread.stop()
             self._thread.join()
@@ -99,13 +113,13 @@ class ServingNode:
     """The client of the node whose handler runs in the current thread.
 
     Raises:
-        RuntimeError: the node is simulated.
+        RuntimeError: the thread runs no handler.
     """
 
     def __init__(self, client: object) -> None:
         bridge = serving_bridge()
         if bridge is None:
-            raise RuntimeError("a plain handler cannot wait for a call in a simulation: write it with async def")
+            raise RuntimeError("this thread does not belong to a service of a node")
         self._opened = bridge, client
 
     def __str__(self) -> str:
@@ -122,11 +136,11 @@ class ServingNode:
 
 
 def serving_bridge() -> ThreadBridge | None:
-    """Return the run whose handler the current thread runs; None if there is none, or if it is simulated."""
+    """Return the run whose handler the current thread runs; None if there is none."""
     run = serving_run.get()
-    if run is None or not run.has_real_threads:
+    if run is None:
         return None
-    return ThreadBridge(run.token, run.thread, run.pid)
+    return (ThreadBridge if run.has_real_threads else TurnBridge)(run.token, run.thread, run.pid)
 
 
 class _Binding:
@@ -171,7 +185,7 @@ class Method:
             return Stream(self.bind, args, kwargs)
         bridge, remote, until = self.bind()
         if not remote.has_layers:
-            return UnaryCall(bridge, remote, remote.target.keys.encode_arguments(args, kwargs), until).run()
+            return unary_job(bridge, remote, until, (args, kwargs)).run()
         return call_with_requests(bridge, remote, until, args, kwargs)
 
     def bind(self) -> tuple[ThreadBridge, RemoteMethod, float]:

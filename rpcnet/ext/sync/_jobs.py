@@ -5,7 +5,8 @@ The rules of this file:
 * The calling thread only adds jobs to a queue. It never changes a connection, so Ctrl-C cannot leave one half changed.
 * The run is woken once for all jobs that wait.
 * A message in a mailbox only wakes the thread; the state is in the job. So an interrupted wait loses nothing.
-* The waiting thread watches the deadline itself, so that a call needs no timer. Times are those of ``perf_counter``.
+* The waiting thread watches the deadline itself, so that a call needs no timer. Times are those of :func:`now`.
+* In a simulation, the thread waits in virtual time, and a job belongs to its simulated process.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from queue import Empty, SimpleQueue
 from threading import get_ident
 from time import perf_counter
@@ -26,8 +28,11 @@ import trio
 
 from rpcnet._clients.timeouts import CallTimeout
 from rpcnet._util.context import call_maker, served_call, serving_run
+from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.errors import DeadlineExceeded, Unavailable
+
+from ._simulated import TurnMailbox
 
 NEVER = float("inf")
 _POLL_INTERVAL = 0.1
@@ -38,13 +43,23 @@ Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
 
 
+def new_mailbox() -> Mailbox:
+    """Return a mailbox for the current thread."""
+    return SimpleQueue() if current_turn() is None else TurnMailbox()
+
+
+def now() -> float:
+    """Return the time on which the deadlines of the current thread are based."""
+    return perf_counter() if current_turn() is None else trio.current_time()
+
+
 def deadline_after(timeout: float | None) -> float:
     """Return the deadline of a call that starts now: its own, or that of the call that this thread serves."""
-    until = NEVER if timeout is None else perf_counter() + timeout
+    until = NEVER if timeout is None else now() + timeout
     served = served_call.get()
     if served is None or served.deadline == NEVER or (run := serving_run.get()) is None:
         return until
-    return min(until, perf_counter() + served.deadline - run.now())
+    return min(until, now() + served.deadline - run.now())
 
 
 def check_not_finalizing() -> None:
@@ -66,7 +81,7 @@ def next_wait(until: float) -> float:
         Unavailable: Python is shutting down.
     """
     check_not_finalizing()
-    left = max(until - perf_counter(), 0.0)
+    left = max(until - now(), 0.0)
     if served_call.get() is None:
         return min(left, _MAX_WAIT)
     with suppress(RuntimeError):  # the handler has started this thread itself
@@ -143,6 +158,22 @@ class ThreadBridge:
                 job.fail(error)
 
 
+class TurnBridge(ThreadBridge):
+    """The run of a simulation, which a thread reaches through the task that waits for it."""
+
+    def wake(self) -> None:
+        self.run_soon(self._start_jobs)
+
+    def run_soon(self, function: Callable[[], object]) -> None:
+        if (turn := current_turn()) is not None:
+            turn.run_soon(function)
+
+    def check(self) -> None:
+        super().check()
+        if current_turn() is None:
+            raise RuntimeError("a thread that the application has started itself cannot make calls in a simulation")
+
+
 @attrs.define
 class _ForeignCall:
     """A call that another run serves; its deadline means nothing on the clock of this one."""
@@ -165,11 +196,12 @@ class Job:
         self.bridge = bridge
         self.name = name
         self.until = until
-        self.mailbox: Mailbox = mailbox or SimpleQueue()
+        self.mailbox: Mailbox = mailbox or new_mailbox()
         self.is_over = False
         self.value: Any = None
         self.error: BaseException | None = None
         self._context = copy_context()
+        self._turn = current_turn()
         self._scope: trio.CancelScope | None = None
 
     # --- in the calling thread
@@ -251,13 +283,17 @@ class Job:
 
     def deadline(self) -> float:
         """Return the deadline in Trio time."""
-        return trio.current_time() + self.until - perf_counter()
+        return trio.current_time() + self.until - perf_counter() if self._turn is None else self.until
 
     def start_task(self, function: Callable[[], Awaitable[object]]) -> None:
         """Finish the job in a task, which has the context variables of the calling thread."""
         self._scope = trio.CancelScope(deadline=self.deadline())
+        run = partial(self._run, function, self._scope)
         try:
-            trio.lowlevel.spawn_system_task(self._run, function, self._scope, name=self.name, context=self._context)
+            if self._turn is None or (nursery := self._turn.task.parent_nursery) is None:
+                trio.lowlevel.spawn_system_task(run, name=self.name, context=self._context)
+            else:
+                self._context.copy().run(nursery.start_soon, run, name=self.name)
         except RuntimeError:  # the run is ending
             self.stop()
             self.fail(closed_error())

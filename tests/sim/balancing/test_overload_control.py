@@ -20,7 +20,7 @@ from trio.testing import MockClock
 
 import rpcnet
 from _trio_asyncio import needs_trio_asyncio
-from rpcnet._simulator.net.memory_threads import run_inline
+from rpcnet._simulator.net.memory_threads import run_plain
 from rpcnet._util.threads import set_thread_runner
 from rpcnet.testing import SimulatedCluster, run
 
@@ -97,7 +97,7 @@ class Work:
 
 
 async def thread_of_given_seconds(function: Callable[..., Any], *args: Any, limiter: Any = None) -> Any:
-    return await run_inline(function, *args, seconds=args[-1][0], limiter=limiter)
+    return await run_plain(function, *args, seconds=args[-1][0], limiter=limiter)
 
 
 @attrs.define

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 import rpcnet
 from _trio_asyncio import needs_trio_asyncio
-from rpcnet._simulator.net.memory_threads import run_inline
+from rpcnet._simulator.net.memory_threads import run_plain
 from rpcnet._util.context import inherited_deadline
 from rpcnet._util.threads import set_thread_runner
 from rpcnet.testing import run
@@ -81,7 +81,7 @@ class InAsyncio(Doubler):
 
 
 async def slow_thread(function, *args, limiter=None):
-    return await run_inline(function, *args, seconds=COST, limiter=limiter)
+    return await run_plain(function, *args, seconds=COST, limiter=limiter)
 
 
 @asynccontextmanager

@@ -209,7 +209,7 @@ def test_the_services_of_a_killed_node_are_not_awaited() -> None:
         await trio.sleep(10)
         await cluster.crash(handle)
         assert trio.current_time() == 10
-        assert log == ["open n0", "left n0"]
+        assert log == ["open n0"]
 
     run(scenario)
 

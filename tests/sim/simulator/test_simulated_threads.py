@@ -1,10 +1,9 @@
-"""Synchronous handlers in a simulation take virtual time and need no thread."""
+"""Synchronous handlers in a simulation take virtual time."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -28,14 +27,12 @@ class Plain:
     """Handlers that would run in threads."""
 
     def __init__(self) -> None:
-        self.threads: Counter[str] = Counter()
         self.begun: list[float] = []
         self.cancelled = 0
 
     @rpcnet.rpc
     def double(self, number: int) -> int:
         """Return twice a number."""
-        self.threads[threading.current_thread().name] += 1
         self.begun.append(trio.current_time())
         return 2 * number
 
@@ -68,26 +65,25 @@ async def started(cluster: SimulatedCluster, config: rpcnet.NodeConfig | None = 
     return plain, nodes[0].node.stub(Plain)
 
 
-def test_a_synchronous_handler_runs_in_virtual_time_without_a_thread() -> None:
+def test_a_synchronous_handler_runs_in_virtual_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, stub = await started(cluster)
         cluster.set_thread_time(Latency(3.0, 0.0))
-        before, begun = threading.active_count(), trio.current_time()
+        begun = trio.current_time()
         assert await stub.double(4) == 8
         assert trio.current_time() - begun == pytest.approx(3.0, abs=0.1)
-        assert plain.threads == {threading.current_thread().name: 1}
-        assert threading.active_count() == before
+        assert plain.begun == [pytest.approx(begun + 3.0, abs=0.1)]
 
     run(scenario)
 
 
-def test_synchronous_service_methods_run_without_a_thread_too() -> None:
+def test_synchronous_service_methods_run_in_virtual_time_too() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, stub = await started(cluster)
+        cluster.set_thread_time(3.0)
         assert await stub.inner(4) == 8
         assert await plain.double(5) == 10
-        name = await current_environment().run_in_thread(lambda: threading.current_thread().name)
-        assert plain.threads == {name: 2} == {threading.current_thread().name: 2}
+        assert plain.begun[1] - plain.begun[0] == pytest.approx(3.0, abs=0.1)
 
     run(scenario)
 
@@ -139,14 +135,10 @@ def test_a_cancellation_takes_effect_when_a_synchronous_handler_returns() -> Non
     run(scenario)
 
 
-def test_calling_trio_from_a_synchronous_handler_fails_with_an_explanation() -> None:
+def test_a_synchronous_handler_can_call_trio() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, stub = await started(cluster)
-        with pytest.raises(RuntimeError, match="call it from a thread") as failed:
-            await plain.back()
-        assert "in a simulation a plain function runs in the thread of Trio" in failed.value.__notes__[0]
-        with pytest.raises(rpcnet.errors.StatusError):
-            await stub.back()
+        assert trio.current_time() < await plain.back() < await stub.back() < trio.current_time()
         with pytest.raises(RuntimeError, match="wasn't created by Trio"):
             trio.from_thread.check_cancelled()
 
@@ -172,12 +164,12 @@ def test_trio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
 
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.set_thread_time(3.0)
-        begun, before = trio.current_time(), threading.active_count()
+        begun, before = trio.current_time(), set(threading.enumerate())
         assert await trio.to_thread.run_sync(threading.current_thread) is threading.current_thread()
         assert trio.current_time() - begun == 3.0
         assert await trio.Path(__file__).read_text(encoding="utf-8") == source
         assert trio.current_time() - begun == 6.0
-        assert threading.active_count() == before
+        assert set(threading.enumerate()) <= before
         with pytest.raises(ValueError, match="invalid literal"):
             await trio.to_thread.run_sync(int, "none")
         with pytest.raises(RuntimeError, match="call it from a thread") as failed:

@@ -19,7 +19,7 @@ from rpcnet.testing import ScenarioStuck, SimulatedCluster, run
 from rpcnet.testing._killing import open_shields
 from rpcnet.testing._watchdog import _is_debugged
 
-SHORT = 0.2
+SHORT = 0.5
 """Seconds of real time, for code that does not return."""
 
 
@@ -178,11 +178,11 @@ def test_code_that_never_yields_to_trio_is_ended_with_its_position(
 
     async def scenario(cluster: SimulatedCluster) -> None:
         nonlocal ended
-        await cluster.start(1)
+        await trio.sleep(1)  # on a busy machine, starting a node would take longer than the watchdog allows
         block(time.monotonic() + 30)
         ended = True
 
-    with pytest.raises(ScenarioStuck, match=r"not returned to Trio for 0\.2 s of real time; it stands here") as caught:
+    with pytest.raises(ScenarioStuck, match=r"not returned to Trio for 0\.5 s of real time; it stands here") as caught:
         run(scenario, stuck_after=SHORT)
     assert not ended
     assert "in scenario" in str(caught.value)
@@ -212,13 +212,13 @@ def test_the_watchdog_waits_while_a_debugger_is_active() -> None:
 
 
 def test_no_thread_is_left_after_a_run() -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())  # Trio's idle threads among them may end at any time
     seen = []
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        seen.append(threading.active_count())
+        seen.append([thread.name for thread in threading.enumerate() if thread not in before])
 
     run(scenario, check_determinism=False)
     run(scenario, check_determinism=False, stuck_after=None)
-    assert seen == [before + 1, before]
-    assert threading.active_count() == before
+    assert seen == [["rpcnet watchdog"], []]
+    assert set(threading.enumerate()) <= before

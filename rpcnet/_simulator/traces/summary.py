@@ -1,0 +1,89 @@
+"""Choose the few entries of a trace that are most likely to explain a failure.
+
+The rules of this file:
+
+* Entries are taken by priority, and shown in the order of time. The entries of one call are taken together.
+* First come exceptions and faults, then whatever shares a rare word with the message of the failure, such as an id.
+* Then come unusual calls: served twice, never finished, or failed. Membership events, the log around the faults and
+  the end of the run fill the rest. Each of these has a quota, so that a flood of one kind does not hide the others.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+
+from .trace import TraceEntry
+
+MAX_LINES = 24
+_MAX_WIDTH = 140
+_MAX_MENTIONS = 16
+"""A word in more entries than this identifies nothing."""
+_MAX_OF_CALL = 8
+_WORD = re.compile(r"\w+(?:[-/]\w+)*")
+_NOISE = re.compile(r" boot=\d+ inc=\d+ \w+")
+_TELLING_EVENTS = ("NodeFailed", "NodeLeft", "NodeReplaced", "NodeRecovered", "PartitionDetected")
+
+
+def summary(trace: Iterable[TraceEntry], message: str) -> list[str]:
+    """Return a heading and at most ``MAX_LINES`` entries, given the message of the failure; nothing for no entries."""
+    entries = [entry for entry in trace if entry.message is None]
+    chosen: set[int] = set()
+    for quota, groups in _candidates(entries, message):
+        most = min(len(chosen) + quota, MAX_LINES)
+        for group in groups:
+            if len(more := chosen.union(group)) <= most:
+                chosen = more
+    lines = [_NOISE.sub("", str(entries[place])) for place in sorted(chosen)]
+    heading = f"{len(chosen)} of the {len(entries)} entries of the trace:"
+    return [heading, *(line if len(line) <= _MAX_WIDTH else f"{line[:_MAX_WIDTH]}..." for line in lines)] * bool(lines)
+
+
+def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[int, Iterable[list[int]]]]:
+    """Yield quotas of lines, each with groups of places in the trace; the most important first."""
+    calls: dict[int, list[int]] = {}
+    kinds: dict[str, list[int]] = {"call": [], "log": [], "fault": [], "event": [], "gap": []}
+    for place, entry in enumerate(entries):
+        kinds[entry.kind].append(place)
+        if entry.kind == "call":
+            calls.setdefault(entry.cause, []).append(place)
+
+    def whole(places: Iterable[int]) -> Iterator[list[int]]:
+        for place in places:
+            yield [place, *calls[entries[place].cause][:_MAX_OF_CALL]] if entries[place].kind == "call" else [place]
+
+    details = sorted(kinds["call"] + kinds["log"])
+    faults = [entries[place].at for place in kinds["fault"][-MAX_LINES:]]
+    yield 9, whole([place for place in details if entries[place].word == "raises"][-1:])
+    yield 8, whole(reversed(kinds["fault"]))
+    yield 10, whole(_mentioned(entries, details, message))
+    ranks = {places[0]: _strangeness([entries[place] for place in places]) for places in calls.values()}
+    yield 8, whole(sorted(filter(ranks.get, ranks), key=lambda place: -ranks[place]))
+    events = {entries[place].what: place for place in reversed(kinds["event"])}  # the first node that saw each
+    yield 3, whole(place for place in sorted(events.values()) if entries[place].word in _TELLING_EVENTS)
+    near = sorted(kinds["log"], key=lambda at: min((abs(entries[at].at - t) for t in faults), default=-at))
+    yield 6, whole(near)
+    yield 4 if faults else MAX_LINES, whole(reversed(details[-MAX_LINES:]))
+
+
+def _mentioned(entries: Sequence[TraceEntry], places: Sequence[int], message: str) -> Iterable[int]:
+    """Return the entries that share a rare word with the first line of a message, in the order of its words."""
+    words = _WORD.findall(message.partition("\n")[0])
+    found: dict[str, list[int]] = {word: [] for word in words if not word.isalpha() or f"'{word}'" in message}
+    for place in places:
+        for word in found.keys() & _WORD.findall(entries[place].what):
+            found[word].append(place)
+    return chain.from_iterable(each for each in found.values() if len(each) <= _MAX_MENTIONS)
+
+
+def _strangeness(call: Sequence[TraceEntry]) -> int:
+    """Return how unusual a call is; 0 if it simply succeeded."""
+    words = Counter(entry.word for entry in call)
+    started = words["serves"] + words["runs"]
+    if started > 1:
+        return 4
+    if started > words["returns"] + words["answers"]:
+        return 3
+    return 1 + bool(words["returns"]) if words["fails"] or words["finds"] else 0

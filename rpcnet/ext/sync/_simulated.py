@@ -1,0 +1,73 @@
+"""The parts of the blocking client that differ in a simulation, where a thread takes turns with the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from queue import SimpleQueue
+from typing import Any
+
+import trio
+
+from rpcnet._clients.timeouts import CallTimeout
+from rpcnet._net.environment import clean_context
+from rpcnet._util.observers import background_nursery
+from rpcnet._util.threads import current_turn
+from rpcnet.errors import JoinError, Unavailable
+
+
+class TurnMailbox(SimpleQueue[Any]):
+    """A mailbox whose reader ends its turn, and waits in virtual time."""
+
+    def __init__(self) -> None:
+        self._readers = trio.lowlevel.ParkingLot()
+
+    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:  # noqa: FBT001, FBT002
+        super().put(item)
+        self._readers.unpark_all()
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:  # noqa: FBT001, FBT002
+        if self.empty() and timeout and (turn := current_turn()) is not None:
+            turn.run(self._wait, timeout)
+        return self.get_nowait()
+
+    async def _wait(self, seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            await self._readers.park()
+
+
+class SimulatedClients:
+    """The async clients behind one blocking client: one in each simulated process that uses it."""
+
+    def __init__(self, opener: Callable[[], AbstractAsyncContextManager[Any]]) -> None:
+        self._opener = opener
+        self._clients: dict[trio.Nursery, Any] = {}
+        self._scopes: dict[trio.CancelScope, None] = {}
+
+    async def opened(self, until: float) -> Any:
+        """Return the client of the current process; connect if necessary."""
+        nursery = background_nursery()
+        with trio.move_on_at(until):
+            try:
+                return self._clients.get(nursery) or await nursery.start(self._stay, nursery)
+            except JoinError as error:
+                raise Unavailable(str(error), never_ran=True) from error
+        raise CallTimeout("the deadline passed before the client had connected", never_ran=True)
+
+    async def _stay(self, nursery: trio.Nursery, *, task_status: trio.TaskStatus[Any]) -> None:
+        trio.lowlevel.current_task().context = clean_context()  # the client outlives the call that opens it
+        await trio.lowlevel.checkpoint()
+        with trio.CancelScope() as scope:
+            self._scopes[scope] = None
+            try:
+                async with self._opener() as client:
+                    task_status.started(self._clients.setdefault(nursery, client))
+                    await trio.sleep_forever()
+            finally:
+                del self._scopes[scope]
+                self._clients.pop(nursery, None)
+
+    def close(self) -> None:
+        """Close them all."""
+        for scope in self._scopes:
+            scope.cancel()

@@ -1,0 +1,170 @@
+"""Record the calls and the log of simulated processes in the trace.
+
+The rules of this file:
+
+* Recording changes nothing: it sends no byte, draws no random number, and runs no code of the application. So values
+  are shown as they are on the wire.
+* All entries of one call have its number. The wire carries none, so a retry or a handler is matched to its call by the
+  caller, the method and the arguments. Concurrent calls that agree in all of these may swap numbers.
+* Built-in services and rpcnet's own log are left out. The events of the trace say the same.
+"""
+
+from __future__ import annotations
+
+import logging
+import reprlib
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from typing import Any
+
+import attrs
+import cbor2
+
+from rpcnet._clients.attempt import Attempt
+from rpcnet._clients.targets import Peer
+from rpcnet._handlers.periodic_calls import is_own_call
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.definitions import BUILTIN_PREFIX
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.errors import StatusError
+from rpcnet.service import MethodDefinition
+
+from ._nodes import Process, current_process
+
+_MAX_MATCHED = 4096
+_MAX_DECODED_BYTES = 512
+_MAX_VALUE, _MAX_TEXT = 60, 200
+_REPR = reprlib.Repr()
+_REPR.maxstring = _REPR.maxother = 48
+
+
+def shortened(text: str, most: int = _MAX_TEXT) -> str:
+    """Return the beginning of the first line of a string."""
+    line = text.partition("\n")[0]
+    return line if len(line) <= most else f"{line[: most - 3]}..."
+
+
+def described(error: BaseException) -> str:
+    """Return the class and the message of an error, as one line."""
+    with suppress(Exception):
+        return shortened(f"{type(error).__name__}: {error}".removesuffix(": "))
+    return type(error).__name__
+
+
+def _shown(body: bytes, *, is_list: bool = False) -> str:
+    if len(body) <= _MAX_DECODED_BYTES:
+        with suppress(Exception):
+            value = cbor2.loads(body)
+            return shortened(", ".join(map(_REPR.repr, value if is_list else [value])), _MAX_VALUE)
+    return f"<{len(body)} bytes>" if body else ""
+
+
+@attrs.define(eq=False)
+class _Call:
+    number: int
+    text: str
+    attempts: int = 0
+
+
+class Calls:
+    """What the endpoints of one run know about each other's latest calls."""
+
+    def __init__(self) -> None:
+        self._numbers = count(1)
+        self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
+        self.unserved: BoundedDict[Hashable, dict[_Call, None]] = BoundedDict(_MAX_MATCHED)
+
+    def new(self, method: str, body: bytes) -> _Call:
+        """Give a call its number."""
+        return _Call(next(self._numbers), f"{method}({_shown(body, is_list=True)})")
+
+
+@attrs.define(eq=False)
+class CallRecorder:
+    """Records the calls of one endpoint; see ``CallObserver``."""
+
+    _name: str
+    _calls: Calls
+    _note: Callable[[str, int], None]
+    """Records a description with the number of its call."""
+    _report: Callable[[BaseException, str, int], None]
+    """Takes an exception, the method that raised it, and the number of its call."""
+    _serving: dict[IncomingCall, _Call] = attrs.field(factory=dict, init=False)
+
+    def on_attempt(self, attempt: Attempt[Any], *, is_first: bool) -> None:
+        if attempt.target.is_builtin:
+            return
+        calls, method, count_end = self._calls, attempt.target.full_name, attempt.count_end
+        key = _key(self._name, method, attempt.body)
+        exact = key, attempt.deadline
+        earlier = None if is_first else calls.latest.get(exact) or calls.latest.get(key)
+        call = calls.latest[key] = calls.latest[exact] = earlier or calls.new(method, attempt.body)
+        if attempt.peer is None or count_end is None:
+            self._note(f"finds no worker for {call.text}", call.number)
+            return
+        call.attempts += 1
+        where = attempt.peer.name or attempt.peer.address
+        self._note(f"calls {call.text}, attempt {call.attempts} at {where}", call.number)
+        unserved = calls.unserved[key] = calls.unserved.get(key, {})
+        unserved[call] = None
+
+        def end(peer: Peer, error: StatusError | None) -> None:
+            unserved.pop(call, None)
+            text = f"gets the result of {call.text}" if error is None else f"fails {call.text}: {described(error)}"
+            self._note(text, call.number)
+            count_end(peer, error)
+
+        attempt.count_end = end
+
+    def on_start(self, call: IncomingCall, method: MethodDefinition) -> None:
+        name, calls = method.full_name, self._calls
+        if name.startswith(BUILTIN_PREFIX):
+            return
+        key = _key(call.session.peer_name, name, call.body)
+        unserved = calls.unserved.get(key, {})
+        found = self._serving[call] = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
+        unserved.pop(found, None)
+        self._note(f"{'runs' if is_own_call(call) else 'serves'} {found.text}", found.number)
+
+    def on_error(self, call: IncomingCall, error: BaseException) -> None:
+        if (found := self._serving.get(call)) is not None:
+            self._report(error, found.text.partition("(")[0], found.number)
+
+    def on_end(self, call: IncomingCall, answer: bytes | Exception | None) -> None:
+        if (found := self._serving.pop(call, None)) is None:
+            return
+        if answer is None:
+            self._note(f"cancels {found.text}", found.number)
+        elif isinstance(answer, Exception):
+            self._note(f"answers {found.text} with {described(answer)}", found.number)
+        else:
+            self._note(f"returns {_shown(answer) or None} from {found.text}", found.number)
+
+
+def _key(caller: str | None, method: str, body: bytes) -> Hashable:
+    return caller, method, len(body), bytes(body[:_MAX_DECODED_BYTES])
+
+
+@contextmanager
+def recorded_log(note: Callable[[Process, str], None]) -> Iterator[None]:
+    """Pass on what simulated processes log inside the block.
+
+    A handler would miss loggers that do not propagate, and would turn ``logging.basicConfig`` and the last resort off.
+    """
+    usual = logging.getLogRecordFactory()
+
+    def make(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = usual(*args, **kwargs)
+        if str(record.name).partition(".")[0] != "rpcnet" and (process := current_process()) is not None:
+            with suppress(Exception):  # logging reports a wrong format itself
+                error = record.exc_info[1] if record.exc_info else None
+                reason = "" if error is None else f" ({described(error)})"
+                note(process, f"{record.levelname} {shortened(record.getMessage())}{reason}")
+        return record
+
+    logging.setLogRecordFactory(make)
+    try:
+        yield
+    finally:
+        logging.setLogRecordFactory(usual)

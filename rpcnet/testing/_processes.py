@@ -1,0 +1,346 @@
+"""The processes of a simulated cluster: how they run, fail and die.
+
+The rules of this file:
+
+* A process is a tree of tasks. It runs a node from ``start``, or a program from ``spawn``.
+* A killed process runs no more code while the scenario does: its tree is frozen. It is also cancelled, which only
+  takes its tasks out of the queues of shared locks and channels. It unwinds after the scenario (``_killing.py``).
+* Trio has already chosen the tasks of the current iteration of its loop, so a process dies at its end. A task of
+  the cluster does the rest, because a process may kill itself.
+* A failed ``assert`` in any process fails the run, and so does every undeclared exception in a strict one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import attrs
+import trio
+
+from rpcnet._net.environment import set_environment_here
+from rpcnet._simulator.net.memory import MemoryNetwork
+from rpcnet._simulator.traces.recorder import Recorder
+from rpcnet._simulator.traces.trace import EntryKind
+from rpcnet._util.middleware import sole_error
+from rpcnet._util.observers import RunObserver, run_observer
+from rpcnet._util.trio_internals import default_limiter_from
+from rpcnet.errors import JoinError
+from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
+from rpcnet.node import Node
+
+from ._host_faults import HostFaults
+from ._killing import ShieldOpener, open_shields
+from ._nodes import Process, SimulatedNode, current_process
+from ._observing import CallRecorder, Calls, described, recorded_log
+from ._virtual import virtual_machine
+
+RETRY_INTERVAL = 1.0
+"""Seconds after which a process that has reached no seed starts again, during a schedule."""
+_DEAD = "dead"
+
+
+@attrs.define(eq=False)
+class Supervision:
+    """What a run and its cluster share."""
+
+    seed: int = 0
+    is_strict: bool = False
+    allowed: tuple[type[BaseException], ...] = ()
+    patches: ExitStack = attrs.field(factory=ExitStack)
+    """Undone after the run."""
+    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    """Cancels the scenario."""
+    failure: BaseException | None = None
+    """The first exception in a process that fails the run."""
+
+
+def leaves_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, or those inside its groups."""
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from leaves_of(inner)
+    else:
+        yield error
+
+
+def _is_assertion(error: BaseException) -> bool:
+    is_of_pytest = type(error).__name__ == "Failed" and not isinstance(error, Exception)
+    return is_of_pytest or isinstance(error, AssertionError)
+
+
+def _describe(event: ClusterEvent) -> str:
+    match event:
+        case NodeEvent(node=node):
+            return f"{type(event).__name__} {node.name} boot={node.boot_id} inc={node.incarnation} {node.state.value}"
+        case LinkDegraded(node=node):
+            return f"LinkDegraded {node.name}"
+        case EventsDropped(count=count):
+            return f"EventsDropped {count}"
+        case _:
+            return type(event).__name__
+
+
+class Processes(HostFaults):
+    """Runs the processes of a cluster."""
+
+    def __init__(self, nursery: trio.Nursery, network: MemoryNetwork, recorder: Recorder) -> None:
+        super().__init__(nursery, network, recorder)
+        self._supervision = Supervision()
+        self._scenario = Process("scenario", self._environment, background=nursery)
+        self._trees: dict[Process, None] = {}
+        """The processes whose tasks still exist."""
+        self._opener = ShieldOpener()
+        self._calls = Calls()
+        self._n_processes = self._n_schedules = 0
+        self._is_virtual = self._is_ending = False
+
+    def _supervise(self, supervision: Supervision) -> None:
+        """Begin to observe the run."""
+        self._supervision, self._environment.process = supervision, self._scenario
+        self._scenario.is_strict, self._scenario.seed = supervision.is_strict, str(supervision.seed)
+        run_observer.set(RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background))
+        enter = supervision.patches.enter_context
+        enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
+        enter(default_limiter_from(lambda: None if (found := current_process()) is None else found.limiter))
+        if supervision.is_strict:
+            self._make_virtual()
+
+    def _make_virtual(self) -> None:
+        if not self._is_virtual:
+            self._is_virtual = True
+            self._supervision.patches.enter_context(virtual_machine(self._supervision.seed))
+
+    # --- observing
+
+    def _calling(self) -> Process:
+        return current_process() or self._scenario
+
+    def _on_endpoint(self, endpoint: Any) -> CallRecorder:
+        process = self._calling()
+        process.endpoints.add(endpoint)
+        name = endpoint.name if process is self._scenario else process.name
+        note, report = partial(self._note_detail, process, name, "call"), partial(self._report, process, name)
+        return CallRecorder(endpoint.name, self._calls, note, report)
+
+    def _on_node(self, node: Node, state: str) -> None:
+        process = self._calling()
+        if state == "closed":
+            process.nodes.pop(node, None)
+        else:
+            process.nodes[node] = state == "open"
+        if process.is_program and process.host is not None and not process.is_dead:
+            if state == "open":
+                process.owes_node = False
+                process.background.start_soon(self._follow, process, node)
+            if (member := process.member) is not None:
+                process.host.node, process.host.address = member, member.address
+            self._notify()
+
+    async def _follow(self, process: Process, node: Node) -> None:
+        """Record the events of a node."""
+        async with node.events() as events:
+            process.start.succeed()
+            async for event in events:
+                self._note(process.name, _describe(event), "event", event.cause)
+
+    def _note_detail(self, process: Process, name: str, kind: EntryKind, what: str, cause: int = 0) -> None:
+        if not self._is_ending:
+            self._recorder.detail(self._clocks.true_time(), name, what, kind, cause, is_shown=process.is_strict)
+
+    def _report(self, process: Process, name: str, error: BaseException, where: str, cause: int = 0) -> None:
+        """Record an exception, and end the run unless it is allowed."""
+        if self._is_ending:
+            return
+        error, run = sole_error(error), self._supervision
+        # Outside of strict processes, the message may differ between two runs with one seed.
+        text = described(error) if process.is_strict else type(error).__name__
+        self._note(name, f"raises {text}, in {where}", "call" if cause else "log", cause)
+        unexpected = [leaf for leaf in leaves_of(error) if not isinstance(leaf, run.allowed)]
+        if run.failure is None and any(process.is_strict or _is_assertion(leaf) for leaf in unexpected):
+            error.add_note(f"Raised on {name}, in {where}. If the test expects this, name its class in allow_errors=.")
+            run.failure = error
+            run.scope.cancel(reason=f"{name} has failed")
+
+    # --- living
+
+    async def _bring_up(self, host: SimulatedNode) -> None:
+        """Start a process, and wait until its node has joined or its program has begun."""
+        self._n_processes += 1
+        process = host.environment.process = Process(
+            host.name,
+            host.environment,
+            background=self._nursery,
+            host=host,
+            scope=host.scope,
+            owes_node=isinstance(host.node, Node),
+            is_strict=self._supervision.is_strict or host.program is not None,
+            seed=f"{self._supervision.seed} {self._n_processes}",
+        )
+        self._trees[process] = None
+        self._nursery.start_soon(self._live, host, process)
+        try:
+            await process.start.over.wait()
+        except trio.Cancelled:
+            with trio.CancelScope(shield=True):
+                await self._kill(host, self._network.kill)
+            raise
+        if process.start.error is not None:
+            raise process.start.error
+        if not process.start.has_succeeded:
+            raise trio.BrokenResourceError(f"{host.name} ended before it had started")
+
+    async def _live(self, host: SimulatedNode, process: Process) -> None:
+        root = trio.lowlevel.current_task()
+        try:
+            if not (process.is_dead or self._is_ending):
+                host.task = process.task = root
+                self._clocks.put(root, host.clock)
+                set_environment_here(host.environment)
+                with process.scope:
+                    await self._run_with_background(host, process)
+        except Exception as error:
+            if process.is_dead or (self._is_ending and process.is_program):
+                pass  # no program is written for an unwinding in which every await fails
+            elif process.start.has_succeeded:
+                raise
+            else:
+                process.start.error = error
+        finally:
+            del self._trees[process]
+            process.is_unwound.set()
+            self._clocks.remove(root)
+            if not process.is_dead:
+                self._mark_ended(host, process)
+
+    async def _run_with_background(self, host: SimulatedNode, process: Process) -> None:
+        failure = None
+        async with trio.open_nursery() as process.background:
+            try:
+                if host.program is None:
+                    await self._run_node(host, process)
+                else:
+                    await self._run_program(host, process, host.program)
+            except Exception as error:  # noqa: BLE001 - raised below, without a group
+                failure = error
+            finally:
+                process.background.cancel_scope.cancel(reason="the process ends")
+                process.background.cancel_scope.shield = failure is not None
+        if failure is not None:
+            raise failure
+
+    async def _run_node(self, host: SimulatedNode, process: Process) -> None:
+        async with host.node as node:
+            try:
+                async with trio.open_nursery() as tasks:
+                    self._mark_running(host, tasks)
+                    await self._follow(process, node)
+            finally:
+                if not process.is_dead:
+                    host.tasks = None
+
+    async def _run_program(self, host: SimulatedNode, process: Process, program: Callable[[], Awaitable[Any]]) -> None:
+        self._mark_running(host, process.background)
+        process.start.succeed()
+        was_playing = self._n_schedules > 0
+        while True:
+            try:
+                await program()
+            except BaseException as error:
+                leaves = [leaf for leaf in leaves_of(error) if not isinstance(leaf, trio.Cancelled)]
+                if not leaves or any(isinstance(leaf, KeyboardInterrupt | GeneratorExit) for leaf in leaves):
+                    raise
+                if (was_playing or self._n_schedules) and all(isinstance(leaf, JoinError) for leaf in leaves):
+                    self._note(host.name, "reaches no seed and tries again")
+                    self._call_exit_callbacks(process)
+                    await trio.sleep(RETRY_INTERVAL)
+                    was_playing = self._n_schedules > 0
+                    continue
+                if not all(isinstance(leaf, SystemExit) and not leaf.code for leaf in leaves):
+                    self._report(process, host.name, _as_failure(error), "its program")
+            if not self._is_ending:
+                self._note(host.name, "exits")
+            return
+
+    def _mark_running(self, host: SimulatedNode, tasks: trio.Nursery) -> None:
+        host.tasks, host.is_running = tasks, True
+        self._begin_lag(host)
+
+    # --- dying
+
+    async def _kill(self, host: SimulatedNode, unplug: Callable[[str], None]) -> None:
+        """End the process of a host abruptly; ``unplug`` closes the ports of its IP address."""
+        process: Process = host.environment.process
+        unplug(host.host)
+        if not (host.ended.is_set() or process.is_dead):
+            process.is_dead = True
+            if process.task is not None:
+                self._queue.freeze(process.task, _DEAD)
+            self._nursery.start_soon(self._finish_killing, host, process, unplug)
+        await host.ended.wait()
+
+    async def _finish_killing(self, host: SimulatedNode, process: Process, unplug: Callable[[str], None]) -> None:
+        unplug(host.host)  # its last step may have opened a port
+        process.cancel()
+        if process.task is not None and process in self._trees:
+            open_shields(process.task)
+        process.close()
+        self._mark_ended(host, process)
+
+    def _mark_ended(self, host: SimulatedNode, process: Process) -> None:
+        host.is_running = host.is_paused = False
+        host.tasks = None
+        self._end_lag(host)
+        self._call_exit_callbacks(process)
+        for event in (process.start.over, *process.jobs, host.ended):
+            event.set()
+        self._notify()
+
+    def _call_exit_callbacks(self, process: Process) -> None:
+        while process.exit_callbacks:
+            try:
+                process.exit_callbacks.pop()()
+            except Exception as error:  # noqa: BLE001 - it fails the run
+                self._report(attrs.evolve(process, is_strict=True), process.name, error, "a callback of on_exit")
+
+    async def _end_processes(self) -> None:
+        """Unwind all processes, one after the other."""
+        self._is_ending = True
+        while self._trees:
+            process = next(iter(self._trees))  # the oldest, because others may wait for its locks
+            self._unwind(process)
+            await process.is_unwound.wait()
+        self._call_exit_callbacks(self._scenario)
+
+    def _abort(self) -> None:
+        """Let all processes unwind, without waiting for them."""
+        self._is_ending = True
+        for process in self._trees:
+            self._unwind(process)
+
+    def _unwind(self, process: Process) -> None:
+        host, root = process.host, process.task
+        if host is None or root is None:
+            return
+        spared = []
+        if not process.is_dead:
+            self._network.crash(host.host)
+            self._end_lag(host)
+            if not process.is_program:  # the node's block and its services only wait for others, and report errors
+                inner = [each for each in root.child_nurseries if each not in (process.background, host.tasks)]
+                spared = [root, *(task for nursery in inner for task in nursery.child_tasks)]
+        process.cancel()
+        host.killing = self._opener
+        self._opener.add(root, spared)
+        self._queue.thaw(root, None)
+
+
+def _as_failure(error: BaseException) -> BaseException:
+    """Return the error of a program in a form that does not end the test session."""
+    if not isinstance(sole := sole_error(error), SystemExit):
+        return error
+    failure = RuntimeError(f"the program exited with {sole.code!r}")
+    failure.__cause__ = error
+    return failure

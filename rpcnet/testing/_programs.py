@@ -1,0 +1,61 @@
+"""The host of a program: whatever address the program binds, its ports are on this host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from rpcnet._net.addresses import Address, is_loopback, is_wildcard, parse_address
+from rpcnet._simulator.net.memory import MemoryPort, SimulatedEnvironment
+from rpcnet.errors import ConfigError
+
+_EPHEMERAL_PORTS = range(32768, 61000)
+
+
+class ProgramEnvironment(SimulatedEnvironment):
+    """The environment of a program.
+
+    Args:
+        base: the environment of the run.
+        name: the name of the host.
+        address: its IP address, with the port of a node that asks for any.
+        on_bind: called with the address of each new port.
+    """
+
+    def __init__(
+        self, base: SimulatedEnvironment, name: str, address: Address, on_bind: Callable[[Address], None]
+    ) -> None:
+        vars(self).update(vars(base.host()))
+        self._name, self._address, self._on_bind = name, address, on_bind
+        self._n_ephemeral = 0
+
+    async def bind(self, address: str) -> MemoryPort:
+        """Open a port on this host.
+
+        Raises:
+            ConfigError: the address is invalid, in use, or that of another host.
+        """
+        (host, port), (ip, usual) = parse_address(address), self._address
+        await trio.lowlevel.checkpoint()
+        if not (host in (ip, self._name) or is_loopback(host) or is_wildcard(host)):
+            raise ConfigError(
+                f"bind address {address!r}: is not one of the simulated host {self._name}, which has {ip}"
+            )
+        is_client = is_wildcard(host) and all(self.process.nodes.values())  # no node is joining
+        if not (port or is_client or self.network.is_bound(self._address)):
+            port = usual
+        if not port:
+            port = _EPHEMERAL_PORTS[self._n_ephemeral % len(_EPHEMERAL_PORTS)]
+            self._n_ephemeral += 1
+        self._on_bind((ip, port))
+        self.process.may_open_node = False
+        return self.network.bind((ip, port))
+
+    async def resolve(self, host: str) -> list[str]:
+        """Return the addresses of a host; loopback means this one. A checkpoint."""
+        return await super().resolve(self._address[0] if is_loopback(host) else host)
+
+    def hostname(self) -> str:
+        """Return the name of the host."""
+        return self._name

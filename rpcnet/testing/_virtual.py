@@ -1,0 +1,122 @@
+"""Give unchanged programs the clocks, the randomness, the signals and the secret of their simulated host.
+
+The rules of this file:
+
+* A replaced function asks which process calls it, and is real outside of strict ones. Only the generator of the module
+  ``random`` is shared by all.
+* time-machine replaces the wall clock inside the interpreter, which also reaches ``datetime.now()`` and an earlier
+  ``from time import time``. Without that package, only the attributes of the module ``time`` are replaced.
+* Everything is restored when the run ends, however it ends.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import trio
+
+from rpcnet._net.security.identity import Security
+from rpcnet._simulator.net.patching import assigned, replaced
+
+from ._nodes import Process, current_process
+
+_SECRET = bytes.fromhex("6f1c1b7d2a93de4580c46b0e97f32a5d1e88c07b45f9a6d3")
+_NANOSECONDS = 10**9
+
+
+def simulated_security(*, cluster: str = "rpcnet") -> Security:
+    """Return what ``Security.default`` means in a simulation."""
+    return Security.shared_secret(_SECRET, cluster="simulation" if cluster == "rpcnet" else cluster)
+
+
+def strict_process() -> Process | None:
+    """Return the calling process if it has virtual time and seeded randomness."""
+    process = current_process()
+    return process if process is not None and process.is_strict else None
+
+
+def _program() -> Process | None:
+    process = current_process()
+    return process if process is not None and process.is_program else None
+
+
+@contextmanager
+def virtual_machine(seed: int) -> Iterator[None]:
+    """Replace the functions inside the block."""
+    fakes: list[tuple[object, str, Callable[..., Any]]] = [
+        (os, "urandom", Process.random_bytes),
+        (random, "_urandom", Process.random_bytes),
+        (Security, "default", lambda _, **options: simulated_security(**options)),
+    ]
+    for name in ("monotonic", "perf_counter"):
+        fakes.append((time, name, lambda process: process.environment.clock()))
+        fakes.append((time, f"{name}_ns", lambda process: round(process.environment.clock() * _NANOSECONDS)))
+    with ExitStack() as stack:
+        for owner, name, fake in fakes:
+            stack.enter_context(replaced(owner, name, strict_process, fake))
+        stack.enter_context(replaced(trio, "open_signal_receiver", _program, _signal_receiver))
+        stack.enter_context(replaced(socket, "gethostname", _program, lambda process: process.name))
+        stack.enter_context(_wall_clock())
+        stack.enter_context(_seeded_generators(seed))
+        yield
+
+
+@contextmanager
+def _seeded_generators(seed: int) -> Iterator[None]:
+    real, state = random.Random.seed, random.getstate()
+
+    def seed_one(self: random.Random, a: Any = None, version: int = 2) -> None:
+        process = strict_process() if a is None else None
+        real(self, a if process is None else process.random_bytes(24), version)
+
+    random.seed(seed)
+    try:
+        with assigned(random.Random, "seed", seed_one):
+            yield
+    finally:
+        random.setstate(state)
+
+
+def _time_ns(process: Process) -> int:
+    return round(process.environment.wall_clock() * _NANOSECONDS)
+
+
+@contextmanager
+def _wall_clock() -> Iterator[None]:
+    try:
+        import time_machine  # noqa: PLC0415 - an extra
+    except ImportError:
+        pass
+    else:
+        now = time.time_ns()
+        with time_machine.travel(now / _NANOSECONDS) as traveller:
+            usual = traveller.time_ns
+            usual()  # it only ticks from its first use on
+            vars(traveller)["time_ns"] = lambda: usual() if (found := strict_process()) is None else _time_ns(found)
+            yield
+        return
+    with (
+        replaced(time, "time", strict_process, lambda process: process.environment.wall_clock()),
+        replaced(time, "time_ns", strict_process, _time_ns),
+    ):
+        yield
+
+
+@contextmanager
+def _signal_receiver(process: Process, *signals: int) -> Iterator[trio.MemoryReceiveChannel[int]]:
+    if not signals:
+        raise TypeError("No signals were provided")
+    send, receive = trio.open_memory_channel[int](1)
+    receivers = process.signal_receivers if signal.SIGTERM in signals else []
+    receivers.append(send)
+    try:
+        yield receive
+    finally:
+        receivers.remove(send)
