@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import logging
+import mmap
 import os
 import signal
+import sys
+from pathlib import Path
 from typing import Protocol
 
 import httpx
@@ -14,7 +17,7 @@ from _pools import PATIENCE, config, gil_held, needs_workers, pids, pool_of, ser
 from _worker_apps import Work
 
 import rpcnet
-from rpcnet._handlers.processes import launching, supervisor
+from rpcnet._handlers.processes import launching, supervisor, wear
 from rpcnet._handlers.processes.app_metrics import Family, merged
 from rpcnet.ext.prometheus import serve_metrics
 
@@ -67,6 +70,38 @@ async def test_a_worker_is_replaced_above_its_memory(caplog):
         old = await node.stub(Measured).leak(250 << 20)
         await until(lambda: states(node) == ["ready"] and pids(node) != [old])
     assert caplog.text.count("MiB of memory, and the limit is 250 MiB") == 1
+
+
+@pytest.mark.slow
+async def test_a_limit_that_a_new_worker_exceeds_is_an_error_and_replaces_nothing(caplog):
+    async with serving(pool_of(1, max_memory_bytes=1 << 20)) as (_, work):
+        await until(lambda: errors(caplog))
+        await work.who()
+        await trio.sleep(0.6)  # two measurements
+    [error] = errors(caplog)
+    assert "the limit of 1 MiB does not apply to it; raise --max-memory" in error
+    assert "is replaced" not in caplog.text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the pages of files")
+def test_the_pages_of_a_mapped_file_count_only_when_they_are_changed(tmp_path):
+    if f" {os.major(device := tmp_path.stat().st_dev)}:{os.minor(device)} " in _mounts_in_memory():
+        pytest.skip("the temporary directory is in memory")
+    size, reports = 32 << 20, []
+    with (tmp_path / "weights").open("w+b") as file:
+        file.truncate(size)
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as weights:
+            watch = wear.Wear(None, wear._resident_bytes() + size // 2, lambda *why: reports.append(why))
+            touched = weights[:: mmap.PAGESIZE]
+            watch.check_memory()
+            assert not reports
+            weights[:: mmap.PAGESIZE] = touched
+            watch.check_memory()
+            assert reports
+
+
+def _mounts_in_memory():
+    return "".join(line for line in Path("/proc/self/mountinfo").read_text("utf-8").splitlines() if " - tmpfs " in line)
 
 
 @pytest.mark.slow

@@ -148,6 +148,7 @@ class ProcessServer:
 
     async def run(self) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers."""
+        self._wear.check_start()
         async with trio.open_nursery() as nursery:
             pump = _SocketPump(self._socket, self._take_all)
             dispatcher = self._dispatcher(nursery, pump)

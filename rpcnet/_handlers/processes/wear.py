@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import mmap
+import logging
+import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
+log = logging.getLogger("rpcnet.node")
 _MIB = 1 << 20
 
 
@@ -15,7 +18,7 @@ class Wear:
 
     Args:
         max_calls: None for no limit.
-        max_memory_bytes: of resident memory; None for no limit.
+        max_memory_bytes: of resident memory, without mapped files; None for no limit.
         report: takes the reason, and whether it deserves a warning; called once.
     """
 
@@ -31,6 +34,17 @@ class Wear:
         if self._calls == self._max_calls:
             self._wear_out(f"it has started {self._calls} calls", is_warning=False)
 
+    def check_start(self) -> None:
+        """Give up a limit for memory that is exceeded before the first call, as a successor would exceed it too."""
+        if self._max_memory_bytes is not None and (used := _resident_bytes()) > self._max_memory_bytes:
+            log.error(
+                "a new worker process already uses %d MiB, so the limit of %d MiB does not apply to it; "
+                "raise --max-memory (max_memory_bytes)",
+                used // _MIB,
+                self._max_memory_bytes // _MIB,
+            )
+            self._max_memory_bytes = None
+
     def check_memory(self) -> None:
         """Measure the memory, if it has a limit."""
         if self._max_memory_bytes is not None and (used := _resident_bytes()) > self._max_memory_bytes:
@@ -43,12 +57,13 @@ class Wear:
 
 
 def _resident_bytes() -> int:
-    """Return the resident memory of this process; without ``/proc``, the most that it has had."""
+    """Return the resident memory of this process apart from mapped files; without ``/proc``, its peak with them."""
     if sys.platform == "win32":
         raise NotImplementedError
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
-    except OSError:
-        import resource  # noqa: PLC0415 - Windows has no worker processes, but imports this file
+    with suppress(OSError):
+        sizes = dict(re.findall(rb"(\w+):\s+(\d+) kB", Path("/proc/self/status").read_bytes()))
+        if b"VmRSS" in sizes:
+            return (int(sizes[b"VmRSS"]) - int(sizes.get(b"RssFile", 0))) * 1024
+    import resource  # noqa: PLC0415 - Windows has no worker processes, but imports this file
 
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
