@@ -29,6 +29,7 @@ import attrs
 import trio
 
 from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
+from rpcnet._core.calls.bodies import Affinity
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.around import Around
@@ -83,6 +84,11 @@ class _Batch:
     context: None = None
     left: int = 0
     """How many of its calls no longer wait for it."""
+
+    @property
+    def affinity(self) -> Affinity | None:
+        """That of its calls, which have the same key."""
+        return self.members[0].call.affinity if self.members else None
 
     def columns(self) -> list[list[object]]:
         """Return the list of values for each parameter."""

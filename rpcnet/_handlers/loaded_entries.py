@@ -62,6 +62,7 @@ class Entry:
     """The caches in which it is to make room."""
     turn_begun: float = 0.0
     """When it was opened, or its last pause ended."""
+    used_at: float = 0.0
     longest_use: float = 0.0
     error: BaseException | None = None
     traceback: TracebackType | None = None

@@ -44,6 +44,7 @@ from rpcnet.service import ServiceDefinition
 
 from .errors import is_or_has
 from .loaded_entries import Entry, Use, choose_to_pause
+from .reloads import Reloads
 from .threads.limiter import ThreadLimiter
 from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
@@ -72,6 +73,7 @@ class ValueCache:
         """The least recently used first."""
         self.paused: list[Entry] = []
         """The values that are paused to make room here; holders may belong to other caches."""
+        self._reloads = Reloads(name, loader.max_items)
         self._reviewing: trio.CancelScope | None = None
         self._n_ending = self._lacking = 0
         self._hits = self._loads = self._failures = self._evictions = 0
@@ -87,6 +89,15 @@ class ValueCache:
             waiting = sum(len(entry.uses) for entry in entries if not entry.settled.is_set())
         counts = self._hits, self._loads, self._failures, self._evictions
         return LoadedStatistics(*counts, self._load_seconds, len(self._placed), waiting)
+
+    def room_seconds(self) -> float | None:
+        """Return for how long the idlest value has been unused; infinity for a free place, None if all are in use."""
+        with self._lock:
+            if len(self._placed) < self._loader.max_items:
+                return math.inf
+            unused = [entry for entry in list(self._placed.values()) if entry.is_open and not entry.active_uses()]
+            used_at = [max(each.used_at for each in entry.with_holders()) for entry in unused]
+        return self._owner.now() - min(used_at) if used_at else None
 
     # --- using a value
 
@@ -140,8 +151,9 @@ class ValueCache:
             is_unused = not entry.uses
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
+                entry.used_at = self._owner.now()
                 if use.holder is None:  # the time of a failed pause must not prolong the next one
-                    entry.longest_use = max(entry.longest_use, self._owner.now() - max(use.begun, entry.turn_begun))
+                    entry.longest_use = max(entry.longest_use, entry.used_at - max(use.begun, entry.turn_begun))
             entry.drop_reported_error()
         if is_unused:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
@@ -241,6 +253,8 @@ class ValueCache:
             if not entry.is_open or entry.uses:
                 return False
             self._evictions += not self._is_stopping
+            if len(self._placed) < self._loader.max_items or not self._waiting:
+                self._reloads.forget(entry.key)
             self._end(entry)
         return True
 
@@ -361,9 +375,13 @@ class ValueCache:
         entry.load_seconds = trio.current_time() - begun
         self._load_seconds += entry.load_seconds
         with self._lock:
-            entry.is_open, entry.turn_begun = True, self._owner.now()
+            entry.is_open = True
+            entry.turn_begun = entry.used_at = self._owner.now()
             for use in list(entry.uses):
                 use.begun = entry.turn_begun
+        interval = self._reloads.note_load(entry.key, entry.load_seconds, entry.turn_begun)
+        if interval is not None and self._owner.on_thrashing is not None:
+            self._owner.on_thrashing(entry, interval)
         entry.settled.set()
         self._review()
         self._owner.note_change()
@@ -415,6 +433,8 @@ class LoadedValues:
         self.collector = ValueCollector()
         self.on_change: Callable[[], object] | None = None
         """Called when a value was opened or closed."""
+        self.on_thrashing: Callable[[Entry, float], object] | None = None
+        """Called with a value that is loaded again and again, and the seconds since its previous load."""
         self._by_object: dict[int, dict[Loader, ValueCache]] = {}
         self.caches: list[ValueCache] = []
         self._changes = trio.lowlevel.ParkingLot()

@@ -118,12 +118,8 @@ class Forwarder:
 
     def _send_to(self, process: WorkerProcess, call: IncomingCall) -> _Attempt | None:
         service, room = self._method.service_name, self._config.max_request_bytes
-        stream = process.start_call(service, self._number, partial(self._header, call), call.body, room)
-        if stream is None:
-            return None
-        if call.affinity is not None:
-            process.note_keyed_call()
-        return _Attempt(process, stream)
+        stream = process.start_call(service, self._number, partial(self._header, call), call, room)
+        return None if stream is None else _Attempt(process, stream)
 
     async def _finish(self, call: IncomingCall, attempt: _Attempt) -> bytes:
         process, stream = attempt

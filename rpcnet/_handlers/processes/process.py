@@ -30,6 +30,7 @@ import trio
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
 from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.loaded import LoadedStatistics
 from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 
@@ -242,7 +243,7 @@ class WorkerProcess:
     # --- calls
 
     def start_call(
-        self, service: str, number: int, header: Callable[[int], CallHeader], body: bytes, room: int
+        self, service: str, number: int, header: Callable[[int], CallHeader], call: IncomingCall, room: int
     ) -> CallStream | None:
         """Send a call and return this side's end of it; None if too much waits for the worker process already.
 
@@ -250,7 +251,7 @@ class WorkerProcess:
             service: the name of the service.
             number: of the method in the worker process's table.
             header: returns the header for a claim.
-            body: the encoded arguments.
+            call: has the encoded arguments and the key.
             room: how many bytes may wait to be sent.
         """
         while (self._claims.issued + 1) % _CALL_IDS in self.calls:  # a stream has outlasted all ids
@@ -259,7 +260,10 @@ class WorkerProcess:
         if claim is None:
             return None
         call_id = claim % _CALL_IDS
-        self._socket.send(CALL_WITH_METADATA, call_id, number, 0, body, prefix=header(claim).encode())
+        key = 0
+        if call.affinity is not None:
+            key, self._last_keyed = call.affinity[0] << 16 | call.affinity[1], self._claims.issued
+        self._socket.send(CALL_WITH_METADATA, call_id, number, key, call.body, prefix=header(claim).encode())
         stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
         self._service_of[call_id] = service
         return stream
@@ -278,10 +282,6 @@ class WorkerProcess:
     def has_backlog(self) -> bool:
         """Whether there are calls that it has not started."""
         return bool(self.calls) and self._claims.unclaimed > 0
-
-    def note_keyed_call(self) -> None:
-        """Record that the latest call has a key."""
-        self._last_keyed = self._claims.issued
 
     @property
     def has_keyed_backlog(self) -> bool:

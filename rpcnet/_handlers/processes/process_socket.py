@@ -7,6 +7,7 @@ The rules of this file:
   answer has left before the next handler can block its event loop.
 * Streams have credit as on a QUIC connection, which bounds what both sides buffer.
 * A STATE frame is a message about the process itself: a :class:`Message` and its argument.
+* The field ``b`` of a call has the slot of its key in the upper half, and its threshold for spill-over in the lower.
 """
 
 from __future__ import annotations
@@ -61,6 +62,10 @@ class Message(enum.IntEnum):
     """To the node: why the worker process should be replaced, and whether that deserves a warning."""
     METRICS = 11
     """To the worker process: a request. To the node: the application's metrics, or None; also before it stops."""
+    ROOM = 12
+    """To a node that moves keys: for how many seconds each method with ``@loaded`` has had room, or None."""
+    THRASHING = 13
+    """To a node that moves keys: a method with ``@loaded``, the slot of a key, and the seconds between two loads."""
 
 
 class CallHeader(NamedTuple):

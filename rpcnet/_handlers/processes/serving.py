@@ -25,14 +25,17 @@ from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, 
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
+from rpcnet._handlers.loaded_entries import Entry
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._services.keys import NEVER
 from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, StatusError, Unavailable
 
 from .claims import ClaimHolder
+from .placement import movable_slots
 from .process_socket import CallHeader, Message, ProcessSocket, message_of
 from .wear import Wear
 
@@ -180,6 +183,12 @@ class ProcessServer:
         waiting = self._table.waiting_calls(())  # the node counts the queue
         loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
         self._socket.tell(Message.COUNTERS, (waiting, batches, owners, loaded))
+        if self._table.loaded.on_thrashing is not None:
+            self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
+
+    def _report_thrashing(self, entry: Entry, interval: float) -> None:
+        for key_slot in movable_slots(entry):
+            self._socket.tell(Message.THRASHING, (entry.cache.name, key_slot, interval))
 
     def _dispatcher(self, nursery: trio.Nursery, pump: _SocketPump) -> Dispatcher:
         return Dispatcher(
@@ -208,13 +217,19 @@ class ProcessServer:
         if kind == CALL_WITH_METADATA:
             self._accept(frame)
         elif kind == FrameKind.STATE:
-            self._on_message(*message_of(frame))
+            self._take_message(*message_of(frame))
         elif (call := self._calls.get(frame.call_id)) is None:
             return  # it has just ended
         elif kind == FrameKind.CANCEL:
             call.cancel()
         else:
             _take_for_stream(cast("CallStream", call.stream), frame)
+
+    def _take_message(self, message: Message, argument: Any) -> None:
+        if message is Message.NODE_RUNS and argument.get("moves_keys") and self._table.loaded:
+            self._table.loaded.on_thrashing = self._report_thrashing
+            self._send_counters()
+        self._on_message(message, argument)
 
     def _accept(self, frame: Frame) -> None:
         encoded, body = split_metadata(frame.body)
@@ -224,6 +239,8 @@ class ProcessServer:
         )
         call.own_stream, call.metadata = True, header.metadata
         call.deadline = header.deadline - time.monotonic() + trio.current_time()
+        if frame.b & 0xFFFF != NEVER:
+            call.affinity = divmod(frame.b, 1 << 16)
         self._queue.accept((call,))
         if self._idle:
             self._idle.unpark()

@@ -12,7 +12,7 @@ The rules of this file:
 * A call goes to the process with the fewest calls. One that starts none of its waiting calls is stalled: it gets no
   more, and those that wait go to others.
 * A call with a key goes to the first process in the key's order that is not crowded. It bears with a short stall,
-  because what it needs is in that process.
+  because what it needs is in that process. ``placement.py`` changes the order for keys that evict each other.
 * After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
   their callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
 * A process that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
@@ -40,6 +40,7 @@ from trio.lowlevel import ParkingLot, enable_ki_protection
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.calls.bodies import Affinity
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
+from rpcnet._services.keys import NEVER
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed, RpcNetError, Unavailable
 from rpcnet.processes import ProcessPool, ProcessStatistics
@@ -51,6 +52,7 @@ from .counters import Batches, Loaded, total, total_loaded, without_waiting
 from .described import Described, changes, use_descriptions
 from .launching import Launcher
 from .logs import log_levels
+from .placement import Placement
 from .process import State, WorkerProcess, spawn
 from .process_socket import Message
 
@@ -122,6 +124,8 @@ class PoolSupervisor:
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
+        self._placement = Placement(settings.workers)
+        self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}
@@ -220,7 +224,7 @@ class PoolSupervisor:
         Args:
             node: the argument of ``Message.NODE_RUNS``.
         """
-        self._node = node
+        self._node = node = {**node, "moves_keys": len(self._slots) > 1}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
@@ -340,6 +344,7 @@ class PoolSupervisor:
             await process.run(launch, settings, reap)
         finally:
             self._processes.remove(process)
+            self._room_since.pop(process, None)
             self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
             self._ended_metrics = merged([(None, self._ended_metrics), (None, process.metrics)])
@@ -361,6 +366,11 @@ class PoolSupervisor:
             process.not_ready = frozenset(argument)
         elif message is Message.WORN_OUT:
             self._ask_for_successor(process, *argument)
+        elif message is Message.ROOM:
+            now = trio.current_time()
+            self._room_since[process] = {name: now - idle for name, idle in argument.items() if idle is not None}
+        elif message is Message.THRASHING:
+            self._move_key(process, *argument)
         elif process.state is State.STARTING:
             process.state, process.ready_since = State.READY, trio.current_time()
             for definition, described in zip(self.definitions, process.services, strict=False):
@@ -457,15 +467,30 @@ class PoolSupervisor:
 
     def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
         """Return the process for a call with a key; None if each is down, not ready, or has long been stalled."""
+        stays = spill_over == NEVER
+        order = process_order(key_slot, len(self._slots)) if stays else self._placement.order(service, key_slot)
         able = [
             process
-            for index in process_order(key_slot, len(self._slots))
+            for index in order
             if (process := self._slots[index].current) is not None
             and process.state is State.READY
             and service not in process.not_ready
             and (process.stalled_since is None or trio.current_time() - process.stalled_since < _LONG_STALL)
         ]
         return able[first_uncrowded([len(process.calls) for process in able], spill_over)] if able else None
+
+    def _move_key(self, source: WorkerProcess, method: str, key_slot: int, interval: float) -> None:
+        service, now = method.rpartition(".")[0], trio.current_time()
+        room_since = {
+            process.index: by_method[method]
+            for process, by_method in self._room_since.items()
+            if method in by_method and _state_of(process) == "ready" and service not in process.not_ready
+        }
+        target = self._placement.move(
+            service, key_slot, source=source.index, loaded_at=now - interval, room_since=room_since, now=now
+        )
+        if target is not None:
+            log.info("a key of %s moves from %s, where it is often evicted, to process %d", method, source, target)
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         self._calls += 1

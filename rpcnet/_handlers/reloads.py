@@ -1,0 +1,46 @@
+"""Notices keys of a method with ``@loaded`` that evict each other again and again."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Hashable
+
+from rpcnet._util.bounded_dict import BoundedDict
+
+log = logging.getLogger("rpcnet.rpc")
+_MAX_KEYS = 1024
+_SOON = 60.0
+_SOON_IN_LOADS = 10
+_THRASHING_LOADS, _WARNING_LOADS = 3, 10
+_WARNING_INTERVAL = 600.0
+
+
+class Reloads:
+    """The recent loads of one method. It keeps and logs no keys, which may be large or secret."""
+
+    def __init__(self, name: str, max_items: int) -> None:
+        self._name, self._max_items = name, max_items
+        self._loads: BoundedDict[int, tuple[int, float]] = BoundedDict(_MAX_KEYS)
+        """By the hash of a key: how many of its loads have followed each other soon, and the time of the last."""
+        self._warned_at = -math.inf
+
+    def note_load(self, key: Hashable, load_seconds: float, now: float) -> float | None:
+        """Count a load. If the key is thrashing, return the seconds since its previous one."""
+        count, last = self._loads.get(hash(key), (0, now))
+        count = count + 1 if now - last <= _SOON + _SOON_IN_LOADS * load_seconds else 1
+        self._loads.renew(hash(key), (count, now))
+        if count >= _WARNING_LOADS and now >= self._warned_at + _WARNING_INTERVAL:
+            self._warned_at = now
+            log.warning(
+                "%s has loaded the same value %d times, because more than max_items=%d keys reach this process and "
+                "evict each other; raise max_items, add worker processes, or assign the keys to nodes with tags",
+                self._name,
+                count,
+                self._max_items,
+            )
+        return now - last if count >= _THRASHING_LOADS else None
+
+    def forget(self, key: Hashable) -> None:
+        """Take note that a value is closed for another reason than a lack of room."""
+        self._loads.pop(hash(key), None)

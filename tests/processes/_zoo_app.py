@@ -1,0 +1,36 @@
+"""An application with room for one model in each process. Its methods return the process and the number of the load."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+
+import rpcnet
+
+_loads = itertools.count()
+
+
+@rpcnet.service
+class Zoo:
+    @rpcnet.loaded()
+    def model(self, name: str) -> tuple[int, int]:
+        return os.getpid(), next(_loads)
+
+    @rpcnet.rpc(key="model")
+    def run(self, model: str) -> tuple[int, int]:
+        with self.model(model) as load:
+            return load
+
+    @rpcnet.rpc(key="model")
+    @rpcnet.batched()
+    def run_batched(self, model: list[str]) -> list[tuple[int, int]]:
+        return [self.run(model[0])] * len(model)
+
+    @rpcnet.rpc(key="model", spill_over=math.inf)
+    def run_in_place(self, model: str) -> tuple[int, int]:
+        return self.run(model)
+
+    @rpcnet.rpc(key="conversation")
+    def chat(self, conversation: str, model: str) -> tuple[int, int]:
+        return self.run(model)
