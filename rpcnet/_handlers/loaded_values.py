@@ -19,7 +19,7 @@ import math
 import threading
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Hashable
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any
@@ -167,8 +167,7 @@ class ValueCache:
 
     async def _wait_for_thread(self, use: Use, deadline: float) -> None:
         check_thread(self._owner.thread)
-        threads = self._owner.threads
-        async with nullcontext() if threads is None else threads.while_blocked(use.call):
+        async with self._owner.threads.while_blocked(use.call):
             await self._wait(use, deadline)
 
     async def _wait(self, use: Use, deadline: float) -> None:
@@ -427,7 +426,7 @@ class LoadedValues:
     _nursery: trio.Nursery
     _context: Context
 
-    def __init__(self, queue_timeout: float | None, threads: ThreadLimiter | None = None) -> None:
+    def __init__(self, queue_timeout: float | None, threads: ThreadLimiter) -> None:
         self.queue_timeout, self.threads = queue_timeout, threads
         self.lock = threading.RLock()  # the garbage collector may end a use at any moment
         self.collector = ValueCollector()

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import asynccontextmanager, closing, nullcontext
 
 import pytest
 import trio
 
 import rpcnet
 from _stepping import PATIENCE
+from rpcnet._handlers.threads import limiter
 
 
 @rpcnet.service
@@ -133,3 +135,91 @@ async def test_a_failed_service_ends_the_block_of_its_server_although_a_value_is
         async with trio.open_nursery() as nursery:
             with pytest.raises(rpcnet.NodeCrashed):
                 await serve()
+
+
+@rpcnet.service
+class Models:
+    def __init__(self):
+        self.downloaded, self.may_end, self.lock = trio.Event(), threading.Event(), threading.Lock()
+        self.computing = []
+
+    @rpcnet.loaded(max_items=2)
+    async def model(self, name):
+        if name == "cold":
+            await self.downloaded.wait()
+        return name
+
+    @rpcnet.rpc
+    def predict(self, name: str, locks: bool = False) -> str:
+        with self.lock if locks else nullcontext(), self.model(name) as model:
+            if name == "cold":
+                self.computing.append(name)
+                self.may_end.wait(PATIENCE)
+            return model
+
+    @rpcnet.rpc
+    def tokens(self, name: str) -> Iterator[str]:
+        yield self.predict(name)
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110 - threads change it
+        await trio.sleep(0.005)
+
+
+@asynccontextmanager
+async def with_two_threads(models):
+    """Yield a stub, a nursery, and the limiter of the threads."""
+    config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=2, queue_timeout=PATIENCE, refuse_late_calls=False))
+    with trio.fail_after(PATIENCE):
+        async with rpcnet.Node(services=[models], config=config) as node, trio.open_nursery() as nursery:
+            try:
+                yield node.stub(Models), nursery, node._assembly.table.threads
+            finally:
+                models.downloaded.set()
+                models.may_end.set()
+
+
+@pytest.mark.parametrize("streams", [False, True])
+async def test_calls_that_wait_for_a_load_leave_a_thread_for_others_and_then_obey_max_threads(streams, monkeypatch):
+    async def ask(name):
+        if streams:
+            async with stub.tokens(name) as tokens:
+                assert [token async for token in tokens] == [name]
+        else:
+            assert await stub.predict(name) == name
+
+    monkeypatch.setattr(limiter, "_MAX_ASIDE", 4)
+    async with with_two_threads(models := Models()) as (stub, nursery, threads):
+        await ask("warm")
+        async with trio.open_nursery() as impatient:
+            for _ in range(5):
+                impatient.start_soon(ask, "cold")
+            await until(lambda: len(threads._aside) == 4)
+            impatient.cancel_scope.cancel()
+        await until(lambda: not (threads._aside or threads._running))
+        for _ in range(5):
+            nursery.start_soon(ask, "cold")
+        await until(lambda: len(threads._aside) == 4)
+        await ask("warm")
+        with pytest.raises(rpcnet.ResourceExhausted, match="4 threads beyond max_threads wait for loaded values"):
+            await ask("cold")
+        models.downloaded.set()
+        await until(lambda: (len(models.computing), len(threads._returning)) == (2, 3))
+    assert (len(models.computing), threads.capacity.total_tokens) == (5, 2)
+
+
+async def test_a_thread_that_has_stepped_aside_with_a_lock_does_not_deadlock(monkeypatch):
+    monkeypatch.setattr(limiter, "_DEADLOCK_AFTER", 0.05)
+    async with with_two_threads(models := Models()) as (stub, nursery, threads):
+        async with trio.open_nursery() as first:
+            first.start_soon(stub.predict, "cold")
+            await until(lambda: threads._blocked)
+            nursery.start_soon(stub.predict, "cold", True)
+            await until(lambda: threads._aside)
+            for _ in range(2):
+                nursery.start_soon(stub.predict, "warm", True)
+            await until(lambda: threads.waiting)
+            first.cancel_scope.cancel()
+        await until(lambda: not threads.waiting)
+    assert models.computing == ["cold"]
