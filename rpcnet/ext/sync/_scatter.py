@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, Generic, Literal, TypeVar, overload
 
 import attrs
@@ -28,7 +27,7 @@ from rpcnet.service import Shape
 
 from ._calls import UnaryCall, unary_job
 from ._clients import Method
-from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge
+from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge, new_mailbox
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -53,7 +52,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._items: Iterator[_T] | None = items
         self._window = ScatterWindow(concurrency, ordered=ordered, return_errors=return_errors)
         self._is_ordered = ordered
-        self._mailbox: Mailbox = SimpleQueue()
+        self._mailbox: Mailbox = new_mailbox()
         self._jobs: dict[Slot, Job] = {}  # those whose outcome the window does not have yet, the oldest first
 
     def __repr__(self) -> str:
