@@ -11,6 +11,7 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio
+from rpcnet._clients.caller import Caller
 from rpcnet.testing import run
 
 
@@ -49,6 +50,49 @@ async def slowly(call, proceed):
     return await proceed()
 
 
+@pytest.fixture(params=["a scope for each call", "one timer for the port"])
+def _both_ways(request, monkeypatch):
+    """Also run in virtual time what real programs use."""
+    monkeypatch.setattr(Caller, "_shares_timer", lambda _: "timer" in request.param)
+
+
+@pytest.mark.usefixtures("_both_ways")
+def test_each_of_many_calls_ends_at_its_own_timeout():
+    async def expire(connection, seconds):
+        begun = trio.current_time()
+        with pytest.raises(TimeoutError):
+            await connection.stub(Oven, timeout=seconds).bake(60)
+        assert trio.current_time() - begun == pytest.approx(seconds)
+
+    async def scenario(cluster):
+        [started] = await cluster.start(1, services=lambda _: [Oven()])
+        async with rpcnet.connect(started.node.address, security=cluster.security) as connection:
+            async with trio.open_nursery() as nursery:
+                for seconds in (3, 1, 2):
+                    nursery.start_soon(expire, connection, seconds)
+                async with rpcnet.scatter(connection.stub(Oven, timeout=600).bake, [0] * 400) as results:
+                    assert len([result async for result in results]) == 400
+                assert len(connection._caller._endpoint.expiries._heap) < 300
+                cluster.pause(started)
+            cluster.resume(started)
+
+    run(scenario)
+
+
+def test_a_timeout_ends_a_call_through_a_paused_node():
+    async def scenario(cluster):
+        [started] = await cluster.start(1, services=lambda _: [Oven()])
+        bake = started.node.stub(Oven, timeout=5).bake
+        await bake(0)
+        cluster.pause(started)
+        with trio.fail_after(6), pytest.raises(TimeoutError):
+            await bake(0)
+        cluster.resume(started)
+
+    run(scenario)
+
+
+@pytest.mark.usefixtures("_both_ways")
 def test_a_timeout_ends_calls_of_every_shape_and_reaches_the_server():
     async def scenario(cluster):
         oven = Oven()
@@ -76,6 +120,7 @@ def test_a_timeout_ends_calls_of_every_shape_and_reaches_the_server():
     run(scenario)
 
 
+@pytest.mark.usefixtures("_both_ways")
 def test_each_call_of_scatter_and_of_a_nursery_has_its_own_timeout():
     async def scenario(cluster):
         [started] = await cluster.start(1, services=lambda _: [Oven()])
