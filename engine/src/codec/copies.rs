@@ -116,6 +116,9 @@ impl<'py> Walk<'_, 'py> {
         if self.plan.is_immutable(value) {
             return Ok(value.clone());
         }
+        if let Ok(dict) = value.cast_exact::<PyDict>() {
+            self.pace.steps(dict.len())?; // its immutable values take no steps of their own
+        }
         match self.known_copy(value, originals, depth + 1)? {
             Some(made) if made.is_exact_instance_of::<PyTuple>() => Ok(made),
             Some(made) => originals.set_item(made.as_ptr() as usize, value).map(|()| made),

@@ -31,6 +31,12 @@ impl<'a, 'py> Pace<'a, 'py> {
         self.done += count / BYTES_PER_VALUE;
     }
 
+    /// Counts values that are handled together, and pauses if that is due.
+    pub fn steps(&mut self, count: usize) -> PyResult<()> {
+        self.done += count;
+        self.step()
+    }
+
     /// Counts one value, and pauses if that is due.
     #[inline]
     pub fn step(&mut self) -> PyResult<()> {
