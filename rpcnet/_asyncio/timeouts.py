@@ -10,6 +10,7 @@ import asyncio
 import math
 import threading
 from contextlib import AsyncContextDecorator
+from contextvars import Context
 from types import TracebackType
 from typing import Any
 
@@ -105,7 +106,7 @@ class _Unarmed(threading.local):
     def begin(self, loop: asyncio.AbstractEventLoop) -> dict[_Timeout, asyncio.Task[Any]]:
         """Start a new group, and return it."""
         self.loop, self.group = loop, {}
-        loop.call_later(_ARM_AFTER, self._arm, self.group)
+        loop.call_later(_ARM_AFTER, self._arm, self.group, context=Context())  # not that of the first call
         return self.group
 
     def _arm(self, group: dict[_Timeout, asyncio.Task[Any]]) -> None:

@@ -16,6 +16,7 @@ import select
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from contextvars import Context, copy_context
 from typing import Any, Protocol, runtime_checkable
 
 import trio
@@ -37,7 +38,7 @@ class HostLoop(Protocol):
     def add_reader(self, descriptor: int, callback: Callable[..., object], /, *args: Any) -> None: ...
     def remove_reader(self, descriptor: int, /) -> bool: ...
     def call_soon(self, callback: Callable[..., object], /, *args: Any) -> Handle: ...
-    def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any) -> Handle: ...
+    def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any, context: Context) -> Handle: ...
 
 
 @runtime_checkable
@@ -82,6 +83,7 @@ class HostedPort:
         self._read, self._flush, self._due, self._fire = read, flush, due, fire
         self._now = trio.lowlevel.current_clock().current_time
         self._timer: Handle | None = None
+        self._context = copy_context()
         self._watching = ExitStack()
         self._is_serving = self._will_flush = False
         self._failed = trio.Event()
@@ -136,7 +138,8 @@ class HostedPort:
                 self._timer.cancel()
             self.at, delay = at, at - self._now()
             delay = max(delay, _RESOLUTION) if delay > 0 else 0
-            self._timer = self._loop.call_later(delay, self._guarded, self._on_timer)
+            # The current context may be that of a handler, whose call the timer would keep in memory.
+            self._timer = self._loop.call_later(delay, self._guarded, self._on_timer, context=self._context)
 
     def _guarded(self, callback: Callable[[], None]) -> None:
         if self._is_serving:

@@ -334,6 +334,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
                 trio.from_thread.check_cancelled()
             for value in iterator:
                 self._add(portal, value)
+                del value  # it may have an error whose traceback leads to this frame
         finally:
             if on_closing is not None:
                 _report(portal, on_closing)

@@ -8,7 +8,7 @@ The rules of this file:
 
 * Where an error leaves rpcnet, or ends in it, :func:`clear_own_frames` drops the variables of the frames that it has
   passed. So only the outermost function, and the objects that the application holds, must let go of it themselves.
-* The text of a traceback never changes. The application's variables stay until the error has been reported.
+* The traceback of an error that is raised keeps its text. The application's variables stay until it is reported.
 """
 
 from __future__ import annotations
@@ -39,6 +39,10 @@ def clear_all_frames(error: BaseException) -> None:
 def as_result(error: E) -> E:
     """Return an error to be stored in place of a result, without the frames that would refer to that place."""
     clear_own_frames(error)
+    if error.__suppress_context__:
+        error.__context__ = None
+    for cause in _with_causes(error.__cause__):
+        cause.__traceback__ = None
     return error.with_traceback(None)
 
 

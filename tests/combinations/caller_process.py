@@ -8,6 +8,7 @@ from .blocking_callers import from_blocking_scatter, from_threads
 from .calls import Client
 from .http_callers import from_gateway, from_mounted_gateway
 from .ledger import shared
+from .memory import answer_censuses
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,5 +30,6 @@ CALLERS = {
 
 
 def main(caller, client):
+    answer_censuses()
     CALLERS[caller].run(Client(**client))
     shared().note("closed", caller=client["name"])

@@ -266,6 +266,7 @@ def play(scene):
     setup, state = scene.stage.setup, scene.stage.state
     if state != "ended":
         scene.wait_until_idle()
+    scene.wait_until_freed()
     if state == "serving" and setup.has_method_limits and not setup.has_short_queues:
         scene.wait_for("the limit is free", scene.can_fill_the_limit)  # a cancelled call may still be on its way
     elif state == "serving":

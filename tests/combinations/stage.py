@@ -47,6 +47,14 @@ class Stage:
         self.ledger.note("plan", plan.group, plan=dataclasses.asdict(plan))
         self.ledger.note("order", plan.group, to=caller)
 
+    def census(self, pids, *, explains=False):
+        """Return what each process still holds of its calls."""
+        tickets = {pid: next(self.numbers) for pid in pids}
+        for pid, ticket in tickets.items():
+            self.ledger.note("census", of=pid, ticket=ticket, explains=explains)
+        answers = (functools.partial(self.ledger.find, "left", ticket=ticket) for ticket in tickets.values())
+        return [each for answer in answers for each in self.wait_for("a census is answered", answer)[0].objects]
+
     def wait_for(self, what, condition, interval=POLL_INTERVAL):
         """Return the first true result of `condition`. Fail as soon as a process notes a violation."""
 

@@ -11,6 +11,8 @@ from numpy.typing import NDArray
 
 import rpcnet
 
+from . import memory
+
 JUNK = 7
 """The number with which objects are overwritten."""
 MARKERS = "".join(f"<array {index}>" for index in range(25_000))
@@ -70,9 +72,9 @@ class Value:
 
     def reused(self, number, slot=0):
         """Return the value in an object that this thread uses again and again."""
-        objects = vars(_of_thread)
-        objects[self.make, slot] = _overwrite(objects.get((self.make, slot)), self.make(number))
-        return objects[self.make, slot]
+        key = (threading.get_ident(), self.make, slot)
+        value = memory.reused[key] = _overwrite(memory.reused.get(key), self.make(number))
+        return memory.watch(value)
 
     def spoil(self, value):
         """Overwrite an object, as its owner may."""
@@ -99,8 +101,6 @@ VALUES = {
     "many_objects": Value(list[int], lambda number: list(range(number, number + 100_001)), is_heavy=True),
     "registered": Value(Money, Money),
 }
-
-_of_thread = threading.local()
 
 
 def as_data(value):

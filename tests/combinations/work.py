@@ -6,6 +6,7 @@ import math
 import rpcnet
 
 from .ledger import shared
+from .memory import watch
 from .middleware import passed_through
 from .plans import ITEMS, METADATA, plan_of
 
@@ -30,7 +31,8 @@ class Work:
         if self.plan is None or self.call not in self.plan.calls:
             shared().note("violation", text=f"a handler got an argument that nobody has passed: {self.call}")
             raise rpcnet.DataLoss("a wrong argument")
-        kind.spoil(argument)
+        kind.spoil(watch(argument))
+        watch(self)  # a variable of the handler
         self._runtime, self._slot = runtime, slot
         self._steps = 0
 
@@ -39,6 +41,7 @@ class Work:
         context = {"earlier_call": _earlier_call.get() if is_first else None, "middleware": passed_through.get()}
         if self._slot is None:
             seen = rpcnet.current_call()
+            watch(seen._incoming)  # which has the encoded arguments
             context |= {"metadata": seen.metadata.get(METADATA), "peer": seen.peer.name}
             context |= {"has_deadline": seen.deadline < math.inf}
         self._note("start", is_batched=self._slot is not None, **context)
@@ -62,7 +65,7 @@ class Work:
 
     def take(self, request):
         self._note("request", number=self.plan.value.read(request))
-        self.plan.value.spoil(request)
+        self.plan.value.spoil(watch(request))
 
     def end_requests(self):
         self._note("requests_ended")
@@ -73,7 +76,7 @@ class Work:
     def error(self, declared):
         """Return the error of the plan, given the class of the declared one."""
         if self.plan.raises == "declared":
-            return declared(self._hand_over(self.plan.field(self.call)))
+            return watch(declared(self._hand_over(self.plan.field(self.call))))
         if self.plan.raises == "exit":
             raise SystemExit(SECRET)  # which a batch cannot return
         return KeyError(SECRET)
