@@ -22,6 +22,7 @@ nav:
       - values.md
       - contract-versions.md
       - errors.md
+      - middleware.md
       - workers.md
       - batching.md
       - streaming.md
@@ -59,6 +60,7 @@ nav:
           - reference/values.md
           - reference/classes.md
           - reference/errors.md
+          - reference/middleware.md
           - reference/streaming.md
           - reference/batching.md
           - reference/workers.md
