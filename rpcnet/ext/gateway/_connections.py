@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import sys
 from collections.abc import Callable
 
 import uvicorn
@@ -29,7 +30,13 @@ from ._errors import log
 from ._protocol import HttpConnection
 from ._responses import RESETS
 
+if sys.platform == "linux":
+    import fcntl
+
 IDLE_TIMEOUT = 30.0
+_TLS_SHUTDOWN_TIMEOUT = 24 * 3600.0
+"""It also cuts a client that is still reading, so the check of progress takes its place."""
+_SIOCOUTQNSD = 0x894B
 _ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
@@ -46,8 +53,10 @@ class _Connection(HttpConnection):
 
     async def run(self, client: socket.socket) -> None:
         """Serve a socket until it is closed. Cancelling closes it."""
+        self._socket, tls = client, self._config.ssl
+        timeout = None if tls is None else _TLS_SHUTDOWN_TIMEOUT
         with contextlib.suppress(OSError):  # the TLS handshake has failed
-            await self.loop.connect_accepted_socket(lambda: self, client, ssl=self._config.ssl)
+            await self.loop.connect_accepted_socket(lambda: self, client, ssl=tls, ssl_shutdown_timeout=timeout)
             try:
                 await self._lost.wait()
             finally:
@@ -58,7 +67,11 @@ class _Connection(HttpConnection):
     def is_idle(self) -> bool:
         """Whether it has neither a request in progress nor a response to send, or has never passed the guard."""
         is_permitted = self._is_made and self._permitted.is_set()
-        return not is_permitted or not (self.is_running or self.transport.get_write_buffer_size())
+        return not is_permitted or not (self.is_running or any(self._unsent()))
+
+    def _unsent(self) -> tuple[int, int, int]:
+        """Return how much of the responses each buffer has."""
+        return len(self._unwritten), self.transport.get_write_buffer_size(), _unsent_by_system(self._socket)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -75,8 +88,8 @@ class _Connection(HttpConnection):
         super().connection_lost(exc)
 
     def _check_progress(self, before: object) -> None:
-        unsent = self.transport.get_write_buffer_size()
-        is_kept_alive = self.idle_since is not None and not unsent and not self.transport.is_closing()
+        unsent = self._unsent()
+        is_kept_alive = self.idle_since is not None and not any(unsent) and not self.is_closing
         state = None if self.is_running or is_kept_alive else (self.answered, unsent)
         self._progress_timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
         if state is not None and state == before:
@@ -88,6 +101,17 @@ class _Connection(HttpConnection):
             self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)
         else:
             self.close()
+
+
+def _unsent_by_system(client: socket.socket) -> int:
+    """Return the bytes that wait in a socket; 0 if that is unknown.
+
+    Linux buffers megabytes, and only takes more when a third has left. Until then, only this shows that a client reads.
+    """
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError, ValueError):  # it is closed
+            return int.from_bytes(fcntl.ioctl(client, _SIOCOUTQNSD, bytes(4)), sys.byteorder)
+    return 0
 
 
 class LimitedServer(uvicorn.Server):

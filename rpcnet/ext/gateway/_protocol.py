@@ -13,6 +13,8 @@ The rules of this file:
 * If a request is answered instead of its ``100 Continue``, the client may send its body or not. So its connection is
   not used again (RFC 9110, 10.1.1).
 * The head of a response is sent together with the start of its body, which must follow at once.
+* TLS gets a long response in slices. Otherwise it would move all of it into a buffer whose size nobody can see, and
+  keep as much memory until the connection ends.
 * HTTP/1.0 gets no chunks, so the end of the connection ends a body without a length. Unless that body was sent
   completely, the connection ends with a reset, even if the process is killed.
 """
@@ -41,6 +43,7 @@ _UNREAD_BYTES = 64 << 10
 """Reading pauses when so much of a body waits for the application."""
 _SLICE_BYTES = 4 << 10
 """The parser cannot be paused, so it gets little at a time."""
+_TLS_SLICE_BYTES = 64 << 10
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
 _RESET_ON_CLOSE, _FLUSH_ON_CLOSE = _LINGER.pack(1, 0), _LINGER.pack(0, 0)
 _PHRASES = {status.value: status.phrase.encode() for status in http.HTTPStatus}
@@ -80,7 +83,7 @@ class _Request:
     async def receive(self) -> Message:
         if self._expects_continue and not (self.has_started or self.is_over):
             self._expects_continue = False
-            self._connection.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         while not (self.has_news or self.is_over):
             self._waiter = self._connection.loop.create_future()
             await self._waiter
@@ -95,7 +98,7 @@ class _Request:
 
     async def send(self, message: Message) -> None:
         connection = self._connection
-        if connection.drained is not None:
+        while connection.drained is not None:
             await connection.drained.wait()
         if self.is_over:
             return
@@ -108,7 +111,7 @@ class _Request:
         elif self._is_chunked:
             data = (b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + (b"" if has_more else b"0\r\n\r\n")
         if not connection.transport.is_closing():
-            connection.transport.write(self._head + data)
+            connection.write(self._head + data)
             self._head = b""
             if not has_more:
                 connection.on_answered()
@@ -150,7 +153,9 @@ class HttpConnection(asyncio.Protocol):
         """None once no further request is accepted."""
         self._resetting: socket.socket | None = None
         """A second handle of the socket while a body without a length is sent, so that it is closed here."""
-        self._is_aborted = False
+        self._unwritten: deque[memoryview] = deque()
+        """The slices that TLS has not taken yet."""
+        self._has_tls = self._is_closed = self._is_aborted = False
         self.is_paused = False
         self.drained: asyncio.Event | None = None
         """While the client does not read, the event for when it does again."""
@@ -163,10 +168,13 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self._server.connections.add(cast(Any, self))
+        self._has_tls = transport.get_extra_info("sslcontext") is not None
+        if self._has_tls:
+            self.transport.set_write_buffer_limits(_TLS_SLICE_BYTES)
         self._scope = {
             "type": "http",
             "asgi": _ASGI,
-            "scheme": "https" if transport.get_extra_info("sslcontext") else "http",
+            "scheme": "https" if self._has_tls else "http",
             "client": (transport.get_extra_info("peername") or ("", 0))[:2],
         }
 
@@ -174,19 +182,25 @@ class HttpConnection(asyncio.Protocol):
         self._server.connections.discard(cast(Any, self))
         if self._resetting is not None:
             with self._resetting, contextlib.suppress(OSError):
-                if exc is None and not self._unanswered and not self._is_aborted:
+                if exc is None and not (self._unanswered or self._unwritten or self._is_aborted):
                     self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
         self._end_requests()
         self._unanswered.clear()
+        self._unwritten.clear()
         self.resume_writing()
 
     def eof_received(self) -> None:
         self.close()
 
     @property
+    def is_closing(self) -> bool:
+        """Whether it is closed, or only sends what has been written."""
+        return self._is_closed or self.transport.is_closing()
+
+    @property
     def is_running(self) -> bool:
         """Whether a request is in progress."""
-        return bool(self._unanswered) and not self.transport.is_closing()
+        return bool(self._unanswered) and not self.is_closing
 
     def shutdown(self) -> None:
         """Close the connection after the running request; uvicorn calls this."""
@@ -198,7 +212,9 @@ class HttpConnection(asyncio.Protocol):
     def close(self) -> None:
         """Close the connection when all that has been written is sent."""
         self._end_requests()
-        if not self.transport.is_closing():  # after a second time, asyncio could not abort a connection with TLS
+        self._is_closed = True
+        # After a second time, asyncio could not abort a connection with TLS.
+        if not self._unwritten and not self.transport.is_closing():
             self.transport.close()
 
     def abort(self) -> None:
@@ -209,9 +225,25 @@ class HttpConnection(asyncio.Protocol):
 
     def _end_requests(self) -> None:
         self._parser = self._incoming = None
+        self._unparsed = b""
         for request in self._unanswered:
             request.is_over = True
             request.wake()
+
+    def write(self, data: bytes) -> None:
+        """Send data after all that has been written."""
+        if self._has_tls and (self._unwritten or len(data) > _TLS_SLICE_BYTES):
+            view = memoryview(data)
+            self._unwritten.extend(view[at : at + _TLS_SLICE_BYTES] for at in range(0, len(data), _TLS_SLICE_BYTES))
+            self._write_slices()
+        else:
+            self.transport.write(data)
+
+    def _write_slices(self) -> None:
+        while self._unwritten and self.drained is None and not self.transport.is_closing():
+            self.transport.write(self._unwritten.popleft())
+        if self._is_closed:
+            self.close()
 
     def pause_writing(self) -> None:
         self.drained = self.drained or asyncio.Event()
@@ -220,6 +252,8 @@ class HttpConnection(asyncio.Protocol):
         if self.drained is not None:
             self.drained.set()
             self.drained = None
+            if self._unwritten:
+                self._write_slices()
 
     # --- requests
 
@@ -266,9 +300,9 @@ class HttpConnection(asyncio.Protocol):
         elif self._unanswered and self._unanswered[0].has_started:
             self.abort()
         else:
-            if (self._incoming is None or not self._incoming.is_over) and not self.transport.is_closing():
+            if (self._incoming is None or not self._incoming.is_over) and not self.is_closing:
                 headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(reason))]
-                self.transport.write(self.head(400, headers, is_last=True) + reason)
+                self.write(self.head(400, headers, is_last=True) + reason)
             self.close()
 
     def on_url(self, part: bytes) -> None:

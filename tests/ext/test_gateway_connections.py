@@ -1,0 +1,126 @@
+"""How the server of ``rpcnet gateway`` accepts connections and sends long responses, in both event loops."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import random
+import socket
+import ssl
+import sys
+from collections.abc import AsyncIterator
+
+import pytest
+import uvicorn
+from _gateway_processes import needs_program, run, slow
+from starlette.responses import Response
+
+from _stepping import PATIENCE, run_program
+from rpcnet.ext.gateway import _connections
+from rpcnet.ext.gateway._access import PERMITTED
+
+STEP = 1 << 19
+linux = pytest.mark.skipif(sys.platform != "linux", reason="only there, the gateway sees the buffer of a socket")
+
+
+@pytest.fixture(params=["asyncio", "uvloop"])
+def new_loop(request):
+    return asyncio.SelectorEventLoop if request.param == "asyncio" else pytest.importorskip("uvloop").new_event_loop
+
+
+@pytest.fixture(scope="module", params=["http", pytest.param("https", marks=needs_program("openssl"))])
+def tls(request, tmp_path_factory) -> dict[str, str]:
+    if request.param == "http":
+        return {}
+    cert, key = (str(tmp_path_factory.mktemp("tls") / name) for name in ("cert", "key"))
+    subject = ("-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1")
+    run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-out", cert, "-keyout", key, *subject)
+    return {"ssl_certfile": cert, "ssl_keyfile": key}
+
+
+@contextlib.asynccontextmanager
+async def serving(body: bytes, max_connections: int = 2048, **tls) -> AsyncIterator[tuple[dict, tuple[str, int]]]:
+    """Yield the open connections and the address of a server that has one response."""
+
+    async def app(scope, receive, send) -> None:
+        scope["state"][PERMITTED].set()
+        await Response(body)(scope, receive, send)
+
+    config = uvicorn.Config(app, ws="none", lifespan="off", log_config=None, timeout_keep_alive=3600, **tls)
+    server = _connections.LimitedServer(config, max_connections, lambda: None)
+    listener = socket.create_server(("127.0.0.1", 0))
+    task = asyncio.create_task(server.serve_listener(listener))
+    try:
+        yield server._open, listener.getsockname()
+    finally:
+        server.should_exit = True
+        await task
+
+
+def download(address: tuple[str, int], tls: dict[str, str], connection: str) -> http.client.HTTPResponse:
+    client = socket.socket()
+    client.settimeout(PATIENCE)
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, STEP // 8)
+    client.connect(address)
+    if tls:
+        client = ssl.create_default_context(cafile=tls["ssl_certfile"]).wrap_socket(client, server_hostname=address[0])
+    with client:  # the response keeps it open
+        client.sendall(f"GET / HTTP/1.1\r\nHost: a\r\nConnection: {connection}\r\n\r\n".encode())
+        response = http.client.HTTPResponse(client)
+    response.begin()
+    return response
+
+
+def with_manual_timers(new_loop):
+    """Return a loop whose timers of half a minute only fire when the test calls ``pass_half_a_minute``."""
+    with contextlib.closing(new_loop()) as example:
+        timers = []
+
+    class Loop(type(example)):
+        def call_later(self, delay, callback, *args, **options):
+            if delay != _connections.IDLE_TIMEOUT:
+                return super().call_later(delay, callback, *args, **options)
+            timers.append((super().call_later(3600, callback, *args, **options), callback, args))
+            return timers[-1][0]
+
+        def pass_half_a_minute(self) -> None:
+            for timer, callback, args in timers:
+                if not timer.cancelled():
+                    timer.cancel()
+                    callback(*args)
+
+    return Loop
+
+
+@slow
+@linux
+@pytest.mark.parametrize("header", ["close", "keep-alive"])
+def test_a_client_that_keeps_reading_gets_the_whole_response(new_loop, tls, header):
+    body = random.Random(0).randbytes(24 * STEP)
+
+    async def main() -> None:
+        async with serving(body, **tls) as (connections, address):
+            with await asyncio.to_thread(download, address, tls, header) as response:
+                assert [connection.is_idle for connection in connections] == [False]
+                for at in range(0, len(body), STEP):
+                    is_right = await asyncio.to_thread(response.read, STEP) == body[at : at + STEP]
+                    assert is_right, at
+                    asyncio.get_running_loop().pass_half_a_minute()
+
+    run_program(main(), with_manual_timers(new_loop))
+
+
+@slow
+@linux
+@pytest.mark.parametrize("header", ["close", "keep-alive"])
+@pytest.mark.parametrize("size", [STEP, 24 * STEP])
+def test_a_client_that_stops_reading_is_cut_off(new_loop, tls, header, size):
+    async def main() -> None:
+        async with serving(bytes(size), **tls) as (connections, address), asyncio.timeout(PATIENCE):
+            with await asyncio.to_thread(download, address, tls, header):
+                while connections:
+                    asyncio.get_running_loop().pass_half_a_minute()
+                    await asyncio.sleep(0.01)
+
+    run_program(main(), with_manual_timers(new_loop))
