@@ -124,3 +124,19 @@ def test_a_client_that_stops_reading_is_cut_off(new_loop, tls, header, size):
                     await asyncio.sleep(0.01)
 
     run_program(main(), with_manual_timers(new_loop))
+
+
+@pytest.mark.parametrize(("limit", "most_iterations"), [(2048, 20), (64, 70)])
+def test_waiting_connections_are_accepted_in_groups(new_loop, limit, most_iterations):
+    async def main() -> None:
+        async with serving(b"", limit) as (connections, address):
+            with contextlib.ExitStack() as stack:
+                first, *_, last = [stack.enter_context(socket.create_connection(address, PATIENCE)) for _ in range(100)]
+                last.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+                for _ in range(most_iterations):
+                    await asyncio.sleep(0)
+                assert last.recv(12) == b"HTTP/1.1 200"  # it blocks the loop
+                assert len(connections) == min(limit, 100)
+                assert limit > 100 or first.recv(1) == b""
+
+    run_program(main(), new_loop)

@@ -9,6 +9,8 @@ The rules of this file:
   answers 503 without closing the idle connections that cause it.
 * At the limit, a new connection replaces the oldest idle one, as in nginx. So connections that send nothing, which need
   no token, cannot lock clients out. If none is idle, the new one is closed.
+* Waiting connections are accepted in groups, because an iteration of a busy loop takes long. A group is a small part of
+  the limit, so that a new connection can send its request before it is the oldest.
 * A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
 * A connection is closed if it has no request in progress and nothing moves, whether or not it has sent a token. Only
   after a response that it has read may it be silent for longer: for the keep-alive timeout.
@@ -37,6 +39,7 @@ IDLE_TIMEOUT = 30.0
 _TLS_SHUTDOWN_TIMEOUT = 24 * 3600.0
 """It also cuts a client that is still reading, so the check of progress takes its place."""
 _SIOCOUTQNSD = 0x894B
+_MAX_GROUP, _MIN_GROUPS = 128, 16
 _ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
@@ -45,6 +48,8 @@ class _Connection(HttpConnection):
     """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request."""
 
     _is_made = False
+    has_started = False
+    """Whether :meth:`run` has begun. Cancelling its task earlier would leave the socket open."""
 
     def __init__(self, config: uvicorn.Config, server: ServerState) -> None:
         self._permitted, self._lost = asyncio.Event(), asyncio.Event()
@@ -53,6 +58,7 @@ class _Connection(HttpConnection):
 
     async def run(self, client: socket.socket) -> None:
         """Serve a socket until it is closed. Cancelling closes it."""
+        self.has_started = True
         self._socket, tls = client, self._config.ssl
         timeout = None if tls is None else _TLS_SHUTDOWN_TIMEOUT
         with contextlib.suppress(OSError):  # the TLS handshake has failed
@@ -155,13 +161,21 @@ class LimitedServer(uvicorn.Server):
             while True:
                 try:
                     self._admit((await asyncio.get_running_loop().sock_accept(listener))[0])
+                    self._admit_waiting(listener)
                 except ConnectionError:
                     pass  # the client has given up
                 except OSError as error:  # usually, the process has too many open files
                     if not self._close_idle():
                         log.warning("cannot accept a connection: %s", error)
                         await asyncio.sleep(_ACCEPT_PAUSE)
-                await asyncio.sleep(0)  # sock_accept does not yield while clients wait, and the new task must start
+                await asyncio.sleep(0)  # sock_accept does not yield while clients wait, and the new tasks must start
+
+    def _admit_waiting(self, listener: socket.socket) -> None:
+        with contextlib.suppress(OSError):  # none waits; sock_accept reports any other error
+            for _ in range(min(_MAX_GROUP, self._max_connections // _MIN_GROUPS) - 1):
+                client = listener.accept()[0]
+                client.setblocking(False)  # noqa: FBT003 - it takes no keywords
+                self._admit(client)
 
     def _admit(self, client: socket.socket) -> None:
         if len(self._open) >= self._max_connections and not self._close_idle():
@@ -173,7 +187,7 @@ class LimitedServer(uvicorn.Server):
 
     def _close_idle(self) -> bool:
         """Close the oldest idle connection; return False if there is none."""
-        idle = next((connection for connection in self._open if connection.is_idle), None)
+        idle = next((connection for connection in self._open if connection.has_started and connection.is_idle), None)
         if idle is not None:
             self._open.pop(idle).cancel()
         return idle is not None
