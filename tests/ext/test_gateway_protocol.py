@@ -89,6 +89,8 @@ AMBIGUOUS = {
     "a space before the colon": head("/Store/history", "Content-Length : 0"),
     "a control character": head("/Store/history", "X-User: a\0b"),
     "another version": head("/Store/history", version="2.0"),
+    "a URL with a user": head("http://localhost@a/Store/history"),
+    "a URL without a host": head("http:///Store/history"),
     "a tunnel": b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
 }
 
@@ -119,6 +121,22 @@ def test_everything_but_the_body_has_a_limit(url, start, part):
 def test_the_limit_of_the_headers_is_for_each_request(url):
     with Client(url, request("/Types/customer", f"Cookie: {'a' * 60_000}", name="Ann") * 3) as client:
         assert [client.answer()[0] for _ in range(3)] == [200] * 3
+
+
+@pytest.mark.parametrize("origin", ["http://a", "HTTPS://[::1]:8080"])
+@pytest.mark.parametrize(
+    ("path", "status"), [("/Store/upload?name=http://b/c", 200), ("?/Store/upload", 404), ("", 404)]
+)
+def test_a_whole_url_gets_the_same_answer_as_its_path(url, origin, path, status):
+    with Client(url, head(origin + path, BYTES) + head("/" + path.removeprefix("/"), BYTES)) as client:
+        answer = client.answer()
+        assert (answer[0], answer) == (status, client.answer())
+
+
+@pytest.mark.parametrize(("origin", "status"), [("http://b", 200), ("http://a", 403)])
+def test_the_guard_sees_the_host_of_a_whole_url(url, origin, status):
+    with Client(url, request("http://b/Store/history", f"Origin: {origin}")) as client:
+        assert client.answer()[0] == status
 
 
 def test_a_trailer_does_not_become_a_header(url):

@@ -9,6 +9,7 @@ The rules of this file:
 * A request needs HTTP/1.0 or 1.1, one ``Host``, and no transfer coding but ``chunked`` (RFC 9112, 3.2 and 6.1).
 * An offer to upgrade the protocol is ignored, and the request keeps its body. curl and Java make one for HTTP/2.
 * Nothing further is read while a pipelined request waits, or while the application does not take a body.
+* If the target is a whole URL, its host replaces the header ``Host`` (RFC 9112, 3.2.2).
 * Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
 * If a request is answered instead of its ``100 Continue``, the client may send its body or not. So its connection is
   not used again (RFC 9110, 10.1.1).
@@ -24,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http
+import re
 import socket
 import struct
 import sys
@@ -47,6 +49,7 @@ _TLS_SLICE_BYTES = 64 << 10
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
 _RESET_ON_CLOSE, _FLUSH_ON_CLOSE = _LINGER.pack(1, 0), _LINGER.pack(0, 0)
 _PHRASES = {status.value: status.phrase.encode() for status in http.HTTPStatus}
+_URL = re.compile(rb"https?://([^/]*)(.*)", re.IGNORECASE)
 _ASGI = {"version": "3.0"}
 
 Headers = list[tuple[bytes, bytes]]
@@ -319,6 +322,8 @@ class HttpConnection(asyncio.Protocol):
             self._head_without_upgrade = _without_upgrade(method, self._target, version, headers)
             return
         path, _, query = self._target.partition(b"?")
+        if path[:1] != b"/" and (url := _URL.fullmatch(path)):
+            path, headers = url[2] or b"/", _with_host(url[1], headers)
         scope = {
             **self._scope,
             "http_version": version,
@@ -413,6 +418,12 @@ def _checked(version: str, headers: Headers) -> dict[bytes, bytes]:
     if by_name.get(b"transfer-encoding", b"chunked").lower() != b"chunked":
         raise httptools.HttpParserError("unknown transfer coding")
     return by_name
+
+
+def _with_host(host: bytes, headers: Headers) -> Headers:
+    if not host or b"@" in host:  # RFC 9110, 4.2
+        raise httptools.HttpParserError("the URL has no host, or has a user")
+    return [(b"host", host), *(header for header in headers if header[0] != b"host")]
 
 
 def _without_upgrade(method: bytes, target: bytes, version: str, headers: Headers) -> bytes:
