@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import trio
+
 from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.styles import Style
+from rpcnet._types.annotations import parts
 from rpcnet._util.threads import run_in_thread
 from rpcnet.errors import NotFound
 from rpcnet.service import ServiceDefinition, rpc
+
+_FEW_TYPES = 50
+"""A service with at most so many types in its methods is described about as quickly as a thread is started."""
 
 
 class ReflectionService(Reflection):
@@ -22,6 +28,7 @@ class ReflectionService(Reflection):
 
     def __init__(self, served: Callable[[], Iterable[ServiceDefinition]]) -> None:
         self._served = served
+        self._describing = trio.Lock()
 
     @property
     def _definitions(self) -> dict[str, ServiceDefinition]:
@@ -34,23 +41,40 @@ class ReflectionService(Reflection):
 
     @rpc(idempotent=True)
     async def describe(self, name: str) -> dict[str, Any]:
-        definition = self._definitions.get(name)
-        if definition is not None:
-            return contract_of(definition).describe()
-        service_name, _, method = name.rpartition(".")
+        service_name, _, method = (name, "", None) if name in self._definitions else name.rpartition(".")
         definition = self._definitions.get(service_name)
-        if definition is None or method not in definition.methods:
+        if definition is None or (method is not None and method not in definition.methods):
             raise NotFound(f"{name!r} is not served here; available: {', '.join(sorted(self._definitions))}")
-        return dict(contract_of(definition).descriptions[method])
+        contract = contract_of(definition)
+        compute = contract.describe if method is None else lambda: dict(contract.descriptions[method])
+        if name not in contract.reflected and _is_small(definition):
+            contract.reflected[name] = compute()
+        return await self._once(contract.reflected, name, compute)
 
     @rpc(idempotent=True)
     async def describe_json(self, name: str, style: str) -> dict[str, Any]:
         definition = self._definitions.get(name)
         if definition is None or style not in [one.value for one in Style]:
             raise NotFound(f"{name!r} is not served here in the style {style!r:.40}")
-        described = contract_of(definition).json_descriptions
-        if style not in described:
-            from rpcnet._json.describing import describe_json  # noqa: PLC0415 - most programs have no gateway
+        from rpcnet._json.describing import describe_json  # noqa: PLC0415 - most programs have no gateway
 
-            described[style] = await run_in_thread(describe_json, definition, Style(style))
-        return described[style]
+        described = contract_of(definition).json_descriptions
+        return await self._once(described, style, lambda: describe_json(definition, Style(style)))
+
+    async def _once(
+        self, known: dict[str, dict[str, Any]], key: str, compute: Callable[[], dict[str, Any]]
+    ) -> dict[str, Any]:
+        """Compute a description in a thread, unless it is known. It is kept even if its caller has given up."""
+        if key not in known:
+            async with self._describing:
+                if key not in known:
+                    await run_in_thread(lambda: known.setdefault(key, compute()))
+        return known[key]
+
+
+def _is_small(definition: ServiceDefinition) -> bool:
+    count = 0
+    for method in definition.methods.values():
+        annotations = (method.result, method.requests, *method.raises, *(one.annotation for one in method.parameters))
+        count += len({part for annotation in annotations for part in parts(annotation)})
+    return count <= _FEW_TYPES

@@ -10,10 +10,21 @@ from rpcnet.service import MethodDefinition
 
 
 class VariantCodec(MethodCodec):
-    """The ordinary codec of a method, for subclasses to build on."""
+    """The ordinary codec of a method, for subclasses to build on. It reuses the classes that ``usual`` has compiled."""
 
-    def __init__(self, definition: MethodDefinition, *, max_depth: int, max_bytes: int, engine: Engine | None) -> None:
-        conversions = Conversions(max_depth, max_bytes)
-        conversions.sizer.max_count = BULKY_ELEMENTS
-        native = NativeCodecs(engine, conversions, max_depth)
+    def __init__(
+        self,
+        definition: MethodDefinition,
+        *,
+        max_depth: int,
+        max_bytes: int,
+        engine: Engine | None,
+        usual: MethodCodec | None = None,
+    ) -> None:
+        if usual is not None:
+            conversions, native = usual.compiled
+        else:
+            conversions = Conversions(max_depth, max_bytes)
+            conversions.sizer.max_count = BULKY_ELEMENTS
+            native = NativeCodecs(engine, conversions, max_depth)
         super().__init__(definition, conversions, native, max_depth=max_depth, max_bytes=max_bytes)

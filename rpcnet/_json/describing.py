@@ -29,6 +29,7 @@ from rpcnet._types.annotations import (
     Annotation,
     Form,
     describe,
+    extra_of,
     is_secret,
     parts,
     root_of,
@@ -42,7 +43,16 @@ from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
 from .keywords import constrained, notes_of
 from .layouts import JsonField, Layout, layout_of, may_hide, own_doc
-from .libraries import CoreSchema, comes_from, customising_adapter, input_names, outermost, setting_of, whole_adapter
+from .libraries import (
+    CoreSchema,
+    comes_from,
+    customising_adapter,
+    input_names,
+    outermost,
+    setting_of,
+    whole_adapter,
+    written_extra,
+)
 from .schemas import (
     INPUT,
     REFERENCES,
@@ -96,6 +106,8 @@ class _Describer:
     def __init__(self, style: Style) -> None:
         self._style = style
         self._keys: dict[tuple[Annotation, bool], str] = {}
+        self._wholes: dict[tuple[int, int, bool], tuple[Schema, bool]] = {}
+        self._generated: dict[tuple[Any, bool], Any] = {}
         self.schemas: dict[str, Schema] = {}
 
     def method(self, method: MethodDefinition) -> JsonMethod:
@@ -124,6 +136,14 @@ class _Describer:
 
     def _whole(self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool) -> tuple[Schema, bool]:
         """Return the schema of a parameter, a result or an error, and whether pydantic converts all of it."""
+        key = id(annotation), id(written), is_input  # the service keeps both alive
+        if key not in self._wholes:
+            self._wholes[key] = self._describe_whole(method, annotation, written, is_input=is_input)
+        return self._wholes[key]
+
+    def _describe_whole(
+        self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool
+    ) -> tuple[Schema, bool]:
         adapter, before = None, (dict(self.schemas), dict(self._keys))
         try:
             adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
@@ -158,13 +178,17 @@ class _Describer:
 
     def _from_pydantic(self, adapter: Any, *, is_input: bool, field: str | None = None) -> Schema:
         """Return pydantic's schema for an annotation, or for one field of a class."""
-        roots, definitions = adapter.json_schemas(  # which, unlike json_schema, also names the outermost class
-            [("root", "validation" if is_input else "serialization", adapter)],
-            by_alias=self._style is Style.FASTAPI,
-            ref_template=REFERENCES + "{model}",
-            schema_generator=_generator(),
-        )
-        schema, named = json_data([*roots.values(), definitions.get("$defs", {})], Style.FASTAPI)
+        if (adapter, is_input) not in self._generated:
+            roots, definitions = adapter.json_schemas(  # which, unlike json_schema, also names the outermost class
+                [("root", "validation" if is_input else "serialization", adapter)],
+                by_alias=self._style is Style.FASTAPI,
+                ref_template=REFERENCES + "{model}",
+                schema_generator=_generator(),
+            )
+            self._generated[adapter, is_input] = json_data(
+                [*roots.values(), definitions.get("$defs", {})], Style.FASTAPI
+            )
+        schema, named = self._generated[adapter, is_input]
         if field is not None:
             own = named[schema["$ref"].removeprefix(REFERENCES)] if "$ref" in schema else schema
             schema = own.get("properties", {}).get(field, {})
@@ -256,12 +280,18 @@ class _Describer:
             )
         if is_fastapi and layout.is_array:
             return tuple_schema(list(properties.values())) | {"minItems": len(required)}
-        return object_schema(properties, required, is_input=is_input)
+        schema = object_schema(properties, required, is_input=is_input)
+        if (extra := extra_of(described)) is not None:
+            others = self._value(extra, written_extra(described), is_input=is_input, is_free=True)
+            schema["additionalProperties"] = others or True
+        return schema
 
     def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
         annotation = field.field.annotation
-        if field.is_customised and not is_input:
-            schema = self._from_pydantic(layout.adapter, is_input=False, field=field.key)
+        if field.field.delegate is not None or (field.is_customised and not is_input):
+            schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
+        elif field.field.declared is not None:
+            schema = self._type(annotation, (), is_input=is_input) | notes_of(outermost(field.written)[1])
         else:
             schema = self._value(annotation, field.written, is_input=is_input, is_free=layout.adapter is None)
         is_hidden = field.is_excluded or field.is_customised or layout.is_customised or field.exclude_if is not None

@@ -12,6 +12,7 @@ import attrs
 
 from rpcnet._types.annotations import Annotation, Form, fields_of, is_secret, parts
 from rpcnet._types.constraints import is_field_info
+from rpcnet._types.delegation import is_partly_typed
 from rpcnet._types.fields import Field
 
 from .libraries import (
@@ -21,6 +22,7 @@ from .libraries import (
     input_names,
     is_pydantic_class,
     setting_of,
+    written_extra,
     written_fields,
 )
 from .styles import Style
@@ -134,7 +136,9 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
             aliases=tuple(path[0] for path in paths if len(path) == 1) or one.aliases,
             is_excluded=bool(own[name].get("serialization_exclude")),
             exclude_if=own[name].get("serialization_exclude_if"),
-            is_customised=schema.is_customised(own[name]["schema"], config),
+            is_customised=one.field.delegate is not None
+            or is_partly_typed(one.field.annotation)
+            or schema.is_customised(own[name]["schema"], config),
         )
 
     names = {one["property_name"]: (by_alias and one.get("alias")) or one["property_name"] for one in computed}
@@ -145,6 +149,8 @@ def may_hide(annotation: Any, written: Any) -> bool:
     """Return whether the JSON of a value may lack something that the value has."""
     found = list(parts(annotation))
     if any(map(is_secret, found)) or customising_adapter(written) is not None:
+        return True
+    if any(customising_adapter(written_extra(part)) for part in found if part.form is Form.CLASS):
         return True
     layouts = (layout_of(part, Style.RPCNET) for part in found if part.form is Form.CLASS)
     return any(one.is_customised or any(_hides(field, one) for field in one.fields.values()) for one in layouts)

@@ -19,10 +19,11 @@ from typing import Annotated, Any
 import attrs
 
 from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
-from rpcnet._types.annotations import Annotation, Form, parts, written_hints
+from rpcnet._types.annotations import Annotation, Form, fields_of, parts, written_hints
 from rpcnet._types.arrays import is_array
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.custom_types import custom_type_of
+from rpcnet._types.models import read_model
 
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
@@ -95,6 +96,12 @@ def written_fields(described: Annotation) -> dict[str, Any]:
     return {name: filled(hint, types_of) for name, hint in found.items()} if types_of else found
 
 
+def written_extra(described: Annotation) -> Any:
+    """Return the written annotation of the extra fields of a class; None if it allows none."""
+    model = read_model(described.type)
+    return None if model is None else model.extra
+
+
 def setting_of(written: Any, name: str) -> Any:
     """Return a setting from pydantic's ``Field`` on the outermost level of an annotation; None if it has none."""
     settings = (getattr(one, name, None) for one in reversed(outermost(written)[1]) if is_field_info(one))
@@ -125,6 +132,16 @@ def adapter_of(written: Any) -> Any:
 
 def whole_adapter(annotation: Any, written: Any) -> Any | None:
     """Return the adapter for an annotation that uses pydantic, and has nothing that pydantic lacks; otherwise None."""
+    is_class = annotation is written and isinstance(written, type)  # other annotations may be equal but not alike
+    return _class_adapter(written) if is_class else _whole_adapter(annotation, written)
+
+
+@functools.lru_cache(maxsize=1024)
+def _class_adapter(cls: type) -> Any | None:
+    return _whole_adapter(cls, cls)
+
+
+def _whole_adapter(annotation: Any, written: Any) -> Any | None:
     found = list(parts(annotation))
     classes = [part for part in found if part.form is Form.CLASS]
     hints = [written, *(hint for part in classes for hint in written_fields(part).values())]
@@ -146,7 +163,8 @@ def _is_beyond_pydantic(part: Annotation) -> bool:
     if part.form is Form.CUSTOM:
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:
-        return attrs.has(part.type) or hasattr(part.type, "__struct_fields__")
+        is_limited = any(one.delegate and one.delegate.hashes for one in fields_of(part).values())
+        return is_limited or attrs.has(part.type) or hasattr(part.type, "__struct_fields__")
     return part.form in (Form.ARRAY, Form.BUFFER) or (part.form is Form.LEAF and comes_from(part.type, *_GUARDED))
 
 

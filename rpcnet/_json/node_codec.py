@@ -53,9 +53,16 @@ class NodeCodec(VariantCodec):
     """Reads the arguments of JSON calls, and writes their results and errors in one style."""
 
     def __init__(
-        self, definition: MethodDefinition, style: Style, *, max_depth: int, max_bytes: int, engine: Engine | None
+        self,
+        definition: MethodDefinition,
+        style: Style,
+        *,
+        max_depth: int,
+        max_bytes: int,
+        engine: Engine | None,
+        usual: MethodCodec | None = None,
     ) -> None:
-        super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
+        super().__init__(definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine, usual=usual)
         self._style, self._limit, self._depth = style, max_bytes, max_depth
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[Any], Any]] = {}

@@ -19,6 +19,7 @@ from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.annotations import Annotation, Form, describe, parts, root_of, union_tags
 from rpcnet._types.models import explain, is_root_model
+from rpcnet._types.pydantic_classes import schema_parts, with_lists
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
@@ -35,7 +36,8 @@ class PydanticReader:
 
     def __init__(self, annotation: Any, adapter: Any) -> None:
         self._described, self._adapter = describe(annotation), adapter
-        found = list(dict.fromkeys(parts(annotation)))
+        self._is_lazy = any(part["type"] == "generator" for part in schema_parts(adapter.core_schema))
+        found = list(parts(annotation))
         unions = (part for part in found if part.form is Form.UNION)
         self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
         self._names = {tag for members in self._members.values() for tag in members}
@@ -64,7 +66,8 @@ class PydanticReader:
                 self._check_aliases(data, self._described)
             if self._names and any(map(self._is_named, _containers(data))):
                 data = self._with_members(data, self._described)
-            return _validate(self._adapter, data)
+            made = _validate(self._adapter, data)
+            return with_lists(made) if self._is_lazy else made
         except Mismatch:
             raise
         except RecursionError:

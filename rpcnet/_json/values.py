@@ -8,7 +8,7 @@ The rules of this file:
   a type of elements that holds the numbers.
 * An enum is written as its value; its name is accepted too, and for a flag ``"READ|WRITE"``. A union member that is
   sent with a name is ``[name, value]``; the value alone is accepted if only one member fits. In a union, the member
-  of the exact JSON type wins, so that no value changes.
+  of the exact JSON type wins, so that no value changes. ``2.0`` is accepted as an int.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
   string, whichever is expected.
 * Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
@@ -141,9 +141,8 @@ class Values:
 
     Args:
         method: the node's description of the method.
-        for_programs: whether programs write and read the JSON. Some languages only have 64-bit floats, so ``2.0`` is an
-            int then, and the elements of float arrays are rounded. Objects in results have exactly the described
-            fields.
+        for_programs: whether programs write and read the JSON. Some languages only have 64-bit floats, so the
+            elements of float arrays are rounded. Objects in results have exactly the described fields.
         classes: the other ways in which classes may be written, by their names.
         has_bare_unions: whether the members of unions are shown without their names.
     """
@@ -165,7 +164,7 @@ class Values:
             for name, named in method.definitions.items()
         }
         """The types of the fields of each class, and the names of the required ones."""
-        self._attempts: dict[tuple[int, int], tuple[Any, list[Any]]] | None = None
+        self._attempts: dict[tuple[int, int], tuple[Any, list[Any], tuple[str, ...]]] | None = None
         self._has_secrets = any(found.secret for found in every_type(method))
         self._with_secret: dict[int, tuple[TypeSchema, bool]] = {}
         if any(found.exact_type == "array" for found in every_type(method)):
@@ -246,7 +245,7 @@ class Values:
                     return self._dict_from_json(_of_type(dict, value, kind), *kind.items)
                 case "union":
                     return self._union_from_json(value, kind)
-                case "int" if self._for_programs and _is_whole(value):
+                case "int" if _is_whole(value):
                     return int(value)
                 case "str" if kind.format == "array":
                     return _array(value, kind, rounds=self._for_programs)
@@ -274,6 +273,7 @@ class Values:
                 if one.type == "class" and one.name not in seen:
                     seen.add(one.name)
                     waiting += self._fields[one.name][0].values()
+                    waiting += filter(None, [self._side.named(one).extra])
             self._with_secret[id(kind)] = kind, bool(waiting)  # with the type, whose id must not be reused
         return self._with_secret[id(kind)][1]
 
@@ -303,12 +303,13 @@ class Values:
     def _class_from_json(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
         found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
         types, required = self._fields[kind.name]
-        if not required <= found.keys() <= types.keys():
+        extra = self._side.method.definitions[kind.name].extra
+        if not required <= found.keys() or not (found.keys() <= types.keys() or (extra and UNSET_KEY not in found)):
             raise self._wrong_fields(found, kind)
         converted, name = {}, ""
         try:
             for name, item in found.items():
-                inner = types[name]
+                inner = types[name] if extra is None else types.get(name, extra)
                 is_unchanged = type(item) is _UNCHANGED.get(inner.type) and not inner.format
                 converted[name] = item if is_unchanged else self._from_json(item, inner)
         except InvalidInput as invalid:
@@ -317,7 +318,8 @@ class Values:
 
     def _wrong_fields(self, found: dict[str, Any], kind: TypeSchema) -> InvalidInput:
         types, required = self._fields[kind.name]
-        if unknown := [name for name in found if name not in types]:
+        is_open = self._side.named(kind).extra is not None
+        if unknown := [name for name in found if name not in types and (not is_open or name == UNSET_KEY)]:
             return InvalidInput(f"{kind.name} has no field {unknown[0]!r}; it has {', '.join(types) or 'none'}")
         name = next(name for name in types if name in required and name not in found)
         return InvalidInput(f"{kind.name} needs the field {name!r}: {show(types[name])}")
@@ -396,12 +398,14 @@ class Values:
             case [str() as tag, inner] if tag in tagged and not self._is_own_array(value, tagged[tag]):
                 return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
-        if len(fitting) > 1 and self._for_programs:
+        if kind.format == "overlapping" and type(value) in (list, dict):
+            fitting = dict(list(fitting.items())[:1])
+        if len(fitting) > 1 and (self._for_programs or _is_whole(value)):
             exact = _EXACT.get(type(value))
             fitting = {tag: wire for tag, wire in fitting.items() if tagged[tag].exact_type == exact} or fitting
         named = [] if fitting else [tag for tag, member in tagged.items() if self._is_named_by(value, member)]
-        if len(named) == 1:
-            self._from_json(value, tagged[named[0]])  # raises an error that names the field
+        if not fitting:
+            self._blame(value, [tagged[tag] for tag in named] or kind.items)
         if len(fitting) != 1:
             which = "fits" if fitting else "does not fit"
             raise InvalidInput(
@@ -420,10 +424,25 @@ class Values:
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
             for wire in self._attempt(value, member):
                 return wire
+        self._blame(value, kind.items)
         raise _wrong_type(value, kind)
 
+    def _blame(self, value: Any, members: Sequence[TypeSchema]) -> None:
+        """Raise the error of the member for which a value was evidently meant, if there is one."""
+        meant = [one for one in members if one.type != "none"]
+        if len(meant) > 1:
+            meant = [one for one in meant if type(value) in _WIRE_TYPES.get(one.type, ())]
+        if len(meant) == 1:
+            problem, path = self._outcome(value, meant[0])[2]
+            if path or problem != _wrong_type(value, meant[0]).problem:  # otherwise the whole union says more
+                raise InvalidInput(problem, path)
+
     def _attempt(self, value: Any, kind: TypeSchema) -> list[Any]:
-        """Return a list with the converted value, or an empty list if the value does not fit.
+        """Return a list with the converted value, or an empty list if the value does not fit."""
+        return self._outcome(value, kind)[1]
+
+    def _outcome(self, value: Any, kind: TypeSchema) -> tuple[Any, list[Any], tuple[str, ...]]:
+        """Return the value, the result of :meth:`_attempt`, and the problem with its path if there is one.
 
         Outcomes are remembered. Otherwise each level of nested unions would double the work.
         """
@@ -431,10 +450,10 @@ class Values:
         key = id(value), id(kind)
         if key not in attempts:
             try:
-                attempts[key] = value, [self._from_json(value, kind)]  # with the value, whose id must not be reused
-            except InvalidInput:
-                attempts[key] = value, []
-        return attempts[key][1]
+                attempts[key] = value, [self._from_json(value, kind)], ()  # the id of the value must not be reused
+            except InvalidInput as invalid:
+                attempts[key] = value, [], (invalid.problem, invalid.path)
+        return attempts[key]
 
     # --- from the network
 
@@ -469,7 +488,7 @@ class Values:
             return {field.name: self.to_json(item, field.type) for field, item in present if item is not ABSENT}
         types = {field.name: field.type for field in fields}
         return {
-            _key_text(plain(name)): self.to_json(item, types.get(name, _ANY))
+            _key_text(plain(name)): self.to_json(item, types.get(name, self._side.named(kind).extra or _ANY))
             for name, item in value.items()
             if name != UNSET_KEY
         }

@@ -16,22 +16,34 @@ import decimal
 import functools
 import operator
 import re
+import sys
 import uuid
 from collections.abc import Callable
 from typing import Any
 
 import attrs
 
-from rpcnet._core.codec.conversion import members_by_class
+from rpcnet._core.codec.conversion import Conversions, members_by_class
 from rpcnet._core.codec.durations import duration_text
-from rpcnet._types.annotations import Annotation, Form, describe, is_secret, parts, sent_literal, union_tags
+from rpcnet._core.codec.scalars import Mismatch
+from rpcnet._types.annotations import (
+    Annotation,
+    Form,
+    describe,
+    extra_of,
+    is_secret,
+    parts,
+    sent_literal,
+    shared_types,
+    union_tags,
+)
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
 from rpcnet._types.models import is_root_model, is_typed_dict
 from rpcnet._types.text_types import text_type
 
 from .layouts import JsonField, Layout, layout_of
-from .libraries import MASK, comes_from, customising_adapter, dumping
+from .libraries import MASK, comes_from, customising_adapter, dumping, written_extra
 from .styles import Style
 
 Write = Callable[[Any], Any]
@@ -73,6 +85,7 @@ class Writers:
     def __init__(self, style: Style) -> None:
         self._style = style
         self._made: dict[Annotation, Write] = {}
+        self._conversions = Conversions(sys.maxsize)
 
     def of(self, annotation: Any, written: Any) -> Write:
         """Return the writer for an annotation, given as the codecs see it and as it was written."""
@@ -110,13 +123,34 @@ class Writers:
 
     def _union(self, described: Annotation) -> Write:
         tags = union_tags(described.arguments) if self._style is Style.RPCNET else {}
+        if shared_types(described.arguments):
+            return self._overlapping(described)
         members = members_by_class(described.arguments)
         by_class = {cls: (tags.get(member), self._of(member)) for cls, member in members.items()}
 
         def write(value: Any) -> Any:
             found = by_class.get(type(value))
-            tag, write_member = found or next(by_class[base] for base in type(value).__mro__ if base in by_class)
+            found = found or next((by_class[base] for base in type(value).__mro__ if base in by_class), None)
+            if found is None:
+                return _unvalidated(described, value)
+            tag, write_member = found
             return write_member(value) if tag is None else [tag, write_member(value)]
+
+        return write
+
+    def _overlapping(self, described: Annotation) -> Write:
+        """Return the writer for a union of which only the codec can tell the members apart."""
+        pack, is_bare = self._conversions.without_constraints(described).pack, self._style is Style.FASTAPI
+        writers = {tag: self._of(member) for member, tag in union_tags(described.arguments).items()}
+
+        def write(value: Any) -> Any:
+            if value is None:
+                return None
+            try:
+                tag = pack(value)[0]
+            except Mismatch:  # a default
+                return _unvalidated(described, value)
+            return writers[tag](value) if is_bare else [tag, writers[tag](value)]
 
         return write
 
@@ -131,6 +165,8 @@ class Writers:
             write_root = steps[0][2] or _same
             return lambda value: write_root(value.root)
         write = _object(steps, layout, dict.get if is_typed_dict(described.type) else getattr, by_alias=is_fastapi)
+        if (extra := extra_of(described)) is not None:
+            write = _with_extra(write, self.of(extra, written_extra(described)), layout)
         if not is_fastapi:
             return write
         tag = {} if layout.tag is None else dict([layout.tag])
@@ -154,6 +190,24 @@ class Writers:
                 return _ABSENT
 
         return write_if_valid
+
+
+def _unvalidated(union: Annotation, value: Any) -> Any:
+    """Write a default, or a value that only equals a member of its union, such as ``2.0`` for an int."""
+    if type(value) not in (bool, int, float, str):
+        raise TypeError(f"no member of its union is {type(value).__name__}")
+    return MASK if any(map(is_secret, parts(union.type))) else value
+
+
+def _with_extra(write: Write, write_extra: Write, layout: Layout) -> Write:
+    def write_all(value: Any) -> Any:
+        found = write(value)
+        for key, inner in (value if isinstance(value, dict) else value.__pydantic_extra__ or {}).items():
+            if key not in layout.fields and key not in found:
+                found[key] = write_extra(inner)
+        return found
+
+    return write_all
 
 
 def _masked(write: Write, secret: Any) -> Any:

@@ -6,11 +6,15 @@ The rules of this file:
   the error names the place.
 * :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
   classes and aliases that contain themselves.
-* The members of a union must have different Python types, because the type of a value selects the member. Several
-  lists become one list of a union, with a constraint that its items fit one of them.
+* The type of a value selects the member of a union. Only dicts, lists and tuples may belong to several members, which
+  are then told apart by their content. Several lists become one list of a union, with a constraint that its items fit
+  one of them.
 * A container or generic class without the types of its content, such as ``dict``, contains ``Any``. As a key or in a
   set, ``Any`` is one of the plain types. ``object`` means ``Any``.
-* A stream is not a value: it can only be one parameter or the result, and its items are values.
+* A stream is not a value: it can only be one parameter or the result, and its items are values. In a field, an
+  ``Iterable`` is a ``Sequence``.
+* Models and typed dicts may have fields of other types; see ``delegation.py``.
+* Results are cached until a class is registered, which changes what annotations mean.
 """
 
 from __future__ import annotations
@@ -25,8 +29,10 @@ import types
 import typing
 import uuid
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any, TypeVar
 
 import attrs
 
@@ -36,7 +42,8 @@ from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspeci
 from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
 from .custom_types import CUSTOM_TYPES, sent_as
-from .fields import Field, Unsupported, read_fields, type_hints
+from .delegation import OPAQUE, delegated, has_own_schema, is_opaque_class, serializes_field, without_opaque
+from .fields import Field, Unsupported, is_pydantic_dataclass, read_fields, type_hints
 from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from .text_types import text_type
 
@@ -51,13 +58,17 @@ __all__ = [
     "class_fields",
     "collection_maker",
     "describe",
+    "extra_of",
     "fields_of",
+    "forget_annotations",
+    "is_basic",
     "is_plain_stream",
     "is_stream",
     "parts",
     "root_of",
     "runtime_types",
     "sent_literal",
+    "shared_types",
     "show",
     "stream_item",
     "strip",
@@ -66,6 +77,33 @@ __all__ = [
     "wire_types",
     "written_hints",
 ]
+
+T = TypeVar("T")
+_MAX_CACHED = 16_384
+_CACHES: list[dict[int, Any]] = []
+
+
+def _cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache results by the identity of the argument: unions are slow to hash, and equal whatever their order."""
+    cache: dict[int, tuple[Any, T]] = {}
+    _CACHES.append(cache)
+
+    @functools.wraps(function)
+    def cached(argument: Any) -> T:
+        found = cache.get(id(argument))
+        if found is None:
+            if len(cache) >= _MAX_CACHED:
+                cache.clear()
+            found = cache[id(argument)] = argument, function(argument)  # so that its id is not reused
+        return found[1]
+
+    return cached
+
+
+def forget_annotations() -> None:
+    """Empty the caches of this file."""
+    for cache in _CACHES:
+        cache.clear()
 
 
 class Form(enum.Enum):
@@ -99,7 +137,7 @@ class Form(enum.Enum):
     UNION = "union"
 
 
-@attrs.frozen
+@attrs.frozen(cache_hash=True)
 class Annotation:
     """One level of an annotation."""
 
@@ -124,6 +162,7 @@ LEAF_TYPES: tuple[type, ...] = (dt.datetime, dt.date, dt.time, dt.timedelta, dec
 _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     list: (Form.LIST, list, 1),
     collections.abc.Sequence: (Form.LIST, collections.abc.Sequence, 1),
+    collections.abc.Iterable: (Form.LIST, collections.abc.Sequence, 1),
     collections.abc.MutableSequence: (Form.LIST, list, 1),
     set: (Form.SET, set, 1),
     frozenset: (Form.SET, frozenset, 1),
@@ -149,6 +188,8 @@ _INSTEAD = {
 }
 """What to write for classes that FastAPI accepts."""
 
+_NO_VALUE = "a stream must be a whole parameter or the whole result"
+_MAX_TAG = 60
 _KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
 
@@ -156,6 +197,7 @@ class Forwarded:
     """The annotation of an argument for a worker process: as ``Any``, but its arrays do not need numpy."""
 
 
+@_cached
 def strip(annotation: Any) -> Any:
     """Return what is inside NewType, Annotated, ReadOnly and the like, and an alias unless it is invalid."""
     while True:
@@ -214,6 +256,7 @@ def stream_item(annotation: Any, where: str) -> Any:
     return arguments[0]
 
 
+@_cached
 def describe(annotation: Any) -> Annotation:  # noqa: PLR0912 - a table
     """Describe one level of an annotation.
 
@@ -238,7 +281,7 @@ def describe(annotation: Any) -> Annotation:  # noqa: PLR0912 - a table
     if array is not None:
         return Annotation(Form.ARRAY, array[0], array[1:])
     if is_stream(annotation):
-        raise Unsupported("a stream must be a whole parameter or the whole result")
+        raise Unsupported(_NO_VALUE)
     if isinstance(origin, type) and _is_class(origin):
         return _describe_generic(origin, typing.get_args(annotation))
     if origin is not None:
@@ -352,6 +395,7 @@ def _describe_tuple(annotation: Any) -> Annotation:
     return Annotation(Form.TUPLE, tuple, arguments)
 
 
+@_cached
 def union_members(union: Any) -> list[Any]:
     """Return the members of a union, including those of the unions among them.
 
@@ -423,20 +467,22 @@ def _describe_union(annotation: Any) -> Annotation:
     flat = list(dict.fromkeys(map(strip, union_members(annotation))))
     if Any in flat:
         return Annotation(Form.ANY, Any)
-    claimed: dict[type, Any] = {}
-    for member in flat:
-        for runtime in runtime_types(member):
-            if runtime in claimed:
-                other = claimed[runtime]
-                raise Unsupported(
-                    f"{show(other)} and {show(member)} cannot be distinguished: both are {runtime.__name__}"
-                    + ("; put the union inside, as in list[int | str]" if runtime is list else "")
-                )
-            claimed[runtime] = member
+    for runtime, (one, other, *_) in shared_types(flat).items():
+        if runtime not in (dict, list, tuple):
+            raise Unsupported(f"{show(one)} and {show(other)} cannot be distinguished: both are {runtime.__name__}")
     tags = union_tags(flat)
     if len(set(tags.values())) < len(tags):
         raise Unsupported("two of its members have the same name")
     return Annotation(Form.UNION, annotation, tuple(flat))
+
+
+def shared_types(members: Iterable[Any]) -> dict[type, list[Any]]:
+    """Return the Python types that belong to several members of a union, each with these members."""
+    claimed: dict[type, list[Any]] = {}
+    for member in members:
+        for runtime in runtime_types(member):
+            claimed.setdefault(runtime, []).append(member)
+    return {runtime: alike for runtime, alike in claimed.items() if len(alike) > 1}
 
 
 def union_tags(members: Sequence[Any]) -> dict[Any, str]:
@@ -445,9 +491,28 @@ def union_tags(members: Sequence[Any]) -> dict[Any, str]:
     if len(kinds) == len(set(kinds)):
         return {}
     named = [member for member in members if member is not type(None)]
-    return {member: getattr(describe(member).type, "__name__", "Literal") for member in named}
+    tags = {member: getattr(describe(member).type, "__name__", "Literal") for member in named}
+    counts = collections.Counter(tags.values())
+    return {member: tag if counts[tag] == 1 else _long_tag(member) for member, tag in tags.items()}
 
 
+def _long_tag(annotation: Any) -> str:
+    """Return a name for a member that shares its short one. It depends neither on order nor on Python's version."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return _long_tag(arguments[0])
+    if origin in (typing.Union, types.UnionType, typing.Literal):
+        return " | ".join(sorted(map(repr if origin is typing.Literal else _long_tag, arguments)))
+    cls = origin or annotation
+    name = "..." if cls is Ellipsis else getattr(cls, "__name__", "NoneType")
+    if origin is None and isinstance(cls, type) and _is_class(cls):
+        return f"{cls.__module__.rpartition('.')[2]}.{name}"
+    inner = ", ".join(one.__name__ if isinstance(one, type) else _long_tag(one) for one in arguments)
+    inner = inner if len(inner) <= _MAX_TAG else f"{zlib.crc32(inner.encode()):08x}"
+    return f"{name}[{inner}]" if inner else name
+
+
+@_cached
 def wire_types(annotation: Any) -> tuple[type, ...]:
     """Return the types that values of an annotation have while they are packed."""
     described = describe(annotation)
@@ -486,9 +551,12 @@ def root_of(described: Annotation) -> Any:
     """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
     if described.form is Form.CUSTOM:
         return described.arguments[0]
-    return class_fields(described.type)["root"].annotation
+    # The root may be a union that contains the class, so `fields_of` cannot be used while that is described.
+    root = class_fields(described.type)["root"].annotation
+    return root if described in _adapting.get() else fields_of(described)["root"].annotation
 
 
+@_cached
 def runtime_types(annotation: Any) -> tuple[type, ...]:
     """Return the exact Python types of a union member's values."""
     described = describe(annotation)
@@ -508,6 +576,7 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
 
 
+@_cached
 def fields_of(described: Annotation) -> Mapping[str, Field]:
     """Return the fields of a class that are sent, with the type arguments of a generic class in their annotations.
 
@@ -515,10 +584,107 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
         Unsupported: as :func:`class_fields`.
     """
     fields = _constrained(described.type, class_fields(described.type))
-    if not described.arguments:
+    if described.arguments:
+        fields = {
+            name: attrs.evolve(one, annotation=_filled(one.annotation, described)) for name, one in fields.items()
+        }
+    if not is_typed_dict(described.type) and not _is_pydantic(described):
         return fields
-    types_of = dict(zip(described.type.__parameters__, described.arguments, strict=True))
-    return {name: attrs.evolve(field, annotation=filled(field.annotation, types_of)) for name, field in fields.items()}
+    token = _adapting.set((*_adapting.get(), described))
+    try:
+        fields = {name: _adapted(described, field) for name, field in fields.items()}
+        if any(field.delegate for field in fields.values()):  # other classes keep their released encoding
+            fields |= {
+                name: delegated(described.type, one) for name, one in fields.items() if _is_nominal(described, one)
+            }
+        return fields
+    finally:
+        _adapting.reset(token)
+
+
+_adapting: ContextVar[tuple[Annotation, ...]] = ContextVar("rpcnet classes that are being read", default=())
+
+
+def _filled(annotation: Any, owner: Annotation) -> Any:
+    return filled(annotation, dict(zip(getattr(owner.type, "__parameters__", ()), owner.arguments, strict=False)))
+
+
+def _is_pydantic(described: Annotation) -> bool:
+    cls = described.type
+    return described.form is Form.CLASS and (hasattr(cls, "__pydantic_root_model__") or is_pydantic_dataclass(cls))
+
+
+def _adapted(owner: Annotation, field: Field) -> Field:
+    """Return a field of a typed dict or a pydantic class as it is sent; unchanged if it cannot be."""
+    is_dict = is_typed_dict(owner.type)
+    if not is_dict and _has_converter(field.annotation):
+        return field
+    try:
+        rest = without_opaque(field.annotation, _is_opaque)
+    except Unsupported:
+        return field
+    if is_dict or not serializes_field(owner.type, field.name):
+        if rest is OPAQUE and is_dict and field.is_optional:
+            rest = type(None)
+        if rest is not OPAQUE and rest is not field.annotation and (is_dict or _has_converter(rest)):
+            return attrs.evolve(field, annotation=rest, declared=field.annotation)
+        if is_dict or (rest is OPAQUE and not field.is_optional):
+            return field
+    return delegated(owner.type, field)
+
+
+def _is_nominal(owner: Annotation, field: Field) -> bool:
+    """Return whether a field may hold other types than it names, such as "2030" for a date."""
+    if field.declared is not None or not has_own_schema(
+        owner.type.__pydantic_fields__[field.name].rebuild_annotation()
+    ):
+        return False
+    found = (
+        [part for _, _, part in _walk("", field.annotation, {}, lambda _: False)]
+        if _has_converter(field.annotation)
+        else []
+    )
+    has_text = any(part.form is Form.LEAF and part.type is not decimal.Decimal for part in found)  # JSON loses digits
+    return has_text and not any(map(is_secret, found))
+
+
+def _is_opaque(annotation: Any) -> bool:
+    """Return whether nothing can send the values of a type; raises ``Unsupported`` if there is advice for it."""
+    cls = typing.get_origin(annotation) or annotation
+    if not isinstance(cls, type) or _is_class(cls) or not is_opaque_class(cls):
+        return False
+    try:
+        describe(annotation)
+    except Unsupported:
+        if _instead(cls):
+            raise
+        return True
+    return False
+
+
+def _has_converter(annotation: Any) -> bool:
+    """Return whether rpcnet converts an annotation, apart from the pydantic classes in it."""
+    try:
+        collections.deque(_walk("", annotation, {}, lambda part: not _is_pydantic(part), with_extra=False), 0)
+    except ConfigError:
+        return False
+    return True
+
+
+@_cached
+def extra_of(described: Annotation) -> Any:
+    """Return the annotation of the extra fields of a class; None if it allows none."""
+    model = read_model(described.type)
+    if model is None or model.extra is None:
+        return None
+    written = _filled(model.extra, described)
+    try:
+        collections.deque(_walk("", written, {}, with_extra=False), 0)
+        if not model.is_validated:
+            return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
+    except (ConfigError, Unsupported):
+        return Any if model.is_validated else type(None)  # the class still works without extra fields
+    return written
 
 
 _WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
@@ -574,6 +740,8 @@ def class_fields(cls: type) -> Mapping[str, Field]:
         fields = _FIELDS[cls] = {
             name: field for name, field in found.items() if field.argument is not None or _may_travel(cls, field)
         }
+        if any(field.argument is None for field in found.values()):
+            forget_annotations()  # they may have the preliminary fields
     return fields
 
 
@@ -585,16 +753,33 @@ def _may_travel(cls: type, field: Field) -> bool:
     """
     if not field.is_compared or field.annotation is None:
         return False
-    try:
-        found = list(parts(field.annotation))
-    except (ConfigError, Unsupported):
+    if not is_basic(field.annotation):
         return False
+    found = [part for _, _, part in _walk("", field.annotation, {}, with_extra=False)]
     return not any(
         part.form is Form.ANY
         or part.type is cls
         or (part.form is Form.DICT and describe(part.arguments[0]).type not in (str, bytes))
         for part in found
     )
+
+
+def is_basic(annotation: Any) -> bool:
+    """Return whether an annotation is supported without adapted fields, ``Iterable`` and members that look alike.
+
+    Released versions support only these, so programs may have registered the others, or rely on their not being sent.
+    """
+    try:
+        for _, written, part in _walk("", annotation, {}, with_extra=False):
+            members = part.arguments if part.form is Form.UNION else ()
+            names = [getattr(describe(member).type, "__name__", "") for member in union_tags(members)]
+            if is_stream(written) or shared_types(members) or len(set(names)) < len(names):
+                return False
+            if part.form is Form.CLASS and any(one.declared is not None for one in fields_of(part).values()):
+                return False
+    except (ConfigError, Unsupported):
+        return False
+    return True
 
 
 def show(annotation: Any) -> str:
@@ -610,13 +795,17 @@ def show(annotation: Any) -> str:
 
 
 def parts(annotation: Any) -> Iterator[Annotation]:
-    """Yield the description of an annotation and of everything inside it, going into each part once.
+    """Return the descriptions of an annotation and of everything inside it, each once.
 
     Raises:
         Unsupported: a part of it is not supported.
     """
-    for _, described in _walk("", annotation, {}):
-        yield described
+    return iter(_parts(annotation))
+
+
+@_cached
+def _parts(annotation: Any) -> tuple[Annotation, ...]:
+    return tuple(dict.fromkeys(described for _, _, described in _walk("", annotation, {})))
 
 
 def check_annotation(annotation: Any, where: str) -> None:
@@ -629,30 +818,45 @@ def check_annotation(annotation: Any, where: str) -> None:
     Raises:
         ConfigError: the annotation is not supported; the message names the place, the part and the rule.
     """
-    for _ in _walk(where, annotation, {}):
-        pass
+    for place, written, _ in _walk(where, annotation, {}, lambda _: False):
+        if is_stream(written):
+            raise ConfigError(f"{place}: {show(written)} is not supported: {_NO_VALUE}")
+    try:
+        _parts(annotation)
+    except ConfigError as error:
+        raise ConfigError(f"{where}{error}") from None
 
 
-def _walk(where: str, annotation: Any, seen: dict[Any, None]) -> Iterator[tuple[str, Annotation]]:
+def _walk(
+    where: str,
+    annotation: Any,
+    seen: dict[Any, None],
+    enters: Callable[[Annotation], bool] = lambda _: True,
+    *,
+    with_extra: bool = True,
+) -> Iterator[tuple[str, Any, Annotation]]:
+    """Yield the place, the annotation and the description of each part; ``enters`` selects the classes to go into."""
     try:
         described = describe(annotation)
-        fields = fields_of(described) if described.form is Form.CLASS and described not in seen else {}
+        is_entered = described.form is Form.CLASS and described not in seen and enters(described)
+        fields = fields_of(described) if is_entered else {}
     except Unsupported as error:
         raise ConfigError(f"{where}: {show(annotation)} is not supported: {error}") from None
-    yield where, described
+    yield where, annotation, described
     if described in seen:
         return
     seen[described] = None
-    if described.form is Form.CLASS:
-        for name, field in fields.items():
-            yield from _walk(f"{where}, field {described.type.__name__}.{name}", field.annotation, seen)
-    elif described.form not in (Form.LITERAL, Form.ARRAY):
+    inside = [(f"{where}, field {described.type.__name__}.{name}", one.annotation) for name, one in fields.items()]
+    if is_entered and with_extra and (extra := extra_of(described)) is not None:
+        inside.append((f"{where}, the extra fields of {described.type.__name__}", extra))
+    if described.form not in (Form.CLASS, Form.LITERAL, Form.ARRAY):
         if described.form is Form.DICT:
             _check_key(where, described.arguments[0])
         if described.form is Form.SET:
             _check_hashable(where, described.arguments[0], ())
-        for inner in described.arguments:
-            yield from _walk(where, inner, seen)
+        inside = [(where, inner) for inner in described.arguments]
+    for place, inner in inside:
+        yield from _walk(place, inner, seen, enters, with_extra=with_extra)
 
 
 def _check_key(where: str, key: Any) -> None:

@@ -33,6 +33,8 @@ _HASH = "_attrs_cached_hash"
 
 UNSET_KEY = "$rpcnet.unset"
 """The key beside the fields of a pydantic model that lists those that are sent although they were never set."""
+EXTRA_KEY = "__pydantic_extra__"
+"""The key beside the fields of an object that has a dict of its extra fields. They are sent like the other fields."""
 
 
 class Unsupported(Exception):
@@ -40,6 +42,18 @@ class Unsupported(Exception):
 
     Users get it as a ConfigError, which adds the place.
     """
+
+
+@attrs.frozen(eq=False)
+class Delegate:
+    """How pydantic converts a field for which rpcnet has no converter; see ``delegation.py``."""
+
+    dump: Callable[..., Any]
+    """Takes the object and ``exclude_unset``, and returns the JSON data of the field."""
+    parse: Callable[[Any], Any]
+    """Returns the value for JSON data, without the validators of the class."""
+    hashes: bool
+    """Whether pydantic may build sets or keys from numbers."""
 
 
 @attrs.frozen(eq=False)
@@ -62,6 +76,9 @@ class Field:
     """Takes the object and a value, and raises an error if the value is invalid."""
     may_be_absent: bool = False
     """Whether there are objects without this field, which is not sent then."""
+    declared: Any = None
+    """The annotation in the class, if the field is sent with another one; see ``delegation.py``."""
+    delegate: Delegate | None = None
 
     @property
     def is_optional(self) -> bool:
@@ -96,6 +113,8 @@ class Model:
     """Whether the content may have ``UNSET_KEY``."""
     private: Callable[[Any], dict[str, Any]] | None = None
     """Returns the attributes of an object that count in comparisons, but are not sent."""
+    extra: Any = None
+    """The written annotation of its extra fields; None if it has none. The content may have ``EXTRA_KEY`` then."""
 
 
 def is_default(value: Any, default: Any) -> bool:

@@ -16,6 +16,7 @@ import dataclasses
 import datetime as dt
 import enum
 import importlib
+import sys
 import types
 import typing
 import weakref
@@ -24,7 +25,8 @@ from typing import Any
 
 import attrs
 
-from .fields import Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
+from .delegation import with_delegates
+from .fields import EXTRA_KEY, Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
 from .pydantic_classes import field_adapters, read_pydantic_dataclass, read_pydantic_model
 
 _PYDANTIC_TYPES: Mapping[str, Any] = {
@@ -80,7 +82,7 @@ def _reader(cls: type) -> Callable[[Any], Model] | None:
         return _named_tuple
     if hasattr(cls, "__struct_fields__"):
         return _struct
-    return read_pydantic_model if hasattr(cls, "__pydantic_validator__") else None
+    return read_pydantic_model if hasattr(cls, "__pydantic_generic_metadata__") else None
 
 
 _READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
@@ -104,6 +106,10 @@ def read_model(cls: type) -> Model | None:
 
 def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
     """Return how to use a class of any kind, of which these fields are sent."""
+    if as_json := [name for name, field in fields.items() if field.delegate]:
+        if is_pydantic_dataclass(cls):
+            return with_delegates(read_pydantic_dataclass(cls, plain_model(cls, fields), as_json), fields)
+        return with_delegates(read_pydantic_model(cls, as_json), fields)
     model = read_model(cls) or plain_model(cls, fields)
     return read_pydantic_dataclass(cls, model) if is_pydantic_dataclass(cls) else model
 
@@ -133,7 +139,36 @@ def _typed_dict(cls: Any) -> Model:
                 raise ValueError(f"it has no key {key!r:.40}, which would be lost")
         return value
 
+    def open_content(value: dict[str, Any]) -> dict[str, Any]:
+        others = {key: inner for key, inner in value.items() if key not in fields}
+        return value | {EXTRA_KEY: others} if others else value
+
+    def open_build(found: dict[str, Any]) -> dict[str, Any]:
+        found.update(found.pop(EXTRA_KEY, ()))
+        return found
+
+    if (extra := _extra_items(cls)) is not None:
+        return Model(fields, open_build, open_content, extra=extra)
     return Model(fields, lambda found: found, content)
+
+
+def _extra_items(cls: Any) -> Any:
+    """Return the annotation of the other items of an open typed dict (PEP 728); None for other typed dicts."""
+    extra = getattr(cls, "__extra_items__", typing.Never)
+    if getattr(cls, "__closed__", None):
+        return None
+    if extra not in (typing.Never, None) and not repr(extra).endswith("NoExtraItems"):
+        holder = types.SimpleNamespace(__annotations__={"it": extra})
+        try:
+            return typing.get_type_hints(
+                holder, getattr(sys.modules.get(cls.__module__), "__dict__", {}), include_extras=True
+            )["it"]
+        except NameError:
+            return None
+    if setting := getattr(cls, "__pydantic_config__", {}).get("extra"):
+        return Any if setting == "allow" else None
+    bases = (typing.get_origin(base) or base for base in getattr(cls, "__orig_bases__", ()))
+    return next(filter(None, map(_extra_items, bases)), None)
 
 
 def _is_required(cls: Any, name: str, hint: Any) -> bool:

@@ -8,24 +8,27 @@ The rules of this file:
 * A field of a model that was never set stays unset. It is sent only if the receiver could not know its value: a factory
   created it, or it was modified.
 * Validators see such a field as set. The receiver only marks it as unset if they also accept the model without it.
+* pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place.
 """
 
 from __future__ import annotations
 
 import collections
+import dataclasses
 import functools
 import importlib
+import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
-from types import UnionType
+from types import SimpleNamespace, UnionType
 from typing import Any
 
 import attrs
 
-from rpcnet._util.introspection import signature_of
+from rpcnet._util.introspection import own_annotations, signature_of
 
-from .fields import UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
+from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
 
 _Adapter = Callable[[Any], Any]
 """Converts the value of a field; returns other values as they are."""
@@ -33,8 +36,8 @@ _Fields = dict[str, Any]
 _EMPTY = (list, dict, set)
 
 
-def read_pydantic_model(cls: Any) -> Model:
-    """Return how to use a subclass of ``BaseModel``.
+def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
+    """Return how to use a subclass of ``BaseModel``. The fields in ``as_json`` arrive as JSON data.
 
     Raises:
         Unsupported: pydantic is too old, an annotation contains an undefined name, or a field imports modules.
@@ -44,8 +47,8 @@ def read_pydantic_model(cls: Any) -> Model:
         raise Unsupported(f"pydantic {version} is installed, at least 2.11 is needed")
     if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
-    _reject_imports(cls.__pydantic_core_schema__)
-    models = _Models(cls)
+    _reject_imports(cls)
+    models = _Models(cls, as_json)
     return Model(
         models.fields,
         models.build,
@@ -54,25 +57,53 @@ def read_pydantic_model(cls: Any) -> Model:
         is_validated=True,
         knows_unset=True,
         private=(lambda value: value.__pydantic_private__ or {}) if cls.__private_attributes__ else None,
+        extra=_extra_annotation(cls) if cls.model_config.get("extra") == "allow" else None,
     )
 
 
-def read_pydantic_dataclass(cls: Any, plain: Model) -> Model:
+def _extra_annotation(cls: Any) -> Any:
+    """Return the type of the values in ``__pydantic_extra__: dict[str, ...]``."""
+    for base in cls.__mro__:
+        if base.__module__ != "pydantic.main" and (hint := own_annotations(base).get(EXTRA_KEY)) is not None:
+            holder, names = (
+                SimpleNamespace(__annotations__={"it": hint}),
+                getattr(sys.modules.get(base.__module__), "__dict__", {}),
+            )
+            try:
+                return typing.get_args(typing.get_type_hints(holder, names, include_extras=True)["it"])[1]
+            except (NameError, IndexError):
+                break
+    return Any
+
+
+def _accepts_aliases(infos: Mapping[str, Any]) -> bool:
+    """Return whether a validator that also looks for aliases finds each field under its own name."""
+    return all(key == name or key not in infos for name, info in infos.items() for key in _alias_keys(info))
+
+
+def _alias_keys(info: Any) -> list[Any]:
+    aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
+    return [getattr(alias, "path", [alias])[0] for alias in aliases]
+
+
+def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ()) -> Model:
     """Return how to use a pydantic dataclass.
 
     Args:
         cls: the class.
         plain: how it would be used as an ordinary dataclass.
+        as_json: as for a model.
     """
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
-    _reject_imports(cls.__pydantic_core_schema__)
+    _reject_imports(cls)
     arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
     infos, fields = cls.__pydantic_fields__, plain.fields
-    encoders = _adapters(infos, _encoder)
+    encoders = _adapters({name: infos[name] for name in infos if name not in as_json}, _encoder)
     members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
-    has_code = bool(encoders) or _has_code(cls.__pydantic_core_schema__)
-    by_name = {"by_name": True, "by_alias": False} if _validates_by_name(pydantic.VERSION) else {}
+    is_lazy, by_alias = has_iterators(cls), bool(as_json) and _accepts_aliases(infos)
+    has_code = bool(encoders) or is_lazy or _has_code(cls)
+    by_name = {"by_name": True, "by_alias": by_alias} if _validates_by_name(pydantic.VERSION) else {}
 
     def build(found: _Fields) -> Any:
         given = {
@@ -85,10 +116,10 @@ def read_pydantic_dataclass(cls: Any, plain: Model) -> Model:
         for name, value in found.items():
             if fields[name].argument is None and not (has_code and hasattr(made, name)):
                 object.__setattr__(made, name, value)
-        return made
+        return with_lists(made) if is_lazy else made
 
     def content(value: Any) -> _Fields:
-        return _adapted(plain.content(value), members)
+        return _adapted(plain.content(with_lists(value) if is_lazy else value), members)
 
     return Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
 
@@ -100,7 +131,7 @@ def _validates_by_name(version: str) -> bool:
 class _Models:
     """Reads and creates the objects of one model."""
 
-    def __init__(self, cls: Any) -> None:
+    def __init__(self, cls: Any, as_json: Sequence[str]) -> None:
         infos = cls.model_fields
         self._cls = cls
         self._is_root = cls.__pydantic_root_model__
@@ -108,8 +139,12 @@ class _Models:
         self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
         # Other factories are not called in advance: they may count, or read a clock.
         self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
-        self._encoders = _adapters(infos, _encoder)
-        self.has_code = bool(self._encoders) or _has_code(cls.__pydantic_core_schema__)
+        self._encoders = _adapters({name: infos[name] for name in infos if name not in as_json}, _encoder)
+        self._is_lazy, self._is_open = has_iterators(cls), cls.model_config.get("extra") == "allow"
+        self._by_alias = bool(as_json) and _accepts_aliases(infos)
+        aliased = infos.values() if self._by_alias or cls.__pydantic_custom_init__ else ()
+        self._aliases = frozenset(key for info in aliased for key in _alias_keys(info))
+        self.has_code = bool(self._encoders) or self._is_lazy or _has_code(cls)
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
@@ -118,8 +153,8 @@ class _Models:
 
     def content(self, value: Any) -> _Fields:
         """Return the fields that are sent, and the names of those among them that were never set."""
-        if value.__pydantic_extra__:
-            raise ValueError("its extra fields would be lost")
+        if self._is_lazy:
+            with_lists(value)
         stored, given = value.__dict__, value.__pydantic_fields_set__
         found, unset = {}, []
         for name, field in self.fields.items():
@@ -131,6 +166,10 @@ class _Models:
                     unset.append(name)
             elif field.may_be_absent:
                 raise ValueError(f"its field {name!r} has no value, and would arrive as its default; set it")
+        if extra := value.__pydantic_extra__:
+            if not self._is_open:
+                raise ValueError(f'its extra field {next(iter(extra))!r:.40} would be lost; declare extra="allow"')
+            found[EXTRA_KEY] = extra
         if unset:
             found[UNSET_KEY] = unset
         return _adapted(found, self._members) if self._members else found
@@ -170,7 +209,17 @@ class _Models:
             given = given["root"]
         elif self._paths:
             given = _by_alias(given, self._paths)
-        return self._cls.__pydantic_validator__.validate_python(given, by_name=True, by_alias=False)
+        if self._is_open and EXTRA_KEY in found:
+            given = self._with_extra(given)
+        made = self._cls.__pydantic_validator__.validate_python(given, by_name=True, by_alias=self._by_alias)
+        return with_lists(made) if self._is_lazy else made
+
+    def _with_extra(self, found: _Fields) -> _Fields:
+        given = found.copy()
+        given.update(extra := given.pop(EXTRA_KEY))
+        if not self._aliases.isdisjoint(extra):
+            raise ValueError(f"its extra field {min(self._aliases.intersection(extra))!r} is the alias of a field")
+        return given
 
 
 def _field(name: str, info: Any, *, is_root: bool) -> Field:
@@ -206,35 +255,74 @@ def _by_alias(found: _Fields, paths: Mapping[str, Sequence[str]]) -> _Fields:
     return given
 
 
+# --- iterators
+
+
+def has_iterators(cls: Any) -> bool:
+    """Return whether a class is one of pydantic's, and has an ``Iterable`` at any depth."""
+    return hasattr(cls, "__pydantic_core_schema__") and any(part["type"] == "generator" for part in class_parts(cls))
+
+
+def with_lists(value: Any) -> Any:
+    """Replace pydantic's iterators inside a value by lists, which validates their items, and return the value."""
+    if type(value).__name__ == "ValidatorIterator":
+        if value.index:
+            raise ValueError("an Iterable in it has already been read; assign a list")
+        value = list(value)
+    if type(value) is tuple:
+        return tuple(map(with_lists, value))
+    if isinstance(value, (list, dict, collections.deque)):
+        for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
+            if (listed := with_lists(inner)) is not inner:
+                value[step] = listed
+    elif hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type):
+        with_lists([vars(value), value.__pydantic_extra__])
+    elif dataclasses.is_dataclass(type(value)):
+        for field in dataclasses.fields(value):
+            if field.init and (listed := with_lists(inner := getattr(value, field.name))) is not inner:
+                object.__setattr__(value, field.name, listed)
+    return value
+
+
 # --- code of the application in a schema
 
 
-def _has_code(schema: Any) -> bool:
-    """Return whether validating with a core schema runs functions that are not pydantic's own."""
+@functools.lru_cache(maxsize=1024)
+def class_parts(cls: Any) -> Sequence[Mapping[str, Any]]:
+    """Return the :func:`schema_parts` of a class."""
+    return list(schema_parts(cls.__pydantic_core_schema__))
+
+
+def _has_code(cls: Any) -> bool:
+    """Return whether validating an object runs functions that are not pydantic's own."""
     return any(
         part.get("post_init") or part.get("custom_init") or _is_foreign(part.get("function"))
-        for part in schema_parts(schema)
+        for part in class_parts(cls)
     )
 
 
-def _reject_imports(schema: Any) -> None:
-    if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in schema_parts(schema)):
+def _reject_imports(cls: Any) -> None:
+    if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in class_parts(cls)):
         raise Unsupported("it has an ImportString, with which a peer could import any module")
 
 
 def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
     """Yield a core schema and all schemas inside it that take part in validation."""
-    if isinstance(schema, dict):
-        is_schema = isinstance(schema.get("type"), str)  # and no dict of fields, which may have any names
-        if is_schema:
-            yield schema
-        schema = [inner for key, inner in schema.items() if not is_schema or key not in _NOT_VALIDATING]
-    if isinstance(schema, (list, tuple)):
-        for inner in schema:
-            yield from schema_parts(inner)
+    waiting, seen = [schema], set[int]()
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, (list, tuple)):
+            waiting += part
+        elif isinstance(part, dict) and id(part) not in seen:
+            seen.add(id(part))
+            if isinstance(part.get("type"), str):  # and no dict of fields, which may have any names
+                yield part
+                waiting += [inner for key, inner in part.items() if key not in _NOT_VALIDATING]
+            else:
+                waiting += part.values()
 
 
-_NOT_VALIDATING = ("serialization", "metadata", "default", "computed_fields")
+_NOT_VALIDATING = ("type", "serialization", "metadata", "default", "computed_fields")
 
 
 def _is_foreign(function: Any) -> bool:

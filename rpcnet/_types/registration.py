@@ -4,7 +4,7 @@ The rules of this file:
 
 * Only an annotation selects a conversion. The name of the class is not sent, except as the tag of a union's member, and
   ``Any`` never uses a conversion.
-* A class that can already be sent cannot be registered, so a registration never changes an existing contract.
+* A class that rpcnet converts completely cannot be registered. Others must be registered before a service uses them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import attrs
 
 from rpcnet.errors import ConfigError
 
-from .annotations import check_annotation, is_stream
+from .annotations import check_annotation, forget_annotations, is_basic, is_stream
 from .constraints import with_constraints
 from .custom_types import CUSTOM_TYPES, CustomType
 
@@ -50,16 +50,9 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
         raise ConfigError(f"{where}: encode and decode must be functions")
     if cls in CUSTOM_TYPES:
         raise ConfigError(f"{where}: the class is registered already")
-    if _is_supported(cls):
+    if is_basic(cls):
         raise ConfigError(f"{where}: the class can be sent without a conversion")
     check_annotation(sent_as, f"{where}: sent_as")
     checked = with_constraints(sent_as, where, converts=False, default=attrs.NOTHING)
     CUSTOM_TYPES[cls] = CustomType(sent_as if checked is None else checked, encode, decode)
-
-
-def _is_supported(cls: type) -> bool:
-    try:
-        check_annotation(cls, "")
-    except ConfigError:
-        return False
-    return True
+    forget_annotations()

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from .constraints import is_field_info
-from .pydantic_classes import schema_parts
+from .pydantic_classes import class_parts
 
 
 class Validation(enum.Enum):
@@ -33,7 +33,7 @@ def validation_of(cls: Any) -> Validation:
     """Return what validating amounts to, for a class of pydantic or msgspec that has no validators."""
     if hasattr(cls, "__struct_fields__"):
         return Validation.TYPES if _is_plain_struct(cls) else Validation.CONSTRAINTS
-    found = list(schema_parts(cls.__pydantic_core_schema__))
+    found = class_parts(cls)
     if any(map(_has_callback, found)):
         return Validation.CODE
     is_plain = hasattr(cls, "model_fields") and all(map(_is_plain_schema, found)) and not _has_own_schema(cls, [])
@@ -93,8 +93,11 @@ def _is_plain_schema(part: Mapping[str, Any]) -> bool:
     keys = _PLAIN_KEYS.get(part["type"])
     if keys is None or any(key not in keys and key not in _COMMON_KEYS for key in part):
         return False
-    if sum(isinstance(one, dict) and one.get("type") == "list" for one in part.get("choices", ())) > 1:
+    choices = [one.get("type") for one in part.get("choices", ()) if isinstance(one, dict)]
+    if choices.count("list") > 1:
         return False  # a list may mix their items
+    if "any" in choices and any(kind in ("model", "dataclass", "definition-ref") for kind in choices):
+        return False  # plain data may become an object
     return all(
         name in _PLAIN_SETTINGS or (name == "extra_fields_behavior" and value in ("ignore", "forbid"))
         for name, value in part.get("config", {}).items()

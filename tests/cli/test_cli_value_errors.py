@@ -4,10 +4,12 @@ import datetime as dt
 
 import pydantic
 import pytest
+from _contracts import codec
 from pydantic import Secret, SecretBytes, SecretStr
 
-from rpcnet._json.app_arguments import converted_arguments
-from rpcnet._services.application import ApplicationConfigError, ArgumentText
+from rpcnet._core.schemas.schema import describe_method, read_description
+from rpcnet._json.arguments import arguments
+from rpcnet._json.values import InvalidInput, Values
 
 
 class Database(pydantic.BaseModel):
@@ -16,16 +18,15 @@ class Database(pydantic.BaseModel):
 
 
 def converted(annotation, text):
-    def app(it: annotation): ...
-
-    return converted_arguments("app", app, {"it": ArgumentText(text)})["it"]
+    method = read_description(describe_method(codec(annotation).definition))
+    return arguments(method, Values(method), [f"p0={text}"])[0]
 
 
 @pytest.mark.parametrize(
     ("annotation", "text", "expected"),
     [
-        (Database, '{"password": 4711}', "it.password: expected str, got a number"),
-        (Database, '{"password": "4711", "port": "x"}', 'it.port: expected int, got "x"'),
+        (Database, '{"password": 4711}', "p0.password: expected str, got a number"),
+        (Database, '{"password": "4711", "port": "x"}', 'p0.port: expected int, got "x"'),
         (Database, '{"password": "4711"', "expected Database, got a string"),
         (Database | None, "user:4711", "got a string"),
         (list[SecretStr], "4711", "got a number"),
@@ -37,7 +38,21 @@ def converted(annotation, text):
     ],
 )
 def test_an_error_shows_only_the_type_of_a_secret(annotation, text, expected):
-    with pytest.raises(ApplicationConfigError) as caught:
+    with pytest.raises(InvalidInput) as caught:
         converted(annotation, text)
     assert expected in str(caught.value)
     assert "4711" not in str(caught.value)
+
+
+class Shop(pydantic.BaseModel):
+    database: Database | None = None
+    branches: list["Shop"] | str | None = None
+
+
+def test_an_error_below_a_union_has_its_path():
+    with pytest.raises(InvalidInput, match=r'p0(\.branches\[0\]){25}\.database\.port: expected int, got "x"'):
+        converted(Shop, '{"branches": [' * 25 + '{"database": {"password": "", "port": "x"}}' + "]}" * 25)
+
+
+def test_a_whole_number_with_a_point_is_an_int_unless_a_float_is_allowed():
+    assert repr(converted(tuple[int, int | float], "[1200.0, 2.0]")) == "[1200, 2.0]"

@@ -147,7 +147,7 @@ def test_text_is_converted_to_the_type(text: str, kind: TypeSchema, wire: object
     ("text", "kind", "words"),
     [
         ("x", INT, 'expected int, got "x"'),
-        ("7.0", INT, "expected int, got 7.0"),
+        ("7.5", INT, "expected int, got 7.5"),
         ("true", INT, "expected int, got true"),
         ("1", BOOL, "expected bool, got 1"),
         ("[]", FLOAT, "expected float, got a list"),

@@ -6,6 +6,8 @@ The rules of this file:
 * The sender rejects objects of subclasses, because their additional fields would be lost.
 * Unknown fields are ignored, and fields with defaults may be missing, so classes can grow while old and new nodes talk.
 * A pydantic model lists the fields that are sent although they were never set under one more key, ``UNSET_KEY``.
+* The extra fields of an open class follow its other fields, and its receiver keeps all unknown fields as extra ones.
+* pydantic converts the fields for which rpcnet has no converter; see ``_types/delegation.py``.
 * A pydantic ``RootModel`` is sent as its root.
 """
 
@@ -15,33 +17,42 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet._types.fields import UNSET_KEY, Field, Model
+from rpcnet._types.annotations import Annotation, fields_of
+from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model
 from rpcnet._types.models import explain, is_root_model, is_typed_dict, model_of, same_classes
 from rpcnet._types.rows import is_row_class, row_problem
 
+from .bulky import Bulky
+from .cbor import TooLarge
 from .copies import Copier
-from .rebuilding import Rebuilder
+from .rebuilding import DELEGATED_REMEDY, Rebuilder
 from .scalars import Conversion, Mismatch, Pack, without_state
 
 
 def class_conversion(
-    cls: type, fields: Mapping[str, Field], of: Callable[[Any], Conversion], copier: Copier, *, lists_unset: bool
+    described: Annotation,
+    of: Callable[[Any], Conversion],
+    extra: Conversion | None,
+    copier: Copier,
+    *,
+    lists_unset: bool,
 ) -> Conversion:
     """Create the conversion of a class.
 
     Args:
-        cls: the class.
-        fields: the fields that are sent.
+        described: the class.
         of: returns the conversion of an annotation.
+        extra: converts the dict of its extra fields; None if it allows none.
         copier: copies and compares the fields around the code of the class.
         lists_unset: whether ``UNSET_KEY`` is sent.
     """
-    conversions = [of(field.annotation) for field in fields.values()]
+    cls, fields = described.type, fields_of(described)
+    conversions = [_with_remedy(field, of(field.annotation)) for field in fields.values()]
     model = model_of(cls, fields)
     rebuilder = Rebuilder(cls, model, copier)
     members = list(zip(fields.values(), conversions, strict=True))
-    pack = _packer(cls, members, model, rebuilder, lists_unset=lists_unset)
-    unpack = _unpacker(cls, members, model, rebuilder)
+    pack = _packer(cls, members, extra, model, rebuilder, lists_unset=lists_unset)
+    unpack = _unpacker(cls, members, extra, model, rebuilder)
     if is_row_class(cls):
         pack = _row_packer(cls, fields, pack)
     if is_root_model(cls):
@@ -52,46 +63,122 @@ def class_conversion(
 _Members = list[tuple[Field, Conversion]]
 
 
+def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
+    """Explain the errors of a field whose annotation allows more than can be sent."""
+
+    def pack(value: Any) -> Any:
+        try:
+            return conversion.pack(value)
+        except Mismatch as mismatch:
+            if "." not in mismatch.path:
+                mismatch.problem += (
+                    "; the other types of this field cannot be sent: pass data, or use rpcnet.register_type"
+                )
+            raise
+
+    is_narrowed = field.declared is not None and field.delegate is None
+    return Conversion(conversion.exact, pack, conversion.unpack) if is_narrowed else conversion
+
+
 def _packer(
-    cls: type, members: _Members, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
+    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
 ) -> Callable[[Any], dict[str, Any]]:
     is_dict, same, is_validated = is_typed_dict(cls), same_classes(cls), model.is_validated
     has_content = is_dict or is_validated
-    given = [(f.name, f.may_be_absent, one.exact, one.pack) for f, one in members if f.argument is not None]
+    given = [
+        (f.name, f.may_be_absent, one.exact, one.pack)
+        for f, one in members
+        if f.argument is not None and not f.delegate
+    ]
     derived = [(field.name, one.pack) for field, one in members if field.argument is None]
     not_set = KeyError if has_content else AttributeError
+    finish = _finisher(members, rebuilder)
+    coerce = rebuilder.coerced if model.knows_unset else None
 
     def pack(value: Any) -> dict[str, Any]:
         if is_dict:
             value = _plain_dict(cls, value)
-        elif type(value) is not cls and type(value) not in same:
+        elif type(value) is not cls and type(value) not in same and cls not in same_classes(type(value)):
             raise Mismatch.of_class(cls, value)
         found: Any = _guarded(cls, model.content, value) if has_content else None
-        packed, name = {}, ""
-        try:
-            for name, may_be_absent, exact, pack_field in given:
-                if not may_be_absent or name in found:
+        packed = {}
+        for name, may_be_absent, exact, pack_field in given:
+            if not may_be_absent or name in found:
+                try:
                     inner = found[name] if has_content else getattr(value, name)
                     packed[name] = inner if type(inner) in exact else pack_field(inner)
-        except Mismatch as mismatch:
-            raise mismatch.inside(f".{name}") from None
-        except not_set:
-            raise Mismatch("is not set", f".{name}") from None
-        for (
-            name,
-            pack_field,
-        ) in derived:  # if the value does not match, it is not sent, and the receiver's class sets it
+                except Mismatch as mismatch:
+                    if coerce is None or "." in mismatch.path or not _repack(name, found, packed, coerce, pack_field):
+                        raise mismatch.inside(f".{name}") from None
+                except not_set:
+                    raise Mismatch("is not set", f".{name}") from None
+        for name, pack_field in derived:  # a value that does not match is not sent, and the receiver's class sets it
             with contextlib.suppress(Mismatch, AttributeError, KeyError):
                 packed[name] = pack_field(found[name] if has_content else getattr(value, name))
+        if extra is not None and EXTRA_KEY in found:
+            packed[EXTRA_KEY] = _pack_extra(found[EXTRA_KEY], extra, model.fields)
         if is_validated:
             if model.knows_unset and UNSET_KEY in found:
                 packed[UNSET_KEY] = found[UNSET_KEY]
-            _guarded(cls, rebuilder.check_round_trip, value, found, packed)
+            _guarded(cls, finish, value, found, packed)
             if model.knows_unset and not lists_unset:
                 packed.pop(UNSET_KEY, None)
         return packed
 
-    return pack
+    return pack if extra is None else lambda value: _flattened(pack(value))
+
+
+def _flattened(packed: dict[str, Any]) -> dict[str, Any]:
+    packed.update(packed.pop(EXTRA_KEY, ()))
+    return packed
+
+
+def _repack(name: str, found: dict[str, Any], packed: dict[str, Any], coerce: Callable[..., Any], pack: Pack) -> bool:
+    """Pack a field that only pydantic accepts, such as ``2.0`` for an int; return whether that was possible."""
+    with contextlib.suppress(Mismatch):
+        packed[name] = pack(coerce(name, found))
+    return name in packed
+
+
+def _pack_extra(values: dict[str, Any], extra: Conversion, fields: Mapping[str, Field]) -> Any:
+    try:
+        packed = extra.pack(values)
+    except Mismatch as mismatch:
+        mismatch.problem += "; convert this extra field, or declare it"
+        raise
+    for name in packed:
+        if name in fields or name == UNSET_KEY:
+            raise Mismatch("the name of this extra field is taken; rename it", f"[{name!r}]")
+    return packed
+
+
+def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[str, Any], dict[str, Any]], None]:
+    """Return the function that adds the delegated fields to a packed object, and checks that it will arrive equal."""
+    delegated = [(field.name, field.delegate.dump, one.pack) for field, one in members if field.delegate]
+    order = [*(field.name for field, _ in members), UNSET_KEY]
+
+    def attempt(value: Any, found: dict[str, Any], packed: dict[str, Any], *, exclude_unset: bool) -> None:
+        dumped = {}
+        for name, dump, pack in delegated:
+            if name in found:
+                try:
+                    dumped[name] = dump(value, exclude_unset=exclude_unset)
+                except Exception as error:  # noqa: BLE001 - code of the application
+                    raise Mismatch(f"pydantic cannot serialize it: {error}; {DELEGATED_REMEDY}", f".{name}") from None
+                try:
+                    packed[name] = pack(dumped[name])
+                except Mismatch as mismatch:
+                    raise mismatch.inside(f".{name}") from None
+        rebuilder.check_round_trip(value, found, packed, dumped)
+
+    def finish(value: Any, found: dict[str, Any], packed: dict[str, Any]) -> None:
+        try:
+            attempt(value, found, packed, exclude_unset=True)
+        except (Mismatch, ValueError):  # an unset field may be the tag of a union, or come from a factory
+            attempt(value, found, packed, exclude_unset=False)
+        packed.update({name: packed.pop(name) for name in order if name in packed})  # as the native codec reads them
+
+    return finish if delegated else rebuilder.check_round_trip
 
 
 def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
@@ -103,7 +190,9 @@ def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
     return pack_row
 
 
-def _unpacker(cls: type, members: _Members, model: Model, rebuilder: Rebuilder) -> Callable[[Any, Any], Any]:
+def _unpacker(
+    cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder
+) -> Callable[[Any, Any], Any]:
     steps = [(field.name, field.is_optional, one.exact, one.unpack) for field, one in members]
     if model.knows_unset:
         steps.append((UNSET_KEY, True, frozenset(), _unset_names))
@@ -122,6 +211,9 @@ def _unpacker(cls: type, members: _Members, model: Model, rebuilder: Rebuilder) 
             raise mismatch.inside(f".{name}") from None
         except KeyError:
             raise Mismatch("missing", f".{name}") from None
+        if extra is not None and len(value) > len(found):
+            others = {key: inner for key, inner in value.items() if key not in found and key != UNSET_KEY}
+            found[EXTRA_KEY] = extra.unpack(others, None)
         try:
             return make(found)
         except Exception as error:  # noqa: BLE001 - code of the application
@@ -139,6 +231,8 @@ def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:
 def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return function(*arguments)
+    except (Bulky, TooLarge):
+        raise
     except Exception as error:  # noqa: BLE001 - code of the application
         raise _refusal(cls, error) from None
 

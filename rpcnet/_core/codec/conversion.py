@@ -24,7 +24,7 @@ from rpcnet._types.annotations import (
     Forwarded,
     collection_maker,
     describe,
-    fields_of,
+    extra_of,
     is_secret,
     parts,
     runtime_types,
@@ -44,6 +44,7 @@ from .classes import class_conversion
 from .collisions import MAX_COLLISIONS, Colliding, check_elements, check_keys
 from .copies import COPIER, Copier
 from .custom import concealed, custom_conversion
+from .overlapping import overlapping_pack
 from .scalars import (
     ANY_SCALAR,
     NONE,
@@ -129,8 +130,9 @@ class Conversions:
             case Form.LITERAL:
                 return literal_conversion(described)
             case Form.CLASS:
-                fields = fields_of(described)
-                return class_conversion(described.type, fields, self.of, self._copier, lists_unset=self.lists_unset)
+                extra = extra_of(described)
+                others = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
+                return class_conversion(described, self.of, others, self._copier, lists_unset=self.lists_unset)
             case Form.CUSTOM:
                 return custom_conversion(described.type, self.of(described.arguments[0]))
             case Form.LIST:
@@ -419,7 +421,8 @@ def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversi
     name = show(described.type)
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
     if tags:
-        return Conversion(exact, _tagged_pack(name, members, tags), _tagged_unpack(name, members, tags))
+        pack = overlapping_pack(members, tags, _tagged_pack(name, members, tags))
+        return Conversion(exact, pack, _tagged_unpack(name, members, tags))
 
     by_wire = {kind: members[annotation] for kind, annotation in members_by_wire(members).items()}
 

@@ -12,6 +12,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import enum
@@ -27,8 +28,9 @@ import attrs
 from rpcnet._types.annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, class_fields
 from rpcnet._types.arrays import is_array, pack_array
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
-from rpcnet._types.fields import Unsupported, empty_object
+from rpcnet._types.fields import EXTRA_KEY, Unsupported, empty_object
 from rpcnet._types.models import is_model
+from rpcnet._types.pydantic_classes import has_iterators, with_lists
 from rpcnet._types.rows import ROW_STATE, empty_row, is_related_rows, is_row_class, row_problem
 
 IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
@@ -120,6 +122,8 @@ def layout_of(cls: type) -> Layout | None:
         names = tuple(class_fields(cls))
     except Unsupported:
         return None
+    if hasattr(cls, EXTRA_KEY) and getattr(cls, "model_config", {}).get("extra") == "allow":
+        names += (EXTRA_KEY,)
     members = (each for base in reversed(cls.__mro__) for each in vars(base).items())
     slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
     get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
@@ -128,7 +132,13 @@ def layout_of(cls: type) -> Layout | None:
     if is_row_class(cls):  # one that cannot be sent is not copied, so that the codec reports it
         return _RowLayout(names, slots, lambda row: row if row_problem(row, names) else empty_row(row), get)
     new = empty_object(cls)
-    return Layout(names, slots, lambda _: new(), get)
+
+    def new_with_lists(value: Any) -> Any:
+        with contextlib.suppress(ValueError):  # the codec reports it
+            with_lists(value)  # the copy must not use up the iterators of the original
+        return new()
+
+    return Layout(names, slots, new_with_lists if has_iterators(cls) else lambda _: new(), get)
 
 
 def copied(value: Any, originals: dict[int, Any]) -> Any:

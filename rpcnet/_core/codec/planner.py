@@ -34,6 +34,7 @@ from rpcnet._types.annotations import (
     parts,
     runtime_types,
     sent_literal,
+    shared_types,
     strip,
     union_members,
     union_tags,
@@ -45,6 +46,7 @@ from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
 from rpcnet._types.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._types.pydantic_classes import has_iterators
 from rpcnet._types.time_zones import key_of, read_zoned
 from rpcnet._types.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of
@@ -133,7 +135,7 @@ class Planner:
                 return plans.Tuple([self.of(argument) for argument in arguments])
             case Form.DICT if kind in (dict, collections.abc.Mapping):
                 return plans.Dict(self._hashable(arguments[0]), self.of(arguments[1]))
-            case Form.UNION:
+            case Form.UNION if not shared_types(arguments):
                 return union_plan(described, lambda member, _: self.of(member))
             case Form.CLASS if not is_root_model(kind):
                 return self._class(described)
@@ -228,7 +230,7 @@ def _is_plain_enum(cls: Any) -> bool:
 def _layout(cls: Any) -> plans.Layout | None:
     """Return the layout of a class; None if reading or setting its attributes may run code."""
     layout = layout_of(cls)
-    if layout is None or caches_hash(cls) or _has_properties(cls, layout.names):
+    if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
     is_pydantics = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main") == "pydantic.main"
     are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())

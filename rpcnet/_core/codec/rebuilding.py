@@ -17,15 +17,19 @@ The rules of this file:
 
 from __future__ import annotations
 
+import contextlib
+import copy
 from collections.abc import Callable, Mapping, Sized
 from typing import Any
 
-from rpcnet._types.fields import UNSET_KEY, Model
+from rpcnet._types.delegation import inferred_json, is_partly_typed
+from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Model
 
 from .copies import COPIER, IMMUTABLE, MISSING, Copier, restored
 from .scalars import Mismatch
 
 _CHANGES = "would change it, so it cannot arrive as it was sent; its validators must leave a finished value alone"
+DELEGATED_REMEDY = "give the field a serializer and a validator that keep all its data, or use rpcnet.register_type"
 
 
 class Rebuilder:
@@ -41,18 +45,25 @@ class Rebuilder:
         self.make: Callable[[dict[str, Any]], Any] = self._rebuild if restores else model.build
         """Returns the object with these fields; raises Mismatch, or any exception from the class's own code."""
 
-    def check_round_trip(self, value: Any, content: dict[str, Any], packed: Mapping[str, Any]) -> None:
+    def check_round_trip(
+        self, value: Any, content: dict[str, Any], packed: Mapping[str, Any], dumped: dict[str, Any] | None = None
+    ) -> None:
         """Check at the sender that an object will arrive as it is; raises like ``make``.
 
         Args:
             value: the object.
             content: its fields.
             packed: has the names of those that are sent.
+            dumped: the JSON data of the fields that pydantic converts.
         """
         model = self._model
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
-        made = self.make(self._copied(sent, {}) if model.has_code else sent)
+        made = self.make(self._copied(sent | dumped if dumped else sent, {}) if model.has_code else sent)
         arrived = self._content(made)
+        if dumped:
+            for name in dumped:
+                self._check_delegated(name, sent[name], getattr(made, name))
+            sent, arrived = sent | dumped, arrived | dumped
         if model.has_code or sent != arrived:  # without code, the objects inside the fields are the same ones
             added = {name: MISSING for name in arrived if name not in content}  # unset before the validators ran
             changes = self._changes(added | sent, arrived)
@@ -64,6 +75,24 @@ class Rebuilder:
             own, other = model.private(value), model.private(made)
             lost = self._changes(dict.fromkeys(other, MISSING) | own, other)
             self._reject(lost, "does not send private attributes, and this one would be lost; make it a field")
+
+    def coerced(self, name: str, content: dict[str, Any]) -> Any:
+        """Return another form of a field from which validation gives an equal value; otherwise ``MISSING``."""
+        with contextlib.suppress(Exception):  # code of the application
+            is_json = is_partly_typed(self._model.fields[name].annotation)
+            given = content | {name: inferred_json(content[name])} if is_json else content
+            made = self._content(self.make(self._copied(given, {})))[name]
+            if made == content[name]:
+                return given[name] if is_json else made
+        return MISSING
+
+    def _check_delegated(self, name: str, sent: Any, arrived: Any) -> None:
+        if not _is_equal(sent, arrived):
+            path = self._difference(sent, arrived)
+            if path is not None or _is_equal(sent, copy.deepcopy(sent)):  # else `==` says nothing, as for arrays
+                raise Mismatch(
+                    f"pydantic does not read it back equal from its JSON; {DELEGATED_REMEDY}", f".{name}{path or ''}"
+                )
 
     def _is_correction(self, name: str, sent: dict[str, Any], arrived: dict[str, Any]) -> bool:
         """Return whether a change is certainly not a conversion that the object has already had."""
@@ -120,11 +149,17 @@ class Rebuilder:
 
     def _has_arguments(self, changes: dict[str, str]) -> bool:
         """Return whether the constructor takes one of the changed fields."""
-        return any(self._model.fields[name].argument is not None for name in changes)
+        return any(name == EXTRA_KEY or self._model.fields[name].argument is not None for name in changes)
 
     def _reject(self, changes: dict[str, str], problem: str) -> None:
         for name, path in changes.items():
-            raise Mismatch(f"{self._name} {problem}", f".{name}{path}")
+            raise Mismatch(f"{self._name} {problem}", path if name == EXTRA_KEY else f".{name}{path}")
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    with contextlib.suppress(Exception):  # code of the application
+        return bool(one == other)
+    return False
 
 
 def _is_same_text(one: Any, other: Any) -> bool:

@@ -128,6 +128,7 @@ class _Comparison:
         self._name = name
         self._reads_keys = reader.reads_other_keys()
         self._classes_with_keys = writer.classes_with_other_keys()
+        self._ignores_extra = False
         self._seen: dict[tuple[str, str], None] = {}
 
     def parameters(self) -> None:
@@ -262,8 +263,7 @@ class _Comparison:
             pair = written.name, read.name
             if pair not in self._seen:
                 self._seen[pair] = None
-                own = self._reader.named(read).fields
-                self.fields(path, read.name, self._writer.named(written).fields, own)
+                self._classes(path, written, read)
             return True
         if read.type == "dict":
             names, values = read.items
@@ -278,6 +278,15 @@ class _Comparison:
             return all(self._reader.takes(names, field.name) for field in fields)
         return self._dict_as_class(path, written, read)
 
+    def _classes(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
+        sent, own = self._writer.named(written), self._reader.named(read)
+        self.fields(path, read.name, sent.fields, own.fields, keeps_others=own.extra is not None)
+        if sent.extra is not None and own.extra is not None:
+            self.compare(f"{path}, each extra field of {read.name}", sent.extra, own.extra)
+        elif sent.extra is not None and not self._ignores_extra:
+            self._ignores_extra = True  # an SDK has hundreds of such classes
+            self._warn(f"{path}: the {self._reader.who} ignores extra fields, such as those of {read.name}")
+
     def _dict_as_class(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
         """Compare a dict with a class: any field may be missing, and any may be present whose name is a valid key."""
         fields = self._reader.named(read).fields
@@ -285,7 +294,8 @@ class _Comparison:
             not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
         ):
             return False
-        self._warn(f"{path}: {self._sides(written, read)}, and ignores keys that are not its fields")
+        loss = "" if self._reader.named(read).extra else ", and ignores keys that are not its fields"
+        self._warn(f"{path}: {self._sides(written, read)}{loss}")
         for field in fields:
             if self._writer.takes(written.items[0], field.name):
                 self.compare(f"{path}, field {read.name}.{field.name}", written.items[1], field.type)
@@ -297,6 +307,8 @@ class _Comparison:
         name: str,
         written: tuple[FieldSchema, ...],
         read: tuple[FieldSchema, ...],
+        *,
+        keeps_others: bool = False,
     ) -> None:
         sent = {field.name: field for field in written}
         for field in read:
@@ -319,7 +331,7 @@ class _Comparison:
             if not self._reads_keys and self._writer.has_other_keys(unknown.type, self._classes_with_keys):
                 self._add_problem(f"{step}, which reads no dict with such keys")
             else:
-                self._warn(f"{step}, which ignores its value")
+                self._warn(f"{step}, which {'keeps it as an extra field' if keeps_others else 'ignores its value'}")
 
     def _defaults(self, path: str, written: FieldSchema, read: FieldSchema) -> None:
         """Compare the defaults of a value that the writer may leave out."""

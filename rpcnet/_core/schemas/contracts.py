@@ -45,6 +45,7 @@ from .schema import (
     TypeSchema,
     describe_method,
     describe_service,
+    method_schemas,
     read_description,
 )
 from .wire_forms import VALUE_KINDS, Side
@@ -60,7 +61,10 @@ def schema_hash(description: Mapping[str, Any]) -> str:
     Raises:
         ValueError: it is not the description of a method.
     """
-    method = read_description(description)
+    return _hash_of(read_description(description))
+
+
+def _hash_of(method: MethodSchema) -> str:
     try:
         text = json.dumps(_Canonicalizer(method).method(), separators=(",", ":"), sort_keys=True)
     except RecursionError:
@@ -99,7 +103,8 @@ class _Canonicalizer:
                 if found.name in self._numbers:
                     return ["class", self._numbers[found.name]]
                 self._numbers[found.name] = len(self._numbers)
-                return ["class", self._fields(self._side.named(found).fields)]
+                named = self._side.named(found)
+                return ["class", self._fields(named.fields), *([self._type(named.extra)] if named.extra else [])]
             case "enum":
                 named = self._side.named(found)
                 return [named.kind, named.values, named.open]
@@ -127,6 +132,8 @@ class Contract:
     """The warnings about other versions that have been logged."""
     json_descriptions: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """The descriptions of its JSON by style, as far as they are known."""
+    reflected: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
+    """The descriptions that peers have asked for, by the name of the service or method."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
     _described: Mapping[str, Mapping[str, Any]] | None = None
     asks_for_json: ClassVar[bool] = False
@@ -159,6 +166,8 @@ class Contract:
     @functools.cached_property
     def hashes(self) -> Mapping[str, str]:
         """The hash of each method's description, by name."""
+        if self._described is None:
+            return {name: _hash_of(method) for name, method in method_schemas(self.definition).items()}
         return {name: schema_hash(description) for name, description in self.descriptions.items()}
 
 

@@ -19,7 +19,7 @@ import enum
 import functools
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 import attrs
@@ -33,11 +33,13 @@ from rpcnet._types.annotations import (
     Form,
     class_fields,
     describe,
+    extra_of,
     fields_of,
     is_secret,
     parts,
     root_of,
     sent_literal,
+    shared_types,
     union_tags,
     wire_types,
 )
@@ -91,6 +93,7 @@ class TypeSchema:
     """For ``str``: ``time`` or ``timedelta`` if the text has that format; unknown formats are ignored.
 
     ``array`` means an array of numbers, which is not text; nodes that do not know it must not call the method.
+    For unions, ``overlapping`` means that a dict or a list may fit several members, of which the first counts.
     """
     elements: tuple[str, ...] = ()
     """For arrays: the accepted types of elements, such as ``float32``; empty if all are."""
@@ -138,11 +141,13 @@ class NamedSchema:
     kind: Literal["class", "enum", "flag"]
     """A flag is an enum whose values can be combined."""
     fields: tuple[FieldSchema, ...] = ()
-    """For classes: the fields. The reader ignores other fields."""
+    """For classes: the fields. The reader ignores other fields, unless it has ``extra``."""
     values: dict[str, int | str] = attrs.field(factory=dict)
     """For enums: the values by name; the values are sent."""
     open: bool = False
     """For flags: whether any number is accepted."""
+    extra: TypeSchema | None = None
+    """For classes that keep other fields: their type."""
 
 
 @attrs.frozen
@@ -193,10 +198,15 @@ def describe_method(definition: MethodDefinition) -> dict[str, Any]:
     return described
 
 
+def method_schemas(definition: ServiceDefinition) -> dict[str, MethodSchema]:
+    """Describe the methods of a service, by name."""
+    shared = _Shared()
+    return {name: _Describer(shared).method(method) for name, method in definition.methods.items()}
+
+
 def describe_service(definition: ServiceDefinition) -> dict[str, Any]:
     """Describe a service as plain data: its name, its version and its methods by name."""
-    shared = _Shared()
-    methods = {name: _plain(_Describer(shared).method(method)) for name, method in definition.methods.items()}
+    methods = _plain(method_schemas(definition))
     return {"name": definition.name, "version": definition.version, "methods": methods}
 
 
@@ -253,6 +263,7 @@ def every_type(method: MethodSchema) -> Iterator[TypeSchema]:
     for named in method.definitions.values():
         fields += named.fields
     waiting = [method.result, *(field.type for field in fields)]
+    waiting += [named.extra for named in method.definitions.values() if named.extra is not None]
     if method.requests is not None:
         waiting.append(method.requests)
     while waiting:
@@ -285,12 +296,16 @@ def _literal(value: Any) -> Any:
 
 def _plain(description: Any) -> Any:
     """Convert a description to plain data, without default values."""
-    if attrs.has(type(description)):
-        fields = ((field, getattr(description, field.name)) for field in attrs.fields(type(description)))
-        return {field.name: _plain(value) for field, value in fields if value != _omitted(field.default)}
+    if (fields := _defaults(type(description))) is not None:  # type: ignore[arg-type]
+        return {name: _plain(value) for name, default in fields if (value := getattr(description, name)) != default}
     if isinstance(description, dict):
         return {name: _plain(value) for name, value in description.items()}
     return [_plain(value) for value in description] if isinstance(description, (list, tuple)) else description
+
+
+@functools.cache
+def _defaults(cls: type) -> list[tuple[str, Any]] | None:
+    return [(field.name, _omitted(field.default)) for field in attrs.fields(cls)] if attrs.has(cls) else None
 
 
 def _omitted(default: Any) -> Any:
@@ -304,8 +319,8 @@ class _Shared:
     names: dict[Annotation, str] = attrs.field(factory=dict)
     conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
     """For defaults. Compiling them again for each field would take minutes if many classes refer to each other."""
-    fields: dict[Annotation, tuple[FieldSchema, ...]] = attrs.field(factory=dict)
-    """The fields of the classes that have been described, whose defaults need not be converted again."""
+    defined: dict[Annotation, tuple[NamedSchema, list[Annotation]]] = attrs.field(factory=dict)
+    """The classes and enums that have been described, each with those that its fields name."""
 
 
 class _Describer:
@@ -314,7 +329,8 @@ class _Describer:
     def __init__(self, shared: _Shared) -> None:
         self._names = shared.names
         self._default = functools.partial(_default, shared.conversions)
-        self._known = shared.fields
+        self._defined = shared.defined
+        self._mentioned: list[Annotation] = []
         self._definitions: dict[str, NamedSchema] = {}
 
     def method(self, definition: MethodDefinition) -> MethodSchema:
@@ -382,14 +398,22 @@ class _Describer:
         name = self._names[described]
         if name not in self._definitions:
             self._definitions[name] = NamedSchema("class")  # a placeholder, for a class that contains itself
-            self._definitions[name] = self._define(described)
+            outer, self._mentioned = self._mentioned, []
+            if described not in self._defined:
+                self._defined[described] = self._define(described), self._mentioned.copy()
+            self._definitions[name], inside = self._defined[described]
+            for one in inside:
+                self._named(one)
+            self._mentioned = outer
+        self._mentioned.append(described)
         return name
 
     def _define(self, described: Annotation) -> NamedSchema:
         cls = described.type
         if described.form is Form.CLASS:
-            fields = self._known[described] = self._fields(fields_of(described), self._known.get(described, ()))
-            return NamedSchema("class", fields=fields)
+            fields = self._fields(fields_of(described))
+            extra = extra_of(described)
+            return NamedSchema("class", fields=fields, extra=None if extra is None else self.read(extra))
         values = {name: member.value for name, member in cls.__members__.items()}
         if not issubclass(cls, enum.Flag):
             return NamedSchema("enum", values=values)
@@ -400,23 +424,29 @@ class _Describer:
         default_value = ABSENT if default is Requirement.REQUIRED else self._default(parameter.annotation, default)
         return FieldSchema(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
 
-    def _fields(self, fields: Mapping[str, Field], known: Sequence[FieldSchema] = ()) -> tuple[FieldSchema, ...]:
+    def _field_default(self, field: Field) -> Any:
+        is_unknown = field.delegate is not None and field.default is not None  # it may be secret
+        return ABSENT if is_unknown else self._default(field.annotation, field.default)
+
+    def _fields(self, fields: Mapping[str, Field]) -> tuple[FieldSchema, ...]:
         return tuple(
             FieldSchema(
                 field.name,
                 self.read(field.annotation),
                 required=not field.is_optional,
-                default=known[at].default if known else self._default(field.annotation, field.default),
+                default=self._field_default(field),
                 may_be_absent=field.may_be_absent,
             )
-            for at, field in enumerate(fields.values())
+            for field in fields.values()
         )
 
 
 def _union(described: Annotation, items: tuple[TypeSchema, ...]) -> TypeSchema:
     tags = union_tags(described.arguments)
     names = tuple(tags.get(member, "") for member in described.arguments) if tags else ()
-    return TypeSchema("union", items=items, tags=names)
+    return TypeSchema(
+        "union", items=items, tags=names, format="overlapping" if shared_types(described.arguments) else ""
+    )
 
 
 def _describe_array(array: ArrayType) -> TypeSchema:
@@ -429,6 +459,8 @@ def _default(conversions: Conversions, annotation: Any, default: Any) -> Any:
         return ABSENT
     if default is not None and any(map(is_secret, parts(annotation))):
         return ABSENT
+    if default is None and (described := describe(annotation)).form is Form.UNION and type(None) in described.arguments:
+        return None  # without compiling the other members
     try:
         packed = conversions.of(annotation).pack(default)
     except (Mismatch, RecursionError):

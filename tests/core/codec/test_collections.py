@@ -7,7 +7,6 @@ import re
 import sys
 import uuid
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Sequence
 from fractions import Fraction
 from typing import Annotated, Any
 
@@ -142,7 +141,6 @@ def test_the_constraints_of_untyped_keys_are_checked() -> None:
         (re.Pattern, "write str"),
         (re.Pattern[str], "write str"),
         (defaultdict[str, Color], "write dict"),
-        (list[int] | Sequence[str], r"as in list\[int \| str\]"),
     ],
 )
 def test_the_error_says_what_to_write_instead(annotation: Any, advice: str) -> None:

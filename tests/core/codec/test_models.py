@@ -255,10 +255,12 @@ class Open(pydantic.BaseModel, extra="allow"):
     title: str
 
 
-def test_a_model_with_extra_fields_is_rejected_by_the_sender() -> None:
-    assert round_trip(Open, Open(title="w")) == Open(title="w")
-    with pytest.raises(InvalidArgument, match=r"p0: Open rejects it: its extra fields would be lost$"):
-        codec(Open).encode_arguments((Open(title="w", more=1),), {})  # type: ignore[call-arg]
+def test_extra_fields_only_arrive_if_the_class_allows_them() -> None:
+    assert round_trip(Open, Open(title="w", more=1)) == Open(title="w", more=1)
+    closed = Box[int](content=1)
+    object.__setattr__(closed, "__pydantic_extra__", {"more": 1})
+    with pytest.raises(InvalidArgument, match="its extra field 'more' would be lost"):
+        codec(Box[int]).encode_arguments((closed,), {})
 
 
 class Dangling(pydantic.BaseModel):
@@ -270,7 +272,7 @@ class Dangling(pydantic.BaseModel):
     [
         (Dangling, "Dangling names something that is not defined at module level"),
         (set[BookModel], "the elements of a set must be hashable"),
-        (Box[complex], r"field Box\[complex\].content: complex is not supported"),
+        (Box[type], r"field Box\[type\].content: type is not supported"),
     ],
 )
 def test_a_model_that_cannot_be_sent_is_rejected_when_declared(annotation: Any, problem: str) -> None:

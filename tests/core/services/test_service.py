@@ -487,7 +487,6 @@ REFUSED: list[tuple[Any, str]] = [
     (Point3D, "here: Point3D is not supported: it derives from a named tuple, and may have data of its own"),
     (Untold, "here: Untold is not supported: Untold.x has no annotation"),
     (Lost, "here: Lost is not supported: Lost names 'NotThere', which is not defined at module level"),
-    (Movie | dict[str, str], "Movie and dict[str, str] cannot be distinguished: both are dict"),
     (set[Movie], "here: Movie is not supported: the elements of a set must be hashable"),
     (
         T,
@@ -501,8 +500,6 @@ REFUSED: list[tuple[Any, str]] = [
     (list[Holder] | None, "here, field Holder.paths: complex is not supported"),
     (Untyped, "here: Untyped is not supported: Untyped.anything has no annotation"),
     (Dangling, "here: Dangling is not supported: Dangling names 'NotThere', which is not defined at module level"),
-    (list[int] | Sequence[str], "list[int] and Sequence[str] cannot be distinguished: both are list"),
-    (tuple[int, ...] | Sequence[int], "cannot be distinguished: both are tuple"),
     (dict[list[int], int], "here: list[int] is not supported: a dict's key must be a scalar"),
     (dict[None, int], "here: None is not supported: a dict's key must be a scalar"),
     (dict[complex, int], "here: complex is not supported: the only classes"),

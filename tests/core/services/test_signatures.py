@@ -33,7 +33,7 @@ from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import Changes, changes, differences
 from rpcnet._core.schemas.schema import describe_method, describe_service
-from rpcnet._types.annotations import check_annotation
+from rpcnet._types.annotations import check_annotation, forget_annotations
 from rpcnet._types.constraints import with_constraints
 from rpcnet.errors import ConfigError, InvalidArgument
 from rpcnet.service import Kind, definition_of, implementation_of, rpc, service
@@ -167,6 +167,7 @@ def test_constraints_that_a_union_cannot_check_are_logged(caplog: pytest.LogCapt
 
 def test_name_email_needs_its_package_when_the_service_is_declared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "email_validator", None)
+    forget_annotations()
     with pytest.raises(ConfigError, match="needs the package email-validator"):
         check_annotation(pydantic.NameEmail, "here")
 

@@ -1,0 +1,200 @@
+"""Fields of models and typed dicts for which rpcnet has no converter.
+
+The rules of this file:
+
+* A type is *opaque* if its objects are not data, such as a function, a class or an open file. The classes of an SDK
+  often allow one beside data, so opaque members are removed from unions, and only such values are rejected.
+* Any other such field of a pydantic class is *delegated*: it is sent as the JSON data that pydantic writes for it, and
+  the validator of the class reads that. The sender checks that this gives an equal value.
+* What rpcnet refuses because a peer could make it take endless time is never delegated.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import enum
+import functools
+import importlib
+import types
+import typing
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any
+
+import attrs
+
+from .aliases import QUALIFIERS, is_alias, without_alias
+from .fields import Delegate, Field, Model
+from .pydantic_classes import schema_parts
+
+OPAQUE = object()
+MAX_HASHED = 1000
+"""The length limit of containers from which pydantic may build sets or keys: colliding numbers take quadratic time."""
+_GUARDED = ("pattern_", "fraction", "validate_str_is_valid_iana_tz")
+"""How the names of pydantic's validators for ``re.Pattern``, ``Fraction`` and ``ZoneInfo`` start."""
+
+
+def is_opaque_class(cls: type) -> bool:
+    """Return whether pydantic has no JSON either for a class without fields that rpcnet cannot send."""
+    if issubclass(cls, enum.Enum):
+        return not cls.__members__
+    if cls.__module__ in ("collections", "collections.abc"):
+        return cls.__name__ == "Callable"
+    has_schema = hasattr(cls, "__get_pydantic_core_schema__") or hasattr(cls, "__get_validators__")
+    return cls.__module__ == "pydantic.main" or not (has_schema or cls is complex)
+
+
+def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: tuple[Any, ...] = ()) -> Any:
+    """Return an annotation without the opaque members of its unions; the same object if it has none; or ``OPAQUE``."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Literal or annotation in aliases:
+        return annotation
+    if is_alias(annotation):
+        value = without_alias(annotation)
+        found = without_opaque(value, is_opaque, (*aliases, annotation))
+        return annotation if found is value else found
+    if origin is Annotated:
+        arguments = () if has_serializer(arguments[1:]) else arguments[:1]
+    elif origin is not types.UnionType and is_opaque(annotation):
+        return OPAQUE
+    elif isinstance(origin, type) and origin.__module__ not in (
+        "builtins",
+        "types",
+        "typing",
+        "collections",
+        "collections.abc",
+    ):
+        return annotation  # the arguments of an array or a generic class need not be types of values
+    inner = [without_opaque(one, is_opaque, aliases) for one in arguments]
+    if all(new is old for new, old in zip(inner, arguments, strict=True)):
+        return annotation
+    kept = tuple(one for one in inner if one is not OPAQUE)
+    if origin in (typing.Union, types.UnionType):
+        return typing.Union[kept] if kept else OPAQUE  # noqa: UP007 - computed
+    if len(kept) < len(inner):
+        return OPAQUE
+    if origin is Annotated:
+        return Annotated[kept[0], *annotation.__metadata__]
+    return kept[0] if getattr(origin, "_name", None) in QUALIFIERS else origin[kept]
+
+
+def _hook_modules(metadata: collections.abc.Iterable[Any]) -> list[str]:
+    hooks = (getattr(one, "__get_pydantic_core_schema__", None) for one in metadata)
+    return [getattr(hook, "__module__", None) or "" for hook in hooks if hook is not None]
+
+
+def has_serializer(metadata: collections.abc.Sequence[Any]) -> bool:
+    """Return whether the metadata of an annotation may tell pydantic how to write its values."""
+    if any(type(one).__name__ == "GetPydanticSchema" for one in metadata):
+        return True
+    return any(
+        one == "pydantic.functional_serializers" or not one.startswith("pydantic.") for one in _hook_modules(metadata)
+    )
+
+
+def has_own_schema(annotation: Any) -> bool:
+    """Return whether metadata of the application replaces the schema of a part of an annotation."""
+    is_own = any(not one.startswith("pydantic.") for one in _hook_modules(getattr(annotation, "__metadata__", ())))
+    return is_own or any(map(has_own_schema, typing.get_args(annotation)))
+
+
+def serializes_field(cls: Any, name: str) -> bool:
+    """Return whether a pydantic class may have its own way to write a field."""
+    is_marked = has_serializer(cls.__pydantic_fields__[name].metadata)
+    return is_marked or _has_field_serializer(cls, name) or bool(_config(cls).get("json_encoders"))
+
+
+def _has_field_serializer(cls: Any, name: str) -> bool:
+    return any({name, "*"} & set(one.info.fields) for one in cls.__pydantic_decorators__.field_serializers.values())
+
+
+def _config(cls: Any) -> Mapping[str, Any]:
+    config: Mapping[str, Any] = cls.model_config if hasattr(cls, "model_config") else cls.__pydantic_config__
+    return config
+
+
+def delegated(cls: Any, field: Field) -> Field:
+    """Return a field of a pydantic class as a delegated one; unchanged if pydantic cannot or must not convert it."""
+    pydantic, to_json = importlib.import_module("pydantic"), importlib.import_module("pydantic_core").to_json
+    info, name = cls.__pydantic_fields__[field.name], field.name
+    try:  # a class refuses the settings, unless it is inside something else
+        inside = typing.NewType("inside", info.rebuild_annotation())  # type: ignore[misc]
+        adapter = pydantic.TypeAdapter(inside, config={**_config(cls), "defer_build": False})
+    except (pydantic.PydanticUserError, ImportError):
+        return field
+    found = list(schema_parts(adapter.core_schema))
+    if not found or any(map(_is_guarded, found)):
+        return field
+    by_alias = getattr(cls, "__pydantic_custom_init__", False)  # such a class only validates by alias
+    by_class, is_root = _has_field_serializer(cls, name), getattr(cls, "__pydantic_root_model__", False)
+
+    def dump(owner: Any, *, exclude_unset: bool) -> Any:
+        options = {"mode": "json", "round_trip": True, "warnings": False, "exclude_unset": exclude_unset}
+        if not by_class:
+            return adapter.serializer.to_python(getattr(owner, name), by_alias=by_alias, **options)
+        data = cls.__pydantic_serializer__.to_python(
+            owner, include=None if is_root else {name}, by_alias=False, **options
+        )
+        return data if is_root else data[name]
+
+    def parse(data: Any) -> Any:
+        return adapter.validator.validate_json(to_json(data), by_name=True)
+
+    return attrs.evolve(
+        field, annotation=Any, delegate=Delegate(dump, parse, any(map(_hashes, found))), declared=field.annotation
+    )
+
+
+def _is_guarded(part: Mapping[str, Any]) -> bool:
+    function = part.get("function")
+    is_pydantics = (getattr(function, "__module__", None) or "").startswith("pydantic.")
+    return bool((getattr(function, "__name__", "") if is_pydantics else part["type"]).startswith(_GUARDED))
+
+
+def _hashes(part: Mapping[str, Any]) -> bool:
+    if part["type"] in ("set", "frozenset"):
+        return part.get("items_schema", {}).get("type") not in ("str", "enum", "literal")
+    return part.get("keys_schema", {}).get("type", "any") not in ("any", "str", "enum", "literal")
+
+
+def inferred_json(value: Any) -> Any:
+    """Return the JSON data that pydantic writes for a value without an annotation."""
+    serializer = importlib.import_module("pydantic_core").SchemaSerializer({"type": "any"})
+    return serializer.to_python(value, mode="json", by_alias=False, exclude_unset=True, round_trip=True)
+
+
+def is_partly_typed(annotation: Any) -> bool:
+    """Return whether an annotation has a union such as ``Filter | Any``, which rpcnet sends as plain data."""
+    arguments = typing.get_args(annotation)
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType) and (Any in arguments or object in arguments):
+        return any(hasattr(one, "__pydantic_fields__") for one in arguments)
+    return any(map(is_partly_typed, arguments))
+
+
+def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
+    """Return a model that creates objects from the JSON data of their delegated fields."""
+    delegates = {name: field.delegate for name, field in fields.items() if field.delegate is not None}
+    build = functools.partial(_build, model.build, delegates)
+    return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
+
+
+def _build(build: Callable[[dict[str, Any]], Any], delegates: Mapping[str, Delegate], found: dict[str, Any]) -> Any:
+    given = {name: delegates[name] for name in found if name in delegates}
+    for name, delegate in given.items():
+        if delegate.hashes and _is_long(found[name]):
+            raise ValueError(
+                f"its field {name!r} has sets or keys, so its containers are limited to {MAX_HASHED} elements"
+            )
+    try:
+        return build(found)
+    except ValueError as error:
+        try:  # a strict field only accepts JSON data if pydantic has parsed it
+            parsed = {name: delegate.parse(found[name]) for name, delegate in given.items()}
+        except Exception:  # noqa: BLE001 - code of the application
+            raise error from None
+    return build(found | parsed)
+
+
+def _is_long(data: Any) -> bool:
+    if type(data) not in (list, dict):
+        return False
+    return len(data) > MAX_HASHED or any(map(_is_long, data.values() if type(data) is dict else data))
