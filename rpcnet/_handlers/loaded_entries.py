@@ -13,16 +13,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import attrs
 import trio
 
-if TYPE_CHECKING:
-    from .loaded_values import ValueCache
-
 _SHORTEST_TURN = 1.0
 _SHORTEST_PATIENCE = 1.0
+
+
+class EntryCache(Protocol):
+    """The cache of a value, as other caches use it."""
+
+    name: str
+
+    def evict(self, entry: Entry) -> bool:
+        """Close a value unless it is in use."""
+
+    def resume(self, entry: Entry) -> None:
+        """End the pause of a value."""
 
 
 @attrs.define(eq=False)
@@ -47,7 +56,7 @@ class Use:
 class Entry:
     """A value, from the first call that wants it until it is closed."""
 
-    cache: ValueCache
+    cache: EntryCache
     key: Hashable
     start: Callable[[], Any]
     uses: dict[Use, None] = attrs.field(factory=dict)
@@ -58,7 +67,7 @@ class Entry:
     is_ending: bool = False
     """Whether it is being closed or has failed, so that further calls need a new entry."""
     is_closed: bool = False
-    paused_for: set[ValueCache] = attrs.field(factory=set)
+    paused_for: set[EntryCache] = attrs.field(factory=set)
     """The caches in which it is to make room."""
     turn_begun: float = 0.0
     """When it was opened, or its last pause ended."""

@@ -35,7 +35,6 @@ from rpcnet._util.threads import (
     Portal,
     check_thread,
     in_asyncio_task,
-    let_threads_wait,
     run_from_thread,
     run_with_portal,
 )
@@ -473,7 +472,6 @@ class LoadedValues:
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None, None]:
         """Keep values for the duration of a block, and close the last ones at its end."""
-        let_threads_wait()
         self.token, self.thread = trio.lowlevel.current_trio_token(), threading.get_ident()
         self.now = trio.lowlevel.current_clock().current_time
         node, failure = own_node.get(), None
