@@ -32,6 +32,7 @@ from rpcnet._types.annotations import (
     describe,
     fields_of,
     runtime_types,
+    shared_types,
     union_members,
 )
 from rpcnet._types.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
@@ -122,11 +123,13 @@ class Maker:
 
     def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
         """Return a strategy for instances of a class; some omit fields that have defaults."""
-        required, others = {}, {}
+        required, others = dict[Any, Any](), dict[Any, Any]()
         for field in fields_of(Annotation(Form.CLASS, cls, arguments)).values():
-            if not field.is_optional:
+            if field.delegate is not None and (own := self._find_own(field.declared)) is not None:
+                (others if field.is_optional else required)[field.argument] = own
+            elif not field.is_optional:
                 required[field.argument] = self.of(field.annotation, depth - 1)
-            elif depth > 0 and field.argument is not None:
+            elif depth > 0 and field.argument is not None and field.delegate is None:  # random data is rarely valid
                 others[field.argument] = self.of(field.annotation, depth - 1)
         return self._st.fixed_dictionaries(required, optional=others).map(functools.partial(_build, cls))
 
@@ -299,7 +302,8 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
     model = read_model(cls)
     try:
         made = cls(**values)
-        if model is not None and model.is_validated:  # msgspec's constructors check no constraints
+        is_delegated = any(field.delegate for field in fields_of(describe(cls)).values())
+        if model is not None and model.is_validated and not is_delegated:  # msgspec's constructors check nothing
             model.build(copied(model.content(made), {}))
     except Exception:  # noqa: BLE001 - raised by the user's validator
         return reject()
@@ -400,6 +404,8 @@ def _names(cls: type) -> list[str]:
 
 
 def _union_difference(members: Sequence[Any], sent: Any, read: Any, place: str) -> str:
+    if type(sent) in shared_types(members):
+        return "" if sent == read else _told(place, sent, read)
     for member in members:
         if type(sent) in runtime_types(member):
             return difference(member, sent, read, place)
