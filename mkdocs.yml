@@ -59,6 +59,7 @@ nav:
           - reference/calls.md
           - reference/values.md
           - reference/classes.md
+          - reference/published-classes.md
           - reference/errors.md
           - reference/middleware.md
           - reference/streaming.md
