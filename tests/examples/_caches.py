@@ -115,4 +115,4 @@ def simulate(
             await scenario(caches)
             nursery.cancel_scope.cancel()
 
-    run(whole, seed=seed)
+    run(whole, seed=seed, strict=True)  # versions contain the time

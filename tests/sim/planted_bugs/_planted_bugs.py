@@ -1,0 +1,216 @@
+"""Six small programs, each with a bug that only a fault reveals, and with its correction.
+
+An instance is the database that outlives the processes. ``main`` is the program of each of three hosts, and ``check``
+the invariant.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import uuid
+from collections import Counter
+from contextlib import nullcontext, suppress
+
+import attrs
+import trio
+
+import rpcnet
+from rpcnet.testing import on_exit
+
+HOSTS = ("a", "b", "c")
+log = logging.getLogger("app")
+
+
+def open_node(name: str, *services: object) -> rpcnet.Node:
+    return rpcnet.Node(name, seeds=[f"{host}:7946" for host in HOSTS], services=services)
+
+
+def repeated(items: list) -> list:
+    return [item for item, count in Counter(items).items() if count > 1]
+
+
+@attrs.define
+class DoubleCharge:
+    """A method is declared idempotent, but its retry charges again. The correction looks up the order first."""
+
+    is_corrected: bool
+    charges: list[str] = attrs.Factory(list)
+
+    async def main(self, name: str) -> None:
+        async with open_node(name, Shop(self)) as node:
+            while True:
+                with suppress(rpcnet.RpcNetError):
+                    await node.stub(Shop).order(uuid.uuid4().hex[:8])
+                await trio.sleep(1)
+
+    def check(self) -> None:
+        assert self.charges
+        assert not repeated(self.charges), f"charged twice: {repeated(self.charges)}"
+
+
+@rpcnet.service
+@attrs.define
+class Shop:
+    database: DoubleCharge
+
+    @rpcnet.rpc(idempotent=True)
+    async def order(self, order: str) -> None:
+        if not (self.database.is_corrected and order in self.database.charges):
+            self.database.charges.append(order)
+        await trio.sleep(1)  # sends the receipt
+
+
+@attrs.define
+class StaleLock:
+    """Only ``finally`` releases a lock. The correction ties it to the connection, like an advisory lock."""
+
+    is_corrected: bool
+    holder: str | None = None
+    locked_at: float = 0.0
+
+    async def main(self, name: str) -> None:
+        if self.is_corrected:
+            on_exit(lambda: self.release(name))
+        async with open_node(name):
+            while True:
+                if self.holder is None:
+                    self.holder, self.locked_at = name, trio.current_time()
+                    try:
+                        log.info("takes the lock")
+                        await trio.sleep(2)
+                    finally:
+                        self.release(name)
+                await trio.sleep(1)
+
+    def release(self, name: str) -> None:
+        if self.holder == name:
+            self.holder = None
+
+    def check(self) -> None:
+        assert trio.current_time() - self.locked_at < 5, f"never released by {self.holder}"
+
+
+@attrs.define
+class MissedRestart:
+    """Nodes take over the jobs of those that fail or leave. The correction also does so after a restart."""
+
+    is_corrected: bool
+    jobs: dict[tuple[str, int], float] = attrs.Factory(dict)
+    """When each unfinished job began, by the name and the boot id of its node."""
+
+    async def main(self, name: str) -> None:
+        async with open_node(name) as node, trio.open_nursery() as nursery:
+            nursery.start_soon(self.take_over, node)
+            owner = (name, node.membership.local.boot_id)
+            while True:
+                self.jobs[owner] = trio.current_time()
+                await trio.sleep(3)
+                self.jobs.pop(owner, None)
+                await trio.sleep(1)
+
+    async def take_over(self, node: rpcnet.Node) -> None:
+        restarts = [rpcnet.NodeReplaced, rpcnet.NodeJoined] if self.is_corrected else []
+        async with node.events(rpcnet.NodeFailed, rpcnet.NodeLeft, *restarts) as events:
+            async for _ in events:
+                living = {(member.name, member.boot_id) for member in node.registry.nodes() if member.is_usable}
+                for owner in sorted(self.jobs.keys() - living):
+                    log.info("finishes the job of %s", owner[0])
+                    del self.jobs[owner]
+
+    def check(self) -> None:
+        orphans = [name for (name, _), began in self.jobs.items() if trio.current_time() - began > 5]
+        assert not orphans, f"never finished: the job of {orphans}"
+
+
+@attrs.define
+class TwoLeaders:
+    """The first live node numbers the invoices, and assumes that no other does. The correction is compare-and-set."""
+
+    is_corrected: bool
+    counter: int = 0
+    invoices: list[int] = attrs.Factory(list)
+
+    async def main(self, name: str) -> None:
+        async with open_node(name) as node:
+            while True:
+                await trio.sleep(0.5)
+                if node.registry.where("")[0].name == name:
+                    last = self.counter
+                    await trio.sleep(1)  # renders the invoice
+                    if not self.is_corrected or self.counter == last:
+                        self.counter = last + 1
+                        self.invoices.append(last + 1)
+                        log.info("issues invoice %d", last + 1)
+
+    def check(self) -> None:
+        assert self.invoices
+        assert not repeated(self.invoices), f"issued twice: {repeated(self.invoices)}"
+
+
+@attrs.define
+class LostUpdate:
+    """A plain handler reads, waits and writes, and a delay makes two calls overlap. The correction is a lock."""
+
+    is_corrected: bool
+    balance: int = 0
+    deposits: int = 0
+
+    async def main(self, name: str) -> None:
+        async with open_node(name, *([Account(self)] if name == "a" else [])) as node:
+            while True:
+                await trio.sleep(3 - (time.time() - HOSTS.index(name)) % 3)  # each host has a second of its own
+                with suppress(rpcnet.RpcNetError):
+                    await node.stub(Account, timeout=10).deposit()
+                await trio.sleep(0.1)
+
+    def check(self) -> None:
+        assert self.balance == self.deposits, f"lost update: {self.deposits} deposits, balance {self.balance}"
+
+
+@rpcnet.service
+class Account:
+    def __init__(self, database: LostUpdate) -> None:
+        self._database = database
+        self._lock = threading.Lock() if database.is_corrected else nullcontext()
+
+    @rpcnet.rpc
+    def deposit(self) -> None:
+        with self._lock:
+            balance = self._database.balance
+            time.sleep(0.1)
+            self._database.balance = balance + 1
+            self._database.deposits += 1
+
+
+@attrs.define
+class ExpiredLease:
+    """The holder of a lease writes after it has expired. The correction makes the database check a fencing token."""
+
+    is_corrected: bool
+    token: int = 0
+    expires_at: float = 0.0
+    writes: list[int] = attrs.Factory(list)
+
+    async def main(self, name: str) -> None:
+        async with open_node(name):
+            while True:
+                if time.time() >= self.expires_at:
+                    self.expires_at = time.time() + 5
+                    token = self.token = self.token + 1
+                    log.info("takes lease %d", token)
+                    await trio.sleep(1)
+                    self.write_and_release(token)
+                await trio.sleep(0.3)
+
+    def write_and_release(self, token: int) -> None:
+        if token == self.token or not self.is_corrected:
+            log.info("writes with lease %d", token)
+            self.writes.append(token)
+        if token == self.token:
+            self.expires_at = 0.0
+
+    def check(self) -> None:
+        assert self.writes
+        assert self.writes == sorted(self.writes), "stale write over that of a later lease"

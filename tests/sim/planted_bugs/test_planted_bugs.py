@@ -1,0 +1,63 @@
+"""The search of the manual finds six planted bugs, and passes their corrections. ``--release -s`` prints its cost."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+from _planted_bugs import HOSTS, DoubleCharge, ExpiredLease, LostUpdate, MissedRestart, StaleLock, TwoLeaders
+
+from _fault_search import search
+from rpcnet.testing import Bounce, FaultSchedule, Partition, Pause, SimulatedCluster, run
+from rpcnet.testing.strategies import fault_schedules
+
+pytestmark = [pytest.mark.slow, pytest.mark.untraced]
+
+SCHEDULES = fault_schedules(nodes=3, seconds=30)
+BUGS = {
+    DoubleCharge: ("charged twice", [Bounce(0.5, 0), Bounce(0.5, 1)]),
+    StaleLock: ("never released", [Bounce(0.5, 0)]),
+    MissedRestart: ("never finished", [Bounce(0.5, 1)]),
+    TwoLeaders: ("issued twice", [Partition(0, (1, 2), 20)]),
+    LostUpdate: ("lost update", [Pause(0, 0, 3)]),
+    ExpiredLease: ("stale write", [Pause(0.2, 0, 8)]),
+}
+"""The symptom of each program, and faults that cause it."""
+
+
+async def scenario(program: type, cluster: SimulatedCluster, *, is_corrected: bool, schedule: FaultSchedule) -> None:
+    application = program(is_corrected)
+    for name in HOSTS:
+        await cluster.spawn(application.main, name, name=name)
+    await cluster.converged()
+    await cluster.play(schedule)
+    await cluster.converged(within=60)
+    await trio.sleep(6)
+    application.check()
+
+
+@pytest.mark.parametrize("program", BUGS)
+def test_a_fault_reveals_the_bug_unless_it_is_corrected(program: type) -> None:
+    symptom, faults = BUGS[program]
+    run(partial(scenario, program, is_corrected=False, schedule=FaultSchedule(3)))
+    with pytest.raises(AssertionError, match=symptom):
+        run(partial(scenario, program, is_corrected=False, schedule=FaultSchedule(3, faults)))
+    run(partial(scenario, program, is_corrected=True, schedule=FaultSchedule(3, faults)))
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "program", [pytest.param(program, marks=[] if program is StaleLock else pytest.mark.release) for program in BUGS]
+)
+def test_the_search_finds_the_bug_and_shrinks_it_to_two_faults(program: type) -> None:
+    found = search(partial(scenario, program, is_corrected=False), SCHEDULES, BUGS[program][0])
+    assert found.schedule is not None
+    assert 1 <= len(found.schedule.faults) <= 2
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("program", BUGS)
+def test_the_search_passes_the_corrected_program(program: type) -> None:
+    assert search(partial(scenario, program, is_corrected=True), SCHEDULES).tried == 100
