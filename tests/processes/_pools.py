@@ -6,7 +6,7 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -107,5 +107,24 @@ async def command(*arguments, directory, python=(), before=(), environment=None)
 async def connected(process, output):
     """Yield a connection with the node of a command, when that is ready."""
     await until(lambda: "other nodes join" in output() or process.returncode is not None)
-    async with rpcnet.connect(re.search(r"ready: \S+ at ([\d.:]+)", output())[1], config=config().rpc) as connection:
+    address = re.search(r"ready: \S+ at ([\d.:]+)", output())[1]
+    async with AsyncExitStack() as stack:
+        try:
+            connection = await stack.enter_async_context(rpcnet.connect(address, config=config().rpc))
+        except rpcnet.Unavailable as error:
+            error.add_note(describe_silent_node(process, address))
+            raise
         yield connection
+
+
+def describe_silent_node(process, address):
+    """Return whether a node has ended and, on Linux, where its threads wait and whether it reads its socket."""
+    lines = [f"exit code of the node: {process.returncode}"]
+    with suppress(OSError):
+        waits = Path(f"/proc/{process.pid}/task").glob("*/wchan")
+        lines += [f"thread {path.parent.name} waits in {path.read_text('utf-8')}" for path in waits]
+        for row in Path("/proc/net/udp").read_text("utf-8").splitlines()[1:]:
+            _, local, _, _, queues, *_ = row.split()
+            if int(local.partition(":")[2], 16) == int(address.partition(":")[2]):
+                lines.append(f"unread bytes in its socket: {int(queues.partition(':')[2], 16)}")
+    return "\n".join(lines)
