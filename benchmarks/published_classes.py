@@ -118,6 +118,9 @@ def main() -> None:
         for package in options.package or MODULES:
             for annotation, _, value in documents_of(package):
                 cost(package, annotation, value)
+        numbers = pydantic.create_model("Numbers", values=(list[complex], ...))  # the cheapest that pydantic converts
+        for count in (1, 1000):
+            cost(f"none: {count} complex", numbers, numbers(values=[1.5 + 2j] * count))
     else:
         for framework in ("rpcnet", "FastAPI"):
             with concurrent.futures.ProcessPoolExecutor(1) as fresh:

@@ -122,6 +122,13 @@ class Uncompared(Code):
     __eq__, __hash__ = object.__eq__, object.__hash__
 
 
+class Ambiguous(Code):
+    def __eq__(self, other):
+        raise ValueError("like a table, it has no truth value")
+
+    __hash__ = None
+
+
 class Decorated(BaseModel, arbitrary_types_allowed=True):
     it: Foreign | None = None
     key: pydantic.SecretStr
@@ -209,6 +216,7 @@ def with_extra(name):
         (None, Open(later=dt.date.min), r"p0\['later'\]: expected plain data, got date; convert this extra field"),
         (None, with_extra("count"), r"p0\['count'\]: the name of this extra field is taken"),
         (None, Open.model_construct(count="2"), r"p0\.count: expected int, got str"),
+        (None, model(Ambiguous)(it="a"), r"p0\.it: pydantic does not read it back equal"),
         (None, with_state(), r"p0\.it: pydantic does not read it back equal .*register_type"),
         (None, model(tuple[Code, pydantic.SecretStr])(it=("a", "b")), r"p0\.it\[1\]: pydantic does not read it back"),
         (None, model(tuple[Code, Any])(it=("a", Foreign("b"))), r"p0\.it: pydantic cannot serialize it"),
@@ -317,3 +325,8 @@ def test_methods_that_share_classes_have_the_hashes_of_their_own_descriptions():
     contract = contract_of(definition_of(Shared))
     assert contract.describe()["methods"] == contract.descriptions
     assert contract.hashes == {name: schema_hash(one) for name, one in contract.descriptions.items()}
+
+
+def test_only_methods_with_models_have_a_codec_without_unset_fields():
+    assert codec(result=Meta).without_unset() is None
+    assert cbor2.loads(codec(result=Open).without_unset().encode_result(Open(later=1))) == {"tags": [], "later": 1}
