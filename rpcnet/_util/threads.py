@@ -170,12 +170,6 @@ def run_from_thread(function: Callable[[], Awaitable[T]], token: trio.lowlevel.T
     return trio.from_thread.run(function, trio_token=None if is_worker_thread() else token)
 
 
-def let_threads_wait() -> None:
-    """In a simulation, give plain functions a thread from now on, so that :func:`run_from_thread` works in them."""
-    if not has_real_threads():
-        _runner.set(lambda function, *args, limiter: run_with_portal(lambda _: function(*args), limiter=limiter))
-
-
 def set_portal_runner(runner: PortalRunner) -> None:
     """Use ``runner`` for functions that take a portal in this run of Trio from now on."""
     _portal_runner.set(runner)

@@ -9,13 +9,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import attrs
 import trio
 
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.environment import current_environment, set_environment_here
+from rpcnet._net.rpc.session import CLOSE_GOING_AWAY
 from rpcnet._net.seeds.seeds import SeedSource
 from rpcnet._simulator.net.memory import SimulatedDisk, SimulatedEnvironment
 from rpcnet.errors import ConfigError
@@ -26,6 +27,8 @@ from ._clocks import NodeClock
 from ._killing import ShieldOpener
 
 T = TypeVar("T")
+_LINGER = 3600.0
+"""Longer than any closed connection is kept."""
 _DEFAULT_THREADS = 40
 """As in Trio."""
 
@@ -138,7 +141,7 @@ class Process:
     """Whether the previous process of the host had a node, and this one has had none yet."""
     nodes: dict[Node, bool] = attrs.field(factory=dict)
     """Its nodes, and whether each has joined."""
-    endpoints: WeakSet[Any] = attrs.field(factory=WeakSet)
+    endpoints: WeakKeyDictionary[Any, None] = attrs.field(factory=WeakKeyDictionary)
     jobs: dict[trio.Event, None] = attrs.field(factory=dict)
     """What the callers of ``run_on`` wait for."""
     exit_callbacks: list[Callable[[], object]] = attrs.field(factory=list)
@@ -177,6 +180,13 @@ class Process:
             endpoint.close()
         for node in self.nodes:
             node._assembly.hub.close()  # noqa: SLF001 - as above
+
+    def drop_connections(self) -> None:
+        """Free the connections of a dead process, which are half of its memory."""
+        for endpoint in self.endpoints:
+            quic, now = endpoint._quic, self.environment.clock()  # noqa: SLF001 - as above
+            quic.close(now, CLOSE_GOING_AWAY, "the process is dead")
+            quic.on_timer(now + _LINGER)
 
 
 def current_process() -> Process | None:

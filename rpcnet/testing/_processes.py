@@ -40,6 +40,8 @@ from ._virtual import virtual_machine
 RETRY_INTERVAL = 1.0
 """Seconds after which a process that has reached no seed starts again, during a schedule."""
 _DEAD = "dead"
+_MAX_INTACT = 10
+"""The dead processes that keep their connections, because the scenario may still be looking at them."""
 
 
 @attrs.define(eq=False)
@@ -92,6 +94,7 @@ class Processes(HostFaults):
         self._scenario = Process("scenario", self._environment, background=nursery)
         self._trees: dict[Process, None] = {}
         """The processes whose tasks still exist."""
+        self._recently_dead: list[Process] = []
         self._opener = ShieldOpener()
         self._calls = Calls()
         self._n_processes = self._n_schedules = 0
@@ -120,7 +123,7 @@ class Processes(HostFaults):
 
     def _on_endpoint(self, endpoint: Any) -> CallRecorder:
         process = self._calling()
-        process.endpoints.add(endpoint)
+        process.endpoints[endpoint] = None
         name = endpoint.name if process is self._scenario else process.name
         note, report = partial(self._note_detail, process, name, "call"), partial(self._report, process, name)
         return CallRecorder(endpoint.name, self._calls, note, report)
@@ -287,6 +290,9 @@ class Processes(HostFaults):
         if process.task is not None and process in self._trees:
             open_shields(process.task)
         process.close()
+        self._recently_dead.append(process)
+        if len(self._recently_dead) > _MAX_INTACT:
+            self._recently_dead.pop(0).drop_connections()
         self._mark_ended(host, process)
 
     def _mark_ended(self, host: SimulatedNode, process: Process) -> None:

@@ -22,6 +22,7 @@ import attrs
 import trio
 
 import rpcnet
+from rpcnet.testing import on_exit
 
 from .world import Load, Start, World
 
@@ -160,10 +161,15 @@ class Calls(Load):
             self._check_begin(self._calls[number], run)
         if start.drained_for > 0.0:
             world.violate("drain", f"{name} began call {number}, {start.drained_for:.3f} s after it was told to drain")
+
+        def end() -> None:
+            run.ended = run.ended or trio.current_time()
+
+        on_exit(end)
         try:
             yield run
         finally:
-            run.ended = trio.current_time()
+            end()
 
     def _check_begin(self, call: _Call, run: Run) -> None:
         call.runs.append(run)

@@ -4,7 +4,7 @@ The rules of this file:
 
 * A node without callers has no call in flight, no streams except the permanent ones of its connections, and no unsent
   data.
-* When all nodes have ended, no task and no port is left, and soon none of their objects.
+* When all nodes have ended, only the frozen tasks of crashed ones are left, no port, and soon none of their objects.
 """
 
 from __future__ import annotations
@@ -114,7 +114,8 @@ async def check_ended(world: World, before: set[trio.lowlevel.Task]) -> None:
         for start in world.up():
             nursery.start_soon(world.end, start.number, SimulatedCluster.stop)
     await trio.sleep(1)
-    for task in sorted(task.name for task in tasks() - before):
+    frozen = [tasks(process.task) for process in world.cluster._trees if process.is_dead and process.task]
+    for task in sorted(task.name for task in tasks().difference(before, *frozen)):
         world.violate("leftovers", f"the task {task} is left")
     for start in world.current:
         if world.cluster._network.is_bound(parse_address(start.handle.address)):

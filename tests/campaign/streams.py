@@ -22,6 +22,7 @@ import attrs
 import trio
 
 import rpcnet
+from rpcnet.testing import on_exit
 
 from .calls import EXPECTED, Failing
 from .world import Load, Start, World
@@ -167,6 +168,7 @@ class Streams(Load):
         stream = self._streams[number]
         stream.runs += 1
         stream.running += 1
+        on_exit(lambda: setattr(stream, "running", 0))
         if stream.runs > 1:
             self.world.violate("runs once", f"{stream} ran {stream.runs} times")
         return stream

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack
 
 import attrs
 import trio
 
 import rpcnet
-from rpcnet.testing import SimulatedCluster, run
+from rpcnet.testing import SimulatedCluster, on_exit, run
 
 WIRE = 0.05
 """Virtual seconds that a message and its acknowledgement take at most."""
@@ -42,6 +43,9 @@ class Workshop:
         diary.begun[key] += 1
         diary.deadlines.append(rpcnet.current_call().deadline)
         diary.running += 1
+        ending = ExitStack()  # runs once: at the end of the handler, or of its process
+        ending.callback(lambda: setattr(diary, "running", diary.running - 1))
+        on_exit(ending.close)
         diary.most_running = max(diary.most_running, diary.running)
         try:
             await trio.sleep(seconds)
@@ -51,7 +55,7 @@ class Workshop:
                 await trio.sleep(diary.cleanup)
             raise
         finally:
-            diary.running -= 1
+            ending.close()
         diary.ended[key] += 1
         return self.name
 

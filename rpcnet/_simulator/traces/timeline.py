@@ -35,10 +35,14 @@ class Selection:
     """The last virtual second to include."""
     kinds: frozenset[str] = frozenset()
     """Only these kinds, first words or sorts of messages, all in lower case; empty for all."""
+    has_messages: bool = True
+    """Whether datagrams are included if no kinds are named."""
 
     def takes(self, entry: TraceEntry) -> bool:
         """Return whether an entry is selected."""
         if not self.start <= entry.at <= self.end:
+            return False
+        if entry.message is not None and not (self.kinds or self.has_messages):
             return False
         if self.kinds and not self.kinds & {entry.kind, entry.word.casefold(), entry.message and entry.message.sort}:
             return False

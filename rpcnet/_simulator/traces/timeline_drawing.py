@@ -1,4 +1,4 @@
-"""Draw a trace: a line per node, messages as arrows, faults and events as marks.
+"""Draw a trace: a line per node, calls as bars, messages as arrows, faults and events as marks.
 
 The rules of this file:
 
@@ -6,6 +6,8 @@ The rules of this file:
   thick while it is paused.
 * A message is an arrow from the row of its sender to the row of its receiver; a lost one ends near its sender, crossed
   out. Differences in colour are also differences in shape.
+* An attempt is a bar above the row of its caller, and a handler one below the row of its server. Those that failed,
+  never ended or ran twice have a label. A band behind a row shows that the node is down, or cut off from others.
 * Every mark has a title with the whole entry, which a browser shows as a tooltip.
 * Faults of nodes and of the network are numbered at the top and listed below.
 * If the picture would be too full, parts are left out, and the heading says so: nodes without faults, messages that
@@ -21,6 +23,7 @@ from typing import Any, TypeVar
 import attrs
 
 from .drawing import INK, PALE, Scale, axis, document, element, line, text
+from .spans import CallSpan, call_spans, cuts
 from .timeline import Flight, Timeline
 from .trace import TraceEntry
 
@@ -51,11 +54,20 @@ _LIFELINES: dict[str, dict[str, Any]] = {
 }
 """The look of a node's row, by its state."""
 _CHANGES = {
-    **dict.fromkeys(("crashes", "is killed", "leaves"), "down"),
+    **dict.fromkeys(("crashes", "is killed", "leaves", "exits"), "down"),
     **dict.fromkeys(("is paused", "stands still"), "paused"),  # the latter in older files, as "goes on"
     **dict.fromkeys(("starts", "resumes", "goes on"), "running"),
 }
 """The state that follows a fault, by its first words."""
+_BARS: dict[str, dict[str, Any]] = {
+    "result": {"fill": _ARRIVES},
+    "error": {"fill": _LOST, "stroke": INK, "stroke_width": 0.6},
+    "unfinished": {"fill": "white", "stroke": _LOST},
+}
+"""The look of an attempt or a handler, by its outcome."""
+_DOWN, _CUT = "#e4e6e9", "#fbe9c6"
+_LETTER = 5.8
+"""The width of a letter in a label."""
 _CIRCLE = "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0z"
 _MARKS: dict[str, dict[str, Any]] = {
     "NodeJoined": {"d": _CIRCLE, "fill": "#8fc49b", "stroke": INK},
@@ -94,13 +106,16 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
     end = min(timeline.selection.end, timeline.end)
     span = start, end if end > start else start + max(1.0, start * _NARROW)
     chosen = _chosen(named, timeline.notes)
-    height = max(16.0, min(56.0, 900 / max(1, len(chosen))))
+    spans = [each for each in call_spans(timeline.notes) if each.entries[0].node in chosen]
+    height = max(16.0, min(84.0 if spans else 56.0, 900 / max(1, len(chosen))))
     rows = {node: _TOP + height * (place + 0.5) for place, node in enumerate(chosen)}
     picture = _Picture(timeline, rows, height, Scale(*span, _LEFT, _WIDTH - 20), _TOP + height * len(chosen))
     drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & rows.keys()]
     arrows, shares = _bundled(drawn, picture.scale)
     faults = _together((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
     about = f"{len(chosen)} nodes" if chosen == named else f"the busiest {len(chosen)} of {len(named)} nodes"
+    if len(spans) > _MAX_ARROWS:
+        about += f"; {_MAX_ARROWS} of {len(spans)} attempts and handlers, the unusual ones first"
     arrow_head = (
         '<defs><marker id="arrow" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="7" markerHeight="7" orient="auto">'
         f'<path d="M0 0L8 4L0 8z" fill="{_ARRIVES}"/></marker></defs>'
@@ -110,7 +125,10 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         text(20, 22, title, size=15),
         text(20, 43, "; ".join([about, *_about_messages(timeline, drawn, len(arrows), shares)]), fill=PALE),
         *_legend(picture, has_arrows=bool(arrows)),
+        *(_legend_of_calls(picture.bottom + 37) if spans else ()),
+        *_bands(picture),
         *_lifelines(picture),
+        *_draw_calls(spans, picture),
         *(part for bundle in arrows for part in _draw_messages(bundle, picture)),
         *_draw_faults(faults, picture),
         *_draw_events(picture),
@@ -198,6 +216,55 @@ def _legend(picture: _Picture, *, has_arrows: bool) -> Iterator[str]:
         yield text(x + 32, 66, "arrives")
         yield from _stub((x + 94, 55), 12.0, is_lost=True)
         yield text(x + 104, 66, "is lost")
+
+
+def _legend_of_calls(y: float) -> Iterator[str]:
+    yield text(20, y, "Attempts are above a line, handlers below:", fill=PALE)
+    for place, (outcome, look) in enumerate(_BARS.items()):
+        yield element("rect", x=300 + 80 * place, y=y - 7, width=16, height=5, **look)
+        yield text(322 + 80 * place, y, outcome, fill=PALE)
+
+
+def _bands(picture: _Picture) -> Iterator[str]:
+    scale, nodes = picture.scale, list(picture.rows)
+    bands = [
+        (start, end, node, f"cut off from {', '.join(others)}", _CUT)
+        for start, end, node, others in cuts(picture.timeline.faults, nodes)
+    ]
+    bands += [
+        (start, end, node, state, _DOWN)
+        for node in nodes
+        for start, end, state in _states(node, picture)
+        if state != "running"
+    ]
+    for start, end, node, words, fill in bands:
+        left, right = scale(max(start, scale.start)), scale(min(end, scale.end))
+        top = picture.rows[node] - picture.height / 2 + 2
+        if right - left >= 1:
+            yield element("rect", x=left, y=top, width=right - left, height=picture.height - 4, fill=fill, title=words)
+        if right - left > _LETTER * len(words) + 4:
+            yield text(left + 4, top + 11, words, size=10, fill=PALE)
+
+
+def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
+    scale = picture.scale
+    labels: dict[float, list[tuple[float, float]]] = {}
+    bars: list[str] = []
+    for span in sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))[:_MAX_ARROWS]:
+        first, is_unusual = span.entries[0], span.is_repeated or span.outcome != "result"
+        x, y = scale(first.at), picture.rows[first.node] + (7 if span.is_handler else -12)
+        if span.caller is not None and span.caller.node in picture.rows:
+            origin = scale(span.caller.at), picture.rows[span.caller.node] - 7
+            yield line(origin, (x, y), stroke=_ARRIVES, stroke_opacity=0.9 if is_unusual else 0.2)
+        width = max(scale(min(span.end, scale.end)) - x, 3.0)
+        bars.append(element("rect", x=x, y=y, width=width, height=5, title=_title(span.entries), **_BARS[span.outcome]))
+        words = first.what.partition(" ")[2][:50] + (", served more than once" if span.is_repeated else "")
+        right = min(x + 3 + _LETTER * len(words), _WIDTH)
+        left, taken = right - _LETTER * len(words), labels.setdefault(y, [])
+        if is_unusual and all(right < start or end < left for start, end in taken):
+            taken.append((left, right))
+            bars.append(text(left, y + (17 if span.is_handler else -4), words, size=10, fill=_LOST))
+    yield from reversed(bars)  # the unusual ones on top
 
 
 def _lifelines(picture: _Picture) -> Iterator[str]:

@@ -25,7 +25,6 @@ from _shop import PATIENCE, Shop, SoldOut, node, server
 
 import rpcnet
 from rpcnet.ext import sync
-from rpcnet.testing import run
 
 tenant = contextvars.ContextVar("tenant", default="")
 
@@ -587,17 +586,6 @@ def test_a_server_has_no_node_to_call_through():
     with server(shop := Shop()) as opened, sync.connect(opened.address) as connection:
         shop.inner = lambda: has_no_node("not part of a cluster")
         assert connection.call(Shop.relay) == 1
-
-
-def test_a_simulated_handler_is_told_that_it_cannot_wait():
-    shop = Shop()
-    shop.inner = lambda: has_no_node("async def")
-
-    async def scenario(cluster):
-        [only] = await cluster.start(services=lambda _: [shop])
-        assert await only.node.stub(Shop, wait_for_worker=60).relay() == 1
-
-    run(scenario)
 
 
 @pytest.mark.parametrize("connect", [sync.connect, lambda address: sync.connect_cluster([address])])

@@ -230,7 +230,7 @@ def test_the_children_of_a_dead_node_fail() -> None:
                 await shop.cluster.kill(shop.cluster.nodes[2])
         await trio.sleep(WIRE)
         assert shop.diary.begun == {"n1": 1, "n2": 1}
-        assert shop.diary.cancelled.keys() == {"n1", "n2"}
+        assert shop.diary.cancelled.keys() == {"n1"}
 
     simulate(scenario)
 

@@ -73,7 +73,7 @@ async def attempt(method: Any, *args: object) -> None:
         await method(*args)
 
 
-@pytest.mark.parametrize("is_program", [True, False])
+@pytest.mark.parametrize("is_program", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_no_code_of_a_crashed_node_runs(is_program: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         work = Work()
@@ -177,6 +177,16 @@ def test_a_dead_program_takes_no_item_of_a_channel_and_no_thread_of_others() -> 
         assert await trio.to_thread.run_sync(receive.receive_nowait) == 1
 
     run(scenario)
+
+
+@pytest.mark.slow
+async def test_dead_processes_give_up_their_connections(simulated_cluster: SimulatedCluster) -> None:
+    _, b = await simulated_cluster.start(2)
+    first = b.node
+    assert first.statistics().quic.links
+    for _ in range(12):
+        await simulated_cluster.bounce(b)
+    assert not first.statistics().quic.links
 
 
 def test_stop_sends_sigterm_to_a_program_that_asks_for_it() -> None:

@@ -258,7 +258,7 @@ def test_the_trace_of_a_failed_run_is_saved_at_the_configured_path(
     with pytest.raises(KeyError) as caught:
         run(failing, seed=11, trace_dir=directory if way == "argument" else None)
     [path] = directory.iterdir()
-    assert caught.value.__notes__[1:] == [f"The trace is saved; see it with: rpcnet sim replay {path}"]
+    assert caught.value.__notes__[1:2] == [f"The trace is saved; see it with: rpcnet sim replay {path}"]
     assert {"event", "message"} == {entry.kind for entry in Trace.load(path)}
 
 

@@ -45,6 +45,10 @@ class Counter:
         return sum(values)
 
     @rpcnet.rpc
+    async def double(self, value: int) -> int:
+        return 2 * value
+
+    @rpcnet.rpc
     def anything(self) -> int:
         return self.body()
 
@@ -106,7 +110,9 @@ def test_a_plain_handler_makes_blocking_calls_in_virtual_time(connect: Any) -> N
                 stub.add(1000.0)
             assert time.monotonic() - begun == pytest.approx(2, abs=0.1)
             with stub.numbers() as numbers:
-                return stub.add() + stub.total(numbers)
+                assert stub.total(numbers) == 6
+            with sync.scatter(stub.double, [1, 2]) as doubled:
+                return stub.add() + sum(doubled)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         assert await (await stub_of(cluster, Counter(body=body))).anything() == 7

@@ -1,0 +1,108 @@
+"""A failed simulation explains itself: the search, the summary of the trace, and the picture."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import xml.etree.ElementTree as ET
+from pathlib import Path
+
+import hypothesis
+import pytest
+
+from rpcnet._simulator.traces.spans import call_spans, cuts
+from rpcnet._simulator.traces.summary import MAX_LINES, summary
+from rpcnet._simulator.traces.timeline import Timeline
+from rpcnet._simulator.traces.timeline_drawing import draw_timeline
+from rpcnet.testing import FaultSchedule, Partition, TraceEntry
+from rpcnet.testing.strategies import fault_schedules
+
+RETRIED = [
+    TraceEntry(1.0, "a", "calls Shop.order(0), attempt 1 at b", "call", 1),
+    TraceEntry(1.1, "b", "serves Shop.order(0)", "call", 1),
+    TraceEntry(2.0, "b", "crashes"),
+    TraceEntry(3.0, "a", "fails Shop.order(0): Unavailable", "call", 1),
+    TraceEntry(3.1, "a", "calls Shop.order(0), attempt 2 at c", "call", 1),
+    TraceEntry(3.2, "c", "serves Shop.order(0)", "call", 1),
+    TraceEntry(3.3, "c", "returns None from Shop.order(0)", "call", 1),
+    TraceEntry(3.4, "a", "gets the result of Shop.order(0)", "call", 1),
+]
+CUTS = [
+    TraceEntry(4.0, "network", "partition ['a'] | ['b', 'c']"),
+    TraceEntry(6.0, "network", "repair all -> a"),
+    TraceEntry(8.0, "network", "repair"),
+]
+
+
+def test_the_summary_finds_the_repeated_and_the_named_call_among_many() -> None:
+    words = ("calls", "serves", "returns", "gets")
+    usual = [TraceEntry(n, "a", f"{word} Shop.order({n})", "call", n) for n in range(10, 900) for word in words]
+    _, *lines = summary([*RETRIED, *usual], "AssertionError: order 345 is missing")
+    assert len(lines) <= MAX_LINES
+    assert lines[:12] == [str(entry) for entry in (*RETRIED, *usual) if entry.cause in (0, 1, 345)]
+
+
+def test_the_picture_has_calls_crashes_and_partitions() -> None:
+    spans = [(span.end, span.outcome, span.is_repeated) for span in call_spans(RETRIED)]
+    assert spans == [(3, "error", False), (2, "unfinished", True), (3.4, "result", False), (3.3, "result", True)]
+    assert list(cuts(CUTS, ["a", "b"])) == [(4, 6, "a", ["b"]), (4, 6, "b", ["a"]), (6, 8, "a", ["b"])]
+    words = set(ET.fromstring(draw_timeline(Timeline([*RETRIED, *CUTS]))).itertext())
+    assert {"down", "cut off from b, c", "Shop.order(0), served more than once"} <= words
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", range(3))
+def test_every_batch_of_schedules_cuts_off_each_node_and_has_long_partitions(batch: int) -> None:
+    found: list[Partition] = []
+
+    @hypothesis.seed(batch)
+    @hypothesis.settings(max_examples=100, deadline=None, suppress_health_check=list(hypothesis.HealthCheck))
+    @hypothesis.given(fault_schedules(nodes=3, seconds=30))
+    def draw(schedule: FaultSchedule) -> None:
+        found.extend(fault for fault in schedule.faults if isinstance(fault, Partition))
+
+    draw()
+    assert {(0,), (1,), (2,)} <= {side for fault in found for side in fault.sides}
+    assert sum(fault.seconds >= 8 for fault in found) >= 3
+
+
+SESSION = """
+import logging
+import trio
+from hypothesis import given, seed
+from rpcnet.testing.strategies import fault_schedules
+
+async def test_with_a_nursery(simulated_cluster, nursery):
+    pass
+
+async def test_next(nursery):
+    pass
+
+async def program(starts):
+    logging.warning("has started")
+    starts.append(None)
+    assert len(starts) == 1
+    await trio.sleep_forever()
+
+@seed(0)
+@given(schedule=fault_schedules(nodes=1, seconds=30))
+async def test_search(simulated_cluster, schedule):
+    await simulated_cluster.spawn(program, [], name="a")
+    await simulated_cluster.play(schedule)
+"""
+
+
+@pytest.mark.slow
+def test_pytest_reports_the_shrunk_faults_and_the_log(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(SESSION)
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
+    command = [sys.executable, "-m", "pytest", "-o", "trio_mode=true", f"--basetemp={tmp_path / 'tmp'}"]
+    text = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False).stdout
+    assert "1 failed, 1 passed, 1 error" in text, text
+    assert "only exists in a run of pytest-trio" in text
+    assert "Explanation" not in text
+    _, report = text.split("What happened:\n")
+    assert report.count("Fault: ") == 1
+    for words in ("starts again", "WARNING has started", "raises AssertionError", "PYTHONHASHSEED is not set"):
+        assert words in report
