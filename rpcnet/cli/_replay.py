@@ -21,7 +21,7 @@ from rpcnet._simulator.traces.trace import MAX_AT, TraceEntry, TraceHeader, read
 
 from ._tables import one_line
 
-_STYLES = {"event": "", "fault": "bold", "message": "dim", "gap": "reverse"}
+_STYLES = {"event": "", "fault": "bold", "message": "dim", "gap": "reverse", "call": "cyan", "log": "italic"}
 _WORDS = {
     "NodeJoined": "green",
     "NodeRecovered": "green",
@@ -47,11 +47,12 @@ def replay(
         list[str] | None,
         typer.Option(
             "--kind",
-            help="Only entries of this kind (event, fault, message), or that begin with this word "
+            help="Only entries of this kind (event, fault, call, log, message), or that begin with this word "
             "(as NodeFailed, crashes, lost), or messages of this sort (membership, handshake, connection); repeatable.",
             show_default=False,
         ),
     ] = None,
+    messages: Annotated[bool, typer.Option("--messages", help="Show datagrams too.")] = False,
     svg: Annotated[
         Path | None, typer.Option("--svg", help="Draw a timeline to this file instead.", dir_okay=False)
     ] = None,
@@ -60,7 +61,8 @@ def replay(
     until = math.inf if end is None else end
     if not start < until:
         _refuse(f"--to {until:g}: must be after --from, which is {start:g}")
-    selection = Selection(frozenset(nodes or ()), start, until, frozenset(kind.casefold() for kind in kinds or ()))
+    words = frozenset(kind.casefold() for kind in kinds or ())
+    selection = Selection(frozenset(nodes or ()), start, until, words, has_messages=messages)
     try:
         header, entries = read_trace(file)
         if svg is None:
@@ -116,4 +118,4 @@ def _draw(file: Path, header: TraceHeader, timeline: Timeline, path: Path) -> No
     picture = draw_timeline(timeline, nodes=header.nodes, title=f"{file.name}: {_about(header)}")
     path.write_text(picture, encoding="utf-8")
     count = len(timeline.notes)
-    typer.echo(f"{path}: {count} events and faults, {timeline.messages} messages")
+    typer.echo(f"{path}: {count} steps of calls, events and faults, {timeline.messages} messages")

@@ -106,11 +106,13 @@ class CallRecorder:
         call.attempts += 1
         where = attempt.peer.name or attempt.peer.address
         self._note(f"calls {call.text}, attempt {call.attempts} at {where}", call.number)
-        unserved = calls.unserved[key] = calls.unserved.get(key, {})
+        unserved = calls.unserved[key, attempt.peer.name] = calls.unserved.get((key, attempt.peer.name), {})
         unserved[call] = None
 
         def end(peer: Peer, error: StatusError | None) -> None:
             unserved.pop(call, None)
+            if error is not None:  # among equal calls, this is the one that may be retried
+                calls.latest[exact] = call
             text = f"gets the result of {call.text}" if error is None else f"fails {call.text}: {described(error)}"
             self._note(text, call.number)
             count_end(peer, error)
@@ -122,7 +124,7 @@ class CallRecorder:
         if name.startswith(BUILTIN_PREFIX):
             return
         key = _key(call.session.peer_name, name, call.body)
-        unserved = calls.unserved.get(key, {})
+        unserved = calls.unserved.get((key, self._name)) or calls.unserved.get((key, ""), {})
         found = self._serving[call] = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
         unserved.pop(found, None)
         self._note(f"{'runs' if is_own_call(call) else 'serves'} {found.text}", found.number)

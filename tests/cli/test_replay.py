@@ -76,7 +76,7 @@ def test_a_trace_is_printed_line_by_line(file: str) -> None:
     assert shown.exit_code == 0
     heading, *lines = shown.stdout.splitlines()
     assert heading.startswith("seed 2, 3 nodes, rpcnet ")
-    assert lines == [str(entry) for entry in trace()]
+    assert lines == [str(entry) for entry in trace() if entry.message is None]
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_trace_is_printed_line_by_line(file: str) -> None:
         (("--kind", "fault"), [entry for entry in trace() if entry.kind == "fault"]),
         (("--kind", "nodefailed", "--kind", "lost"), [e for e in trace() if e.word in ("NodeFailed", "lost")]),
         (("--kind", "handshake"), [e for e in trace() if e.message and e.message.sort == "handshake"]),
-        (("--from", "1", "--to", "1.5"), [entry for entry in trace() if 1 <= entry.at <= 1.5]),
+        (("--messages", "--from", "1", "--to", "1.5"), [entry for entry in trace() if 1 <= entry.at <= 1.5]),
         (("--node", "n2", "--kind", "event"), [e for e in trace() if e.kind == "event" and e.node == "n2"]),
         (
             ("--node", "n2", "--kind", "message"),
@@ -210,7 +210,7 @@ def arrows(picture: ET.Element) -> list[ET.Element]:
 
 def test_a_picture_has_a_row_per_node_with_events_faults_and_messages(file: str, tmp_path: Path) -> None:
     target = tmp_path / "out.svg"
-    shown = invoke(file, "--svg", str(target))
+    shown = invoke(file, "--messages", "--svg", str(target))
     sent = sum(entry.what == "sent" for entry in trace())
     assert shown.exit_code == 0
     assert shown.stdout.endswith(f"events and faults, {sent} messages\n")

@@ -7,7 +7,7 @@ The rules of this file:
 * A message is an arrow from the row of its sender to the row of its receiver; a lost one ends near its sender, crossed
   out. Differences in colour are also differences in shape.
 * An attempt is a bar above the row of its caller, and a handler one below the row of its server. Those that failed,
-  never ended or ran twice have a label. A band behind a row shows that the node is down, or cut off from others.
+  crashed or ran twice have a label. A band behind a row shows that the node is down, or cut off from others.
 * Every mark has a title with the whole entry, which a browser shows as a tooltip.
 * Faults of nodes and of the network are numbered at the top and listed below.
 * If the picture would be too full, parts are left out, and the heading says so: nodes without faults, messages that
@@ -251,7 +251,7 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
     labels: dict[float, list[tuple[float, float]]] = {}
     bars: list[str] = []
     for span in sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))[:_MAX_ARROWS]:
-        first, is_unusual = span.entries[0], span.is_repeated or span.outcome != "result"
+        first, is_unusual = span.entries[0], span.is_repeated or (span.outcome != "result" and span.end < math.inf)
         x, y = scale(first.at), picture.rows[first.node] + (7 if span.is_handler else -12)
         if span.caller is not None and span.caller.node in picture.rows:
             origin = scale(span.caller.at), picture.rows[span.caller.node] - 7

@@ -246,6 +246,19 @@ def test_a_program_that_reaches_no_seed_during_a_schedule_starts_again() -> None
     assert ("b", "reaches no seed and tries again") in [(entry.node, entry.what) for entry in run(scenario)]
 
 
+def test_equal_calls_to_different_nodes_keep_their_numbers() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        a, b = await cluster.start(2, services=lambda _: [Work()])
+        cluster.set_latency(b, a, 0.2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(b.node.stub(Work, node=a.name).invert, 1)
+            await trio.sleep(0.01)
+            await b.node.stub(Work, node=b.name).invert(1)
+
+    trace = run(scenario, strict=True)
+    assert [(entry.node, entry.cause) for entry in trace if entry.word == "serves"] == [("n1", 2), ("n0", 1)]
+
+
 def test_time_and_randomness_of_a_program_depend_only_on_the_seed() -> None:
     drawn = []
 

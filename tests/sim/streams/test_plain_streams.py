@@ -196,10 +196,8 @@ def test_errors_of_plain_generators_arrive_after_their_values(caplog: pytest.Log
             async with node.stub(Plain).nothing() as values:
                 await anext(values)
         assert "expected an iterator, got int" in caplog.text
-        with pytest.raises(rpcnet.Internal, match="calls_trio failed with RuntimeError"):
-            async with node.stub(Plain).calls_trio() as times:
-                await anext(times)
-        assert "in a simulation a plain function runs in the thread of Trio itself" in caplog.text
+        async with node.stub(Plain).calls_trio() as times:
+            assert 0 < await anext(times) < trio.current_time()
 
     run(scenario)
 
