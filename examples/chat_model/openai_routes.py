@@ -9,14 +9,14 @@ from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
 import pydantic
-from fastapi import APIRouter, Depends, Request
+from fastapi import Depends, FastAPI, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 
 import rpcnet
 
 from .chat import Chat, Message, Token
 
-router = APIRouter(prefix="/v1")
+app = FastAPI()
 log = logging.getLogger(__name__)
 
 
@@ -42,13 +42,13 @@ def chat_of(request: Request) -> Any:
 Stub = Annotated[Chat, Depends(chat_of)]
 
 
-@router.get("/models")
+@app.get("/models")
 async def models(chat: Stub) -> dict[str, Any]:
     found = [{"id": name, "object": "model", "created": 0, "owned_by": "rpcnet"} for name in await chat.models()]
     return {"object": "list", "data": found}
 
 
-@router.post("/chat/completions")
+@app.post("/chat/completions")
 async def complete(asked: Completion, chat: Stub) -> Response:
     head = {"id": f"chatcmpl-{uuid.uuid4().hex}", "created": int(time.time()), "model": asked.model}
     if asked.stream:
@@ -99,6 +99,7 @@ def describe(error: Exception) -> tuple[int, dict[str, Any]]:
     return 503, {"error": {"type": "server_error", "message": "the model is not available; try again"}}
 
 
+@app.exception_handler(rpcnet.RpcNetError)
 def on_error(_: Request, error: Exception) -> JSONResponse:
     status, body = describe(error)
     return JSONResponse(body, status)

@@ -14,23 +14,23 @@ from rpcnet.ext.gateway import Gateway
 from . import openai_routes
 from .chat import Chat
 
-gateway = Gateway(expose=["Chat"], json_style="fastapi", wait_for_worker=30)
+gateway = Gateway(expose=["Chat"], json_style="fastapi", wait_for_worker=30, token=os.environ.get("CHAT_API_KEY"))
 
 
 @asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     seeds = os.environ.get("RPCNET_SEEDS", "127.0.0.1:7946").split(",")
     async with rpcnet.ext.asyncio.connect_cluster(seeds) as cluster, gateway.serving(cluster):
-        app.state.chat = cluster.stub(Chat, wait_for_worker=30)
+        openai_routes.app.state.chat = cluster.stub(Chat, wait_for_worker=30)
         yield
 
 
-app = FastAPI(lifespan=lifespan)
+app = FastAPI(lifespan=lifespan, openapi_url=None)
 app.mount("/rpc", gateway)
-app.include_router(openai_routes.router)
-app.exception_handler(rpcnet.RpcNetError)(openai_routes.on_error)
+app.mount("/v1", gateway.guard(openai_routes.app))
 
 
 @app.get("/")
 def page() -> FileResponse:
+    """Return the page. It has no data and asks for the API key, so it needs none."""
     return FileResponse(Path(__file__).with_name("page.html"))

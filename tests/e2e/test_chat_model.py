@@ -24,6 +24,7 @@ from examples.chat_model.chat import MODELS, Chat, Message
 
 PATIENCE = 300
 """A process imports torch and loads a model at its first call."""
+API_KEY = "0123456789abcdef"
 SMALL, LARGE = MODELS
 DOWNLOAD = """
 import sys, huggingface_hub
@@ -54,7 +55,7 @@ def cluster():
         while len(client.call_all_workers(Chat.models)) < 2:
             pass
         command = ("uvicorn", "examples.chat_model.web:app", "--port", "0")
-        _, web = stack.enter_context(module_serving(*command, RPCNET_SEEDS=seed))
+        _, web = stack.enter_context(module_serving(*command, RPCNET_SEEDS=seed, CHAT_API_KEY=API_KEY))
         yield SimpleNamespace(client=client, url=f"http://{web}")
 
 
@@ -75,6 +76,7 @@ def test_a_browser_chats_from_the_cache_of_one_process_and_goes_on_when_that_is_
     with mock.patch("asyncio.new_event_loop", asyncio.SelectorEventLoop), sync_playwright() as driver:
         page = driver.chromium.launch(executable_path=chromium).new_page()
         page.on("pageerror", errors.append)
+        page.on("dialog", lambda dialog: dialog.accept(API_KEY))
         page.goto(cluster.url)
         page.get_by_label("Model").select_option(SMALL)
 
@@ -98,7 +100,7 @@ def test_a_browser_chats_from_the_cache_of_one_process_and_goes_on_when_that_is_
 def test_the_client_of_openai_streams_and_hits_the_cache_and_loads_another_model(cluster):
     import openai  # noqa: PLC0415 - the fixture skips without it
 
-    with openai.OpenAI(base_url=f"{cluster.url}/v1", api_key="unused", max_retries=0, timeout=PATIENCE) as client:
+    with openai.OpenAI(base_url=f"{cluster.url}/v1", api_key=API_KEY, max_retries=0, timeout=PATIENCE) as client:
         assert [model.id for model in client.models.list()] == list(MODELS)
         complete = client.chat.completions.create
         messages = [{"role": "user", "content": "What is the capital of Spain?"}]

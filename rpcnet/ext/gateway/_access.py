@@ -96,21 +96,33 @@ class Guard:
             raise ConfigError("the gateway has a token, but is also told to have none")
         if token is not None and "authorization" in headers:
             raise ConfigError("header 'authorization': it contains the gateway's token, which services must not get")
-        self._app = app
         self._on_refusal = on_refusal
         self._digest = None if token is None else _digest(token)
         self._is_open = no_token
         self._origins = listed("origin", origins, _ORIGIN, "write it as browsers do, such as https://app.example.com")
         self._hosts = listed("host", hosts, re.compile(_NAME), "must be a name without a port, such as api.example.com")
-        self._next: ASGIApp = self._authenticate
-        if self._origins:
-            allowed = (*_PROTOCOL_HEADERS, *headers)
-            self._next = CORSMiddleware(self._next, self._origins, ("GET", "POST"), allowed)
+        self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *headers), docs=PAGE)
+
+    def _behind_token(self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: str | None) -> ASGIApp:
+        checked = functools.partial(self._authenticate, app, docs)
+        return CORSMiddleware(checked, self._origins, methods, headers) if self._origins else checked
+
+    def around(self, app: ASGIApp) -> ASGIApp:
+        """Return another application behind the same checks. Its responses get only the headers of CORS."""
+        checked = self._behind_token(app, ("*",), ("*",), docs=None)
+
+        async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+            if scope["type"] == "lifespan":
+                await app(scope, receive, send)
+            elif scope["type"] == "websocket":
+                await send({"type": "websocket.close"})
+            else:
+                await self._pass_on(checked, scope, receive, send)
+
+        return guarded
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Answer an HTTP request."""
-        if self._digest is not None:
-            hide_authorization(scope)
         has_deadline = False
 
         def send_with_headers(message: Message) -> Awaitable[None]:
@@ -124,8 +136,13 @@ class Guard:
                 message["headers"] = [*own, *added]
             return send(message) if has_deadline else send_in_time(send, message)
 
+        return self._pass_on(self._app, scope, receive, send_with_headers)
+
+    def _pass_on(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+        if self._digest is not None:
+            hide_authorization(scope)
         error = self._check_source(scope)
-        return (self._next if error is None else self._refusal(error))(scope, receive, send_with_headers)
+        return (app if error is None else self._refusal(error))(scope, receive, send)
 
     def _refusal(self, error: HttpError) -> ASGIApp:
         self._on_refusal(error.status)
@@ -153,18 +170,20 @@ class Guard:
                 return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
         return None
 
-    def _authenticate(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+    def _authenticate(
+        self, app: ASGIApp, docs: str | None, scope: Scope, receive: Receive, send: Send
+    ) -> Awaitable[None]:
         if self._digest is not None:
             scheme, _, token = (header_values(scope, b"authorization") or [""])[0].partition(" ")
             if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
                 challenge = {"www-authenticate": "Bearer"}
                 error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
                 refusal = self._refusal(error)
-                is_page = scope["method"] == "GET" and own_path(scope) == PAGE
+                is_page = scope["method"] == "GET" and own_path(scope) == docs
                 return (page(401, challenge) if is_page else refusal)(scope, receive, send)
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()
-        return self._app(scope, receive, send)
+        return app(scope, receive, send)
 
 
 def _digest(token: str) -> bytes:

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Iterable
 from contextlib import asynccontextmanager
 from typing import Literal
 
-from starlette.types import Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 import rpcnet
 from rpcnet._core.calls.call_meter import OTHER, CallMeter
@@ -120,6 +120,14 @@ class Gateway:
         finally:
             self._backend.catalog = None
             await catalog.aclose()
+
+    def guard(self, app: ASGIApp) -> ASGIApp:
+        """Return an ASGI application that passes on to ``app`` only the requests that this gateway would permit.
+
+        It checks the token, the client's address, the host and the origin, and refuses WebSockets. The gateway's limits
+        do not apply. Use it for routes of your own: ``app.mount("/v1", gateway.guard(routes))``.
+        """
+        return self._guard.around(app)
 
     def workers(self) -> dict[str, int]:
         """Return how many nodes offer each exposed service, for a check of readiness; 0 outside of :meth:`serving`."""
