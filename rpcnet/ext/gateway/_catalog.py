@@ -4,6 +4,8 @@ The rules of this file:
 
 * A name that is not exposed is never looked up, and only exposed methods get a stub.
 * Each worker process is asked once for each exposed service, in the background, after the first request that sees it.
+* A reload of worker processes can change a description without any news in the cluster. So the oldest descriptions are
+  renewed for the OpenAPI document, and for a request that no version accepts. Until that succeeds, they stay in use.
 * During an upgrade a method has several versions. The highest version number comes first, then one whose nodes
   know what models hide, then the latest to appear.
 * If nodes that know what models hide have a method, older nodes with the same version number get no requests for it.
@@ -16,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import attrs
@@ -36,6 +38,9 @@ _AT_ONCE = 16
 """The number of workers to ask concurrently."""
 _DESCRIBE_TIMEOUT = 10.0
 _RETRY_INTERVAL = 2.0
+_RENEW_INTERVAL = 5.0
+_RENEW_WAIT = 1.0
+"""Seconds for which a renewal may delay requests."""
 
 
 class Exposure:
@@ -96,6 +101,9 @@ class Catalog:
         self._exposure = exposure
         self._nodes: tuple[rpcnet.NodeInfo, ...] = ()
         self._described: dict[_Worker, _Version] = {}
+        """The oldest first."""
+        self._renewing: list[asyncio.Task[None]] = []
+        self._renewed_at = asyncio.get_running_loop().time()
         self._asking: dict[_Worker, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._retry_at: dict[_Worker, float] = {}
@@ -119,11 +127,13 @@ class Catalog:
         Args:
             service: the name of an exposed service.
             method: the name of the method.
-            complete: whether to wait for new workers even if some versions are known.
+            complete: whether to wait for new workers and renewed descriptions, even if some versions are known.
 
         Raises:
             NoWorkers: no worker has ever described the service, or only older nodes have so far.
         """
+        if complete:
+            await self._renew_oldest()
         self._refresh()
         while tasks := self._tasks_for(service):
             if not complete and service in self._current and self._methods(service, method):
@@ -147,6 +157,7 @@ class Catalog:
 
     async def newest(self) -> list[Method]:
         """Return the newest version of every exposed method, sorted by name."""
+        await self._renew_oldest()
         self._refresh()
         if self._asking:
             await asyncio.wait(self._asking.values())
@@ -192,22 +203,51 @@ class Catalog:
         for worker in self._asking.keys() - workers:
             self._asking.pop(worker).cancel()
         for worker in workers.difference(self._described, self._asking, self._retry_at):
-            task = self._asking[worker] = asyncio.create_task(self._ask(worker))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._asking[worker] = self._start(self._ask(worker))
         self._sort_versions()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _renew_oldest(self) -> None:
+        now = asyncio.get_running_loop().time()
+        self._renewing = [task for task in self._renewing if not task.done()]
+        if now >= self._renewed_at + _RENEW_INTERVAL and not (self._renewing or self._is_closed):
+            self._renewed_at = now
+            for worker in list(self._described)[:_AT_ONCE]:
+                self._described[worker] = self._described.pop(worker)
+                self._renewing.append(self._start(self._renew(worker)))
+        if self._renewing and (seconds := self._renewed_at + _RENEW_WAIT - now) > 0:
+            await asyncio.wait(self._renewing, timeout=seconds)
+
+    async def _renew(self, worker: _Worker) -> None:
+        try:
+            version = await self._describe(worker)
+        except Exception as error:  # noqa: BLE001 - one worker must not stop the gateway
+            log.info("node %s has not described %s again: %r", worker.node_id, worker.service, error)
+            return
+        if worker in self._described:
+            self._described[worker] = version
+            self._sort_versions()
+
+    async def _describe(self, worker: _Worker) -> _Version:
+        async with rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
+            reflection = self._cluster.stub(rpcnet.Reflection, node=worker.node_id)
+            description = await reflection.describe(worker.service)
+            try:
+                json = await reflection.describe_json(worker.service, self._style.value)
+            except rpcnet.Unimplemented:
+                json = None
+                self._warn_of_older_node(worker)
+        return self._version(worker.service, description, json)
 
     async def _ask(self, worker: _Worker) -> None:
         try:
-            async with self._slots, rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
-                reflection = self._cluster.stub(rpcnet.Reflection, node=worker.node_id)
-                description = await reflection.describe(worker.service)
-                try:
-                    json = await reflection.describe_json(worker.service, self._style.value)
-                except rpcnet.Unimplemented:
-                    json = None
-                    self._warn_of_older_node(worker)
-            self._described[worker] = self._version(worker.service, description, json)
+            async with self._slots:
+                self._described[worker] = await self._describe(worker)
         except Exception as error:  # noqa: BLE001 - one worker must not stop the gateway
             log.warning("node %s has not described %s: %r", worker.node_id, worker.service, error)
             self._retry_at[worker] = asyncio.get_running_loop().time() + _RETRY_INTERVAL
