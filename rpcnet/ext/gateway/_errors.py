@@ -149,11 +149,11 @@ def public_error(error: Exception, path: str) -> HttpError:
             return HttpError(Status.INVALID_ARGUMENT, str(error))
         case NoWorkers() | NodeCrashed():
             status = Status.UNAVAILABLE
-        case ResourceExhausted() if len(error.hops) <= 1 and not error.is_passed_on and _is_about_size(error):
+        case ResourceExhausted() if is_own_error(error) and _is_about_size(error):
             return _too_large(error, path)
         case StatusError():
             status = error.status
-            if status in _PUBLIC and len(error.hops) <= 1 and not error.is_passed_on:
+            if status in _PUBLIC and is_own_error(error):
                 return HttpError(status, error.message)
         case _:
             status = Status.INTERNAL
@@ -163,6 +163,11 @@ def public_error(error: Exception, path: str) -> HttpError:
     text = _TEXTS.get(status, status.name.lower().replace("_", " "))
     call_id = error.call_id if isinstance(error, StatusError) else None
     return HttpError(status, f"{text} [call {call_id}]" if call_id else text)
+
+
+def is_own_error(error: StatusError) -> bool:
+    """Return whether an error is that of the called service, and not of a call that its handler has made."""
+    return len(error.hops) <= 1 and not error.is_passed_on
 
 
 def _is_about_size(error: ResourceExhausted) -> bool:

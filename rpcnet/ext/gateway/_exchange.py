@@ -220,7 +220,7 @@ class Exchange:
             raise method.explained(error) from None
         except rpcnet.InvalidArgument as error:
             if not self._may_repeat(error):
-                raise
+                raise self.request.with_line(error) from None
             errors[method] = error
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:

@@ -26,9 +26,9 @@ from rpcnet._asyncio.host import CallerIterator
 from rpcnet._asyncio.views import View
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.invalid import InvalidInput
-from rpcnet.errors import Status
+from rpcnet.errors import InvalidArgument, Status
 
-from ._errors import HttpError
+from ._errors import HttpError, is_own_error
 from ._limits import GatewayLimits
 from ._methods import Method
 
@@ -36,6 +36,9 @@ JSON, JSON_LINES, BYTES = "application/json", "application/x-ndjson", "applicati
 _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
+_MAX_GAPS = 4096
+"""How many runs of blank lines are remembered. The error of an item before them has its number instead of its line."""
+_ITEM = re.compile(r"item ([0-9]{1,18}) of the stream: (.*)", re.DOTALL)
 _RARE_HEADERS = (b"content-encoding", b"connect-protocol-version")
 _TIMEOUT = re.compile(rb"[0-9]{1,10}")
 _CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
@@ -60,6 +63,8 @@ class IncomingRequest:
     _messages: asyncio.Queue[Message]
     _is_receiving = False
     _body: bytes | None = None
+    _gaps: deque[tuple[int, int]] | None = None
+    """The number and the line of the first item of a stream, and of each item after a blank line."""
 
     def __init__(self, scope: Scope, receive: Receive, limits: GatewayLimits) -> None:
         self._headers: dict[bytes, bytes] = dict(reversed([*scope["headers"]]))  # the first of each name counts
@@ -208,6 +213,8 @@ class IncomingRequest:
     async def _items(self, method: Method) -> AsyncGenerator[list[Any], None]:
         """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
         number, convert, max_depth = 0, method.item_from_line, self._limits.max_depth
+        count, previous = 0, -1
+        gaps = self._gaps = deque(maxlen=_MAX_GAPS)
         async with contextlib.aclosing(self._lines()) as groups:
             async for lines in groups:
                 items: list[Any] = []
@@ -217,6 +224,10 @@ class IncomingRequest:
                         _check_size("a line", len(line), self._limits.max_body_bytes)
                         if not line.strip():
                             continue
+                        count += 1
+                        if number != previous + 1:
+                            gaps.append((count, number))
+                        previous = number
                         is_short = len(line) < _THREAD_BYTES
                         items.append(
                             convert(line, max_depth) if is_short else await asyncio.to_thread(convert, line, max_depth)
@@ -225,6 +236,14 @@ class IncomingRequest:
                     yield items
                     raise (error if isinstance(error, HttpError) else InvalidInput(f"line {number}: {error}")) from None
                 yield items
+
+    def with_line(self, error: InvalidArgument) -> Exception:
+        """Return the error of a call; if the node has refused an item of this request, with the line of that item."""
+        if self._gaps and is_own_error(error) and (found := _ITEM.fullmatch(error.message)):
+            for item, line in reversed(self._gaps):
+                if item <= int(found[1]):
+                    return InvalidInput(f"line {line + int(found[1]) - item}: {found[2]}")
+        return error
 
 
 def _flattened(groups: AsyncIterable[list[Any]]) -> View:
