@@ -10,20 +10,24 @@ The rules of this file:
   connection instead, the bytes come from a spool, with their length.
 * A stream is only complete when the block of its call has been left. If a stream of requests fails, the results may
   simply stop, and the error is raised there.
-* The next value is only taken when the server has accepted the previous one.
+* The next value is only taken when the server has accepted the previous write. Events that have already arrived are
+  written together, and none waits for a later one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from starlette.responses import Response
 from starlette.types import Scope, Send
 
+from rpcnet._asyncio.views import View, passed
 from rpcnet._core.schemas.schema import MethodSchema
+from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet.errors import Internal
 from rpcnet.service import Shape
 
@@ -40,6 +44,9 @@ KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
 RESETS = "rpcnet.resets"
 """A key in the state of a request, if its server resets the connection of a body without a length that fails."""
+_EVENT = b"data: %b\n\n"
+_WRITE_BYTES = 16 << 10
+"""A write takes no further event once it is so long."""
 _JSON_TYPE = (b"content-type", JSON.encode())
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 """Tells nginx to pass a stream on as it arrives."""
@@ -174,8 +181,7 @@ class OutgoingResponse:
         async with call as results:
             comments = asyncio.create_task(keep_alive())
             try:
-                async for value in results:
-                    await write(b"data: %b\n\n" % await _encode(method, value))
+                await _write_events(method, results, write)
             finally:
                 comments.cancel()
         await write(b"event: end\ndata: {}\n\n", is_last=True)
@@ -190,6 +196,33 @@ class OutgoingResponse:
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:
         await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
         self.is_complete = is_last
+
+
+async def _write_events(method: Method, results: AsyncIterator[Any], write: Callable[[bytes], Awaitable[None]]) -> None:
+    source = passed(results) if isinstance(results, View) else results
+    arrived = source.arrived if isinstance(source, ReceivedValues) else tuple  # middleware may have wrapped the stream
+    events = bytearray()
+
+    def flush() -> Awaitable[None]:
+        data = bytes(events)
+        events.clear()
+        return write(data)
+
+    async for first in results:
+        try:
+            for value in itertools.chain([first], arrived()):
+                if events and method.is_large(value):
+                    await flush()
+                events += _EVENT % await _encode(method, value)
+                if len(events) >= _WRITE_BYTES:
+                    await flush()
+                    await asyncio.sleep(0)  # so that other requests go on
+        except Exception:
+            if events:  # they come before the error
+                await flush()
+            raise
+        if events:
+            await flush()
 
 
 def _checked(method: Method, block: object) -> bytes:
