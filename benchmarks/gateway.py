@@ -90,10 +90,10 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def running(*arguments: str, pass_fds: Sequence[int] = ()) -> Iterator[subprocess.Popen[str]]:
+def running(*arguments: str, stderr: int | None = None) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-m", *arguments]
     with subprocess.Popen(
-        command, cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, pass_fds=pass_fds
+        command, cwd=ROOT, env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, stderr=stderr
     ) as process:
         try:
             yield process
@@ -102,13 +102,16 @@ def running(*arguments: str, pass_fds: Sequence[int] = ()) -> Iterator[subproces
 
 
 def address_of(process: subprocess.Popen[str]) -> str:
-    return str(re.findall(r"127\.0\.0\.1:\d+", process.stdout.readline() if process.stdout else "")[0])
+    for line in process.stdout or ():
+        if found := re.search(r"127\.0\.0\.1:\d+", line):
+            return found[0]
+    sys.exit(f"{process.args!r} has ended with {process.wait()}")
 
 
-def start_rpcnet(stack: ExitStack) -> Server:
-    node = stack.enter_context(running("rpcnet", "run", "benchmarks.gateway:Shop", "--bind", "127.0.0.1:0"))
-    options = ("--expose", "Shop", "--seed", address_of(node), "--bind", "127.0.0.1:0")
-    gateway = stack.enter_context(running("rpcnet", "gateway", *options))
+def start_rpcnet(stack: ExitStack, app: str, *node_options: str, stderr: int | None = None) -> Server:
+    node = stack.enter_context(running("rpcnet", "run", app, "--bind", "127.0.0.1:0", *node_options, stderr=stderr))
+    options = ("--expose", app.partition(":")[2], "--seed", address_of(node), "--bind", "127.0.0.1:0")
+    gateway = stack.enter_context(running("rpcnet", "gateway", *options, stderr=stderr))
     return Server(f"http://{address_of(gateway)}", (gateway.pid, node.pid))
 
 
@@ -185,7 +188,7 @@ def main() -> None:
     with ExitStack() as stack:
         script = stack.enter_context(tempfile.NamedTemporaryFile("w", suffix=".lua", buffering=1))
         script.write(SCRIPT)
-        servers = start_rpcnet(stack), start_fastapi(stack)
+        servers = start_rpcnet(stack, "benchmarks.gateway:Shop"), start_fastapi(stack)
         for server in servers:  # warms it up
             post(f"{server.url}/Shop/price", f'{{"item":{ITEM}}}')
             measure(server, script.name, 32, 1)
