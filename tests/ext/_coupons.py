@@ -23,13 +23,13 @@ def known(code: str) -> str:
 Code = Annotated[str, AfterValidator(known)]
 
 
-@rpcnet.service(asyncio=True)
+@rpcnet.service
 class Coupons:
-    @rpcnet.rpc(asyncio=False)
+    @rpcnet.rpc
     async def in_trio(self, code: Code) -> str:
         return code
 
-    @rpcnet.rpc
+    @rpcnet.rpc(asyncio=True)
     async def in_asyncio(self, code: Code, padding: list[list[int]] | None = None) -> str:
         return code
 

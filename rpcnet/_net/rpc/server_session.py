@@ -144,6 +144,8 @@ class IncomingCall:
     may_have_run: bool = False
     """Whether its arguments have been decoded for the handler, or passed on to a worker process."""
     context: object = None
+    attributes: dict[str, object] | None = None
+    """What the application has set on ``context``, which is created again for a task that outlives the call."""
     waits_since: float | None = None
     arrived_at: float | None = None
 
