@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
+import pydantic
 from numpy.typing import NDArray
 
 import rpcnet
@@ -29,6 +30,13 @@ class Order:
 class Embedding:
     vector: NDArray[np.int64]
     label: str
+
+
+class Signal(pydantic.BaseModel, extra="allow"):
+    """Has extra fields, and one that pydantic converts."""
+
+    number: int
+    peaks: dict[str, complex]
 
 
 class Money:
@@ -99,6 +107,7 @@ VALUES = {
     "small_in_object": Value(Embedding, lambda number: Embedding(_small(number), str(number))),
     "large_in_object": Value(Embedding, lambda number: Embedding(_large(number), MARKERS), is_heavy=True),
     "many_objects": Value(list[int], lambda number: list(range(number, number + 100_001)), is_heavy=True),
+    "open_model": Value(Signal, lambda number: Signal(number=number, peaks={"a": number * 1j}, later={"a": [number]})),
     "registered": Value(Money, Money),
 }
 
@@ -108,6 +117,8 @@ def as_data(value):
         return value.tolist()
     if isinstance(value, Money):
         return value.cents
+    if isinstance(value, Signal):
+        return value.model_dump(mode="json")
     if dataclasses.is_dataclass(value):
         value = vars(value)
     if isinstance(value, dict):
@@ -121,6 +132,9 @@ def _overwrite(old, new):
         old[:] = new
     elif isinstance(old, dict):
         old.update({name: _overwrite(old[name], part) for name, part in new.items()})
+    elif isinstance(old, Signal):
+        _overwrite(vars(old), vars(new))
+        _overwrite(old.model_extra, new.model_extra)
     elif hasattr(old, "__dict__"):
         _overwrite(vars(old), vars(new))
     else:
