@@ -106,7 +106,9 @@ def _run(plan: Plan, found: list[Violation]) -> tuple[str, float, Counter[str], 
             nursery.cancel_scope.cancel()
 
     try:
-        trace = run(scenario, seed=plan.seed, limit=_LIMIT)
+        reads_clock = "cache" in WORKLOADS[plan.workload].loads  # its versions contain the time
+        allowed = (Exception,) if reads_clock else ()  # logged_errors reports the unexpected ones
+        trace = run(scenario, seed=plan.seed, limit=_LIMIT, strict=reads_clock, allow_errors=allowed)
     except Exception as error:  # noqa: BLE001 - reported as a violation
         text = "".join(traceback.format_exception(error)).strip()
         found.append(Violation("nothing is raised", text, ended_at))
