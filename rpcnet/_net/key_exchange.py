@@ -29,7 +29,7 @@ from rpcnet._net.rpc.server_session import StateRequest
 from rpcnet._net.rpc.session import Session
 from rpcnet._net.security.identity import Security
 from rpcnet._net.security.sealing import Sealer
-from rpcnet._util.hidden import clear_variables
+from rpcnet._util.tracebacks import clear_variables
 from rpcnet.errors import RpcNetError, SecurityError, Unavailable
 
 log = logging.getLogger("rpcnet.security")

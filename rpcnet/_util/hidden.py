@@ -15,8 +15,9 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, MutableMapping
-from traceback import clear_frames
 from typing import Any, Generic, ParamSpec, TypeVar
+
+from .tracebacks import clear_variables
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -53,17 +54,6 @@ def hides_variables(function: Callable[P, T]) -> Callable[P, T]:
             raise
 
     return call
-
-
-def clear_variables(error: BaseException | None, *, until: BaseException | None = None) -> None:
-    """Clear the finished frames of an error and its causes, up to the one that the caller was already handling."""
-    seen = {id(until)}
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        clear_frames(error.__traceback__)
-        if error.__suppress_context__:
-            error.__context__ = None  # a UnicodeError has the whole text in its repr
-        error = error.__cause__ or error.__context__
 
 
 class _HiddenHeader(bytes):

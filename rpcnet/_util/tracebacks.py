@@ -17,7 +17,9 @@ import gc
 import sys
 from collections.abc import Iterator
 from types import FrameType
-from typing import TypeVar
+from typing import TypeVar, cast
+
+from .error_copies import copy_of_error
 
 E = TypeVar("E", bound=BaseException)
 _OWN_MODULES = ("rpcnet.", "trio.", "trio_asyncio.", "outcome.", "asyncio.", "contextlib.")
@@ -36,22 +38,39 @@ def clear_all_frames(error: BaseException) -> None:
         _clear(frame)
 
 
+def clear_variables(error: BaseException, *, until: BaseException | None) -> None:
+    """Drop all that may show a credential behind an error, up to the one that the caller was already handling."""
+    for frame in _finished_frames(error, until):
+        _clear(frame)
+    for each in _with_causes(error, until):
+        if each.__suppress_context__:
+            _drop_context(each)  # a UnicodeError has the whole text in its repr
+
+
 def as_result(error: E) -> E:
     """Return an error to be stored in place of a result, without the frames that would refer to that place."""
     clear_own_frames(error)
     if error.__suppress_context__:
-        error.__context__ = None
+        _drop_context(error)
     for cause in _with_causes(error.__cause__):
-        cause.__traceback__ = None
+        if cause.__traceback__ is not None and _has_finished(cause.__traceback__.tb_frame):  # else it is being handled
+            cause.with_traceback(None)
     return error.with_traceback(None)
 
 
 def without_traceback(error: E) -> E:
     """Return a copy of an error, for an object that keeps the original to raise it again."""
-    copy = type(error).__new__(type(error))
-    copy.args, copy.__cause__ = error.args, error.__cause__
-    vars(copy).update(vars(error))
+    copy = cast("E", copy_of_error(error, None))
+    _drop_context(copy)
     return copy
+
+
+def _drop_context(error: BaseException) -> None:
+    vars(BaseException)["__context__"].__set__(error, None)  # its class may be frozen
+
+
+def _has_finished(frame: FrameType) -> bool:
+    return gc.is_tracked(frame)  # until then, its thread or its generator owns the variables
 
 
 def _clear(frame: FrameType) -> None:
@@ -60,22 +79,22 @@ def _clear(frame: FrameType) -> None:
         frame.f_locals  # noqa: B018 - refreshes the copy of the variables that an error tracker has caused
 
 
-def _finished_frames(error: BaseException | None) -> dict[FrameType, None]:
+def _finished_frames(error: BaseException | None, until: BaseException | None = None) -> dict[FrameType, None]:
     frames: dict[FrameType, None] = {}  # ordered, because finalizers run when they are cleared
-    for each in _with_causes(error):
+    for each in _with_causes(error, until):
         traceback = each.__traceback__
         while traceback is not None:
             frame: FrameType | None = traceback.tb_frame
-            # Clearing a suspended coroutine would close it. The collector tracks a frame once it has finished.
-            while frame is not None and frame not in frames and gc.is_tracked(frame):
+            # Clearing a suspended coroutine would close it.
+            while frame is not None and frame not in frames and _has_finished(frame):
                 frames[frame] = None
                 frame = frame.f_back
             traceback = traceback.tb_next
     return frames
 
 
-def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
-    left, seen = [error], set[int]()
+def _with_causes(error: BaseException | None, until: BaseException | None = None) -> Iterator[BaseException]:
+    left, seen = [error], {id(until)}
     while left:
         if (each := left.pop()) is not None and id(each) not in seen:
             seen.add(id(each))

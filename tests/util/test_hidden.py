@@ -44,6 +44,37 @@ def test_the_error_that_the_caller_handles_keeps_its_variables():
     assert WORD in shown(outer.value)
 
 
+def test_a_generator_that_has_seen_the_error_is_not_closed():
+    def errors():
+        try:
+            fail(WORD)
+        except KeyError as error:
+            yield error
+        yield "still running"
+
+    @hides_variables
+    def raise_next(values):
+        raise next(values)
+
+    with pytest.raises(KeyError):
+        raise_next(values := errors())
+    assert list(values) == ["still running"]
+
+
+def test_variables_are_gone_even_if_an_error_tracker_has_read_them():
+    @hides_variables
+    def reported(word):
+        try:
+            fail(word)
+        except KeyError as error:
+            shown(error)
+            raise ValueError("invalid") from error
+
+    with pytest.raises(ValueError, match="invalid") as raised:
+        reported(WORD)
+    assert WORD not in shown(raised.value)
+
+
 @pytest.mark.parametrize("kind", [list, tuple])
 def test_a_hidden_header_keeps_its_value(kind):
     scope = {"headers": kind([(b"host", b"shop"), (b"authorization", WORD.encode())])}
