@@ -43,7 +43,7 @@ class ArgumentSource:
         """
         try:
             keys, arguments = keys_in(self._file), self._read()
-        except (rpcnet.ConfigError, RecursionError) as error:
+        except Exception as error:  # noqa: BLE001 - it would end the node
             log.warning("%s; the previous settings stay in force", str(error))  # its frames have the file
         else:
             changed = [key for key in self._keys | keys if self._keys.get(key) != keys.get(key)]
