@@ -4,7 +4,7 @@ The rules of this file:
 
 * A text becomes what a handler with the same annotation would get from ``rpcnet call``.
 * Only the annotations of the given arguments are read, so other parameters may have any type.
-* Without an annotation, the type of the default counts. Without that, a text is JSON or else a string.
+* Without an annotation, the type of the default counts if the text matches it. Other texts are JSON, or else strings.
 * An error shows no value, whatever its type: a password may be a plain string, or a part of a URL.
 """
 
@@ -20,6 +20,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -38,8 +39,10 @@ from .values import Values
 
 log = logging.getLogger("rpcnet.node")
 
-_OF_DEFAULTS = (bool, float, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
+_OF_DEFAULTS = (bool, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.time, dt.timedelta)
 """The types of defaults that count as an annotation, subclasses first."""
+_BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_LOSES_ZERO = re.compile(r"\d+\.\d+0")
 _SHORTEST_SECRET = 4
 """Shorter values are likely to be in a message by chance."""
 
@@ -65,11 +68,34 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
 
 
 def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
-    annotation = _annotation(spec, found, parameter)
+    if parameter.annotation is not parameter.empty:
+        return _typed(spec, name, _annotation(spec, found, parameter), text)
+    default = parameter.default
+    if isinstance(default, bool) and text.lower() in _BOOLEANS:
+        return _BOOLEANS[text.lower()]
+    kind = _type_of_default(default)
+    if kind is not Any and not _replaces_word(text, default):
+        with suppress(ApplicationConfigError):
+            return _typed(spec, name, kind, text)
+    value = False if text.lower() == "false" else _typed(spec, name, Any, text)  # as a string, it would be true
+    if kind is not Any or text in ("True", "False", "TRUE", "FALSE", "None"):
+        log.warning("%s: %s: is passed as %s; annotate the parameter", spec, name, type(value).__name__)
+    elif _LOSES_ZERO.fullmatch(text):
+        log.warning("%s: %s: is a number, without its last 0; annotate the parameter as float or str", spec, name)
+    return value
+
+
+def _replaces_word(text: str, default: object) -> bool:
+    """Return whether a text is JSON of another type for a default that is a word, such as 4 for ``"auto"``."""
+    if isinstance(default, str) and default.isalpha() and not _LOSES_ZERO.fullmatch(text):
+        with suppress(ValueError, RecursionError):
+            return not isinstance(json.loads(text), str | None)
+    return False
+
+
+def _typed(spec: str, name: str, annotation: Any, text: str) -> object:
     if annotation in (bool, bool | None) and text in ("True", "False"):
         return text == "True"
-    if annotation is Any and parameter.annotation is parameter.empty:
-        _check_untyped(f"{spec}: {name}", text)
     method = _method_for(spec, name, annotation)
     try:
         return _convert(text, method)
@@ -101,8 +127,6 @@ def _values_in(data: object) -> Iterator[str]:
 
 
 def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:
-    if parameter.annotation is parameter.empty:
-        return _type_of_default(parameter.default)
     function = inspect.unwrap(found.__init__ if isinstance(found, type) else getattr(found, "func", found))  # type: ignore[misc]
     names = {**getattr(sys.modules.get(found.__module__), "__dict__", {}), **getattr(function, "__globals__", {})}
     holder = types.SimpleNamespace(__annotations__={"value": parameter.annotation})
@@ -115,17 +139,9 @@ def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Para
 def _type_of_default(default: object) -> Any:
     if isinstance(default, enum.Enum):
         return type(default) | None
-    if type(default) is int:
+    if type(default) in (int, float):
         return int | float | None  # as in timeout=5
     return next((kind | None for kind in _OF_DEFAULTS if isinstance(default, kind)), Any)
-
-
-def _check_untyped(what: str, text: str) -> None:
-    """Reject or report a text whose meaning depends on the type that its parameter lacks."""
-    if text in ("True", "False", "TRUE", "FALSE", "None"):
-        raise ApplicationConfigError(f"{what}: would be a string; write true, false or null, or annotate the parameter")
-    if re.fullmatch(r"\d+\.\d+0", text):
-        log.warning("%s: is a number, without its last 0; annotate the parameter as float or str", what)
 
 
 def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:

@@ -67,6 +67,10 @@ def archive(delete=False, version="1.9", wait=5, folder=Path(), device=Device.CP
     return Chat(Path(), untyped=locals())
 
 
+def train(n=4, jobs="auto", share=1.0, verify=True, names=[], other=None):  # noqa: B006
+    return Chat(Path(), untyped=locals())
+
+
 class Database(pydantic.BaseModel):
     password: pydantic.SecretStr | None = None
     key: pydantic.SecretBytes | None = None
@@ -133,6 +137,8 @@ def test_arguments_are_converted_by_their_annotations(started):
     [
         ("delete=False", False),
         ("delete=true", True),
+        ("delete=no", False),
+        ("version=2", "2"),
         ("version=1.10", "1.10"),
         ("version=False", "False"),
         ("wait=2", 2),
@@ -147,6 +153,28 @@ def test_arguments_are_converted_by_their_annotations(started):
 def test_without_an_annotation_the_type_of_the_default_counts(started, word, value):
     given = started("archive", word)["untyped"][word.partition("=")[0]]
     assert (type(given), given) == (type(value), value)
+
+
+@pytest.mark.parametrize(
+    ("word", "value", "warns"),
+    [
+        ("n=auto", "auto", True),
+        ("n=False", False, True),
+        ("jobs=4", 4, True),
+        ("jobs=1.10", "1.10", False),
+        ("share=1", 1, False),
+        ("verify=ca.pem", "ca.pem", True),
+        ("verify=0", 0, True),
+        ("names=a", "a", True),
+        ("other=False", False, True),
+        ("other=None", "None", True),
+    ],
+)
+def test_without_an_annotation_a_value_may_have_another_type_than_the_default(started, caplog, word, value, warns):
+    name = word.partition("=")[0]
+    given = started("train", word)["untyped"][name]
+    assert (type(given), given) == (type(value), value)
+    assert (f"{name}: is passed as {type(value).__name__};" in caplog.text) == warns
 
 
 def test_a_number_that_may_be_a_version_is_reported(started, caplog):
@@ -188,9 +216,6 @@ def test_the_command_line_overrides_the_settings_file(started):
         ("Chat folder=a keep=0", "Chat: keep: "),
         ("Chat folder=a database=x", "Chat: database: its annotation cannot be read: name 'Connection'"),
         ("Chat folder=a lock=x", "Chat: lock cannot be given as text"),
-        ("archive delete=no", "archive: delete: expected bool"),
-        ("archive names=a", "archive: names: expected list"),
-        ("archive other=False", "archive: other: would be a string"),
         ("chat keep=1", "chat: takes no argument 'keep', because it is not a class or a function"),
     ],
 )
