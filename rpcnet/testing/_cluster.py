@@ -59,7 +59,7 @@ from rpcnet._simulator.membership.scenario import (
 from rpcnet._simulator.net.latency import AnyLatency, Latency
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
-from rpcnet._util.checks import check_number, check_whole
+from rpcnet._util.checks import check_number, check_whole, checked
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
 from rpcnet.node import Node
@@ -203,12 +203,13 @@ class SimulatedCluster(Processes, NetworkFaults):
             ConfigError: the program is not a function, or the name is invalid or taken.
         """
         self._check_goes_on()
-        if inspect.iscoroutine(program):
-            program.close()
-        if not callable(program):
+        given: Any = program
+        if inspect.iscoroutine(given):
+            given.close()
+        if not callable(given):
             raise ConfigError(f"spawn: {program!r}: must be an async function; write spawn(main, *args)")
-        name = self._next_name() if name is None else name
-        if not isinstance(name, str) or not _HOST_NAME.fullmatch(name):
+        name = self._next_name() if name is None else checked("spawn: name", name, str)
+        if not _HOST_NAME.fullmatch(name):
             raise ConfigError(f"spawn: name = {name!r}: must be a host name that begins with a letter")
         if any(node.name.lower() == name.lower() for node in self._nodes):
             raise ConfigError(f"spawn: name = {name!r}: another host has this name")
@@ -341,7 +342,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             JoinError: a restarting node reached no seed, although all faults were over.
         """
         self._check_goes_on()
-        self._recorder.schedules.extend(schedule.faults if isinstance(schedule, FaultSchedule) else ())
+        self._recorder.schedules.extend(getattr(schedule, "faults", ()))
         self._n_schedules += 1
         try:
             await play(self, self._active_faults, schedule)

@@ -207,7 +207,8 @@ def on_exit(callback: Callable[[], object]) -> None:
         ConfigError: it is not a plain function.
         RuntimeError: the caller is not in a simulation.
     """
-    if not callable(callback) or inspect.iscoroutinefunction(callback):
+    given: object = callback
+    if not callable(given) or inspect.iscoroutinefunction(given):
         raise ConfigError(f"on_exit: {callback!r}: must be a plain function")
     if (process := current_process()) is None:
         raise RuntimeError("on_exit only works inside a simulation")

@@ -13,7 +13,7 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -146,8 +146,10 @@ class Processes(HostFaults):
         """Record the events of a node."""
         async with node.events() as events:
             process.start.succeed()
-            async for event in events:
-                self._note(process.name, _describe(event), "event", event.cause)
+            with suppress(trio.EndOfChannel):
+                while True:  # iterating has a checkpoint for each event, so the trace would lag behind the registry
+                    event = await events._mailbox.get()  # noqa: SLF001 - see above
+                    self._note(process.name, _describe(event), "event", event.cause)
 
     def _note_detail(self, process: Process, name: str, kind: EntryKind, what: str, cause: int = 0) -> None:
         if not self._is_ending:

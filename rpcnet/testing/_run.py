@@ -192,7 +192,7 @@ class _Bounds:
     max_turns: int
     stuck_after: float | None
     is_strict: bool
-    allowed: tuple[type[BaseException], ...]
+    allowed: Any
 
     def __attrs_post_init__(self) -> None:
         kinds = self.allowed if isinstance(self.allowed, tuple) else [None]
