@@ -17,13 +17,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 SCHEDULES = fault_schedules(nodes=3, seconds=30)
 BUGS = {
     DoubleCharge: ("charged twice", [Bounce(0.5, 0), Bounce(0.5, 1)]),
-    StaleLock: ("never released", [Bounce(0.5, 0)]),
+    StaleLock: ("never released", [Bounce(0.5, node) for node in range(3)]),
     MissedRestart: ("never finished", [Bounce(0.5, 1)]),
     TwoLeaders: ("issued twice", [Partition(0, (1, 2), 20)]),
     LostUpdate: ("lost update", [Pause(0, 0, 3)]),
-    ExpiredLease: ("stale write", [Pause(0.2, 0, 8)]),
+    ExpiredLease: ("stale write", [Pause(0.2, 0, 6), Pause(0.2, 1, 8), Pause(0.2, 2, 8), Pause(6.9, 0, 8)]),
 }
-"""The symptom of each program, and faults that cause it."""
+"""The symptom of each program, and faults that cause it whichever node has the lock or the lease at first."""
 
 
 async def scenario(program: type, cluster: SimulatedCluster, *, is_corrected: bool, schedule: FaultSchedule) -> None:
