@@ -24,6 +24,7 @@ from rpcnet._types.arrays import is_array
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.custom_types import custom_type_of
 from rpcnet._types.models import read_model
+from rpcnet._types.pydantic_classes import schema_parts
 
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
@@ -179,9 +180,43 @@ def customising_adapter(written: Any) -> Any | None:
     return adapter if CoreSchema(adapter.core_schema).is_customised(adapter.core_schema, {}) else None
 
 
+def serializer_of(adapter: Any) -> Any:
+    """Return the serializer of an adapter, for values in which each ``Iterable`` is a list.
+
+    pydantic expects an iterator there. It would write a list without the schema of its items, and hide nothing.
+    """
+    schema = adapter.core_schema
+    if not any(part["type"] == "generator" for part in schema_parts(schema)):
+        return adapter.serializer
+    try:
+        return importlib.import_module("pydantic_core").SchemaSerializer(
+            _with_list_schemas(schema), _use_prebuilt=False
+        )
+    except TypeError:  # this version always takes the serializers of the models inside
+        if CoreSchema(schema).may_hide(schema):
+            raise TypeError("this pydantic hides nothing inside an Iterable; upgrade it, or annotate a list") from None
+        return adapter.serializer
+
+
+def _with_list_schemas(schema: Any) -> Any:
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_with_list_schemas, schema))
+    if type(schema) is not dict:
+        return schema
+    kept = ("metadata", "default") if isinstance(schema.get("type"), str) else ()
+    found = {key: inner if key in kept else _with_list_schemas(inner) for key, inner in schema.items()}
+    if found.get("type") != "generator":
+        return found
+    return {"serialization": {"type": "function-wrap", "function": _as_list}, **found, "type": "list"}
+
+
+def _as_list(value: Any, write: Callable[[Any], Any]) -> Any:
+    return write(list(value) if isinstance(value, (tuple, Iterator)) else value)
+
+
 def dumping(adapter: Any, *, by_alias: bool) -> Callable[..., Any]:
     """Return a function with which pydantic converts a value to JSON data."""
-    dump = adapter.serializer.to_python
+    dump = serializer_of(adapter).to_python
     return functools.partial(dump, mode="json", by_alias=by_alias, warnings=False, fallback=unknown_value)
 
 

@@ -34,7 +34,7 @@ from rpcnet.service import MethodDefinition, Parameter
 from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
 from .codecs import VariantCodec
 from .layouts import hidden_fields, may_hide
-from .libraries import unknown_value, whole_adapter
+from .libraries import serializer_of, unknown_value, whole_adapter
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text
@@ -176,7 +176,7 @@ class NodeCodec(VariantCodec):
         adapter = whole_adapter(method.result, method.written("return")) if self._style is Style.FASTAPI else None
         if adapter is None:
             return None
-        dump = functools.partial(adapter.serializer.to_json, by_alias=True, warnings=False, fallback=unknown_value)
+        dump = functools.partial(serializer_of(adapter).to_json, by_alias=True, warnings=False, fallback=unknown_value)
         return (lambda value: _on_one_line(dump(value))) if method.shape.streams_results else dump
 
     def _embedded(self, text: bytes, what: str) -> bytes:

@@ -6,6 +6,8 @@ import runpy
 import types
 from pathlib import Path
 
+import pydantic
+
 import rpcnet
 
 HARNESS = types.SimpleNamespace(
@@ -36,6 +38,8 @@ def cases_of(package):
         rng, found = random.Random(1), HARNESS.documents_of(package)
         for cls in HARNESS.classes_of(package, rng, 2)[:6]:
             found += [(cls, *example) for example in HARNESS.examples_of(cls, rng, 1) or ()]
+    if package == "langchain-core":  # it gives each message without an id a random one
+        found = [(cls, pydantic.TypeAdapter(cls).dump_python(value, mode="json"), value) for cls, _, value in found]
     return {f"echo{number}": case for number, case in enumerate(found)}
 
 

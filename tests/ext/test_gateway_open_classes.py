@@ -6,7 +6,6 @@ import threading
 from collections.abc import Iterable
 from typing import Annotated, Literal
 
-import pytest
 from _sites import call, in_asyncio, in_both_styles, refusal, site
 from pydantic import BaseModel, Field, PlainSerializer, SecretStr, create_model
 from typing_extensions import TypedDict
@@ -15,8 +14,6 @@ import rpcnet
 import rpcnet.ext.asyncio
 from rpcnet._core.codec import conversion
 from rpcnet._core.schemas import contracts
-
-pytestmark = pytest.mark.slow
 
 
 class Keys(BaseModel, extra="allow"):
@@ -40,7 +37,7 @@ class Wave:
 class Document(BaseModel, extra="allow"):
     keys: Keys
     lengths: Lengths
-    steps: Iterable[Login | dict[str, int]]
+    steps: str | Iterable[Login | dict[str, int]]
     wave: Wave
     hidden: complex = Field(4711j, exclude=True)
 
@@ -50,6 +47,7 @@ class App:
     @rpcnet.rpc
     async def echo(self, it: Document) -> Document:
         assert it.hidden == 3j
+        it.steps = tuple(it.steps)
         return it
 
 
