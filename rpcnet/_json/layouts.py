@@ -10,7 +10,7 @@ from typing import Any
 
 import attrs
 
-from rpcnet._types.annotations import Annotation, Form, fields_of, is_secret, parts
+from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, Form, fields_of, is_secret, parts
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.delegation import is_partly_typed
 from rpcnet._types.fields import Field
@@ -83,6 +83,9 @@ def layout_of(described: Annotation, style: Style) -> Layout:
         if one.name in found:
             found[one.name] = _with_metadata(found[one.name], one.metadata)
     return Layout(found, is_array=issubclass(cls, tuple))
+
+
+CACHE_CLEARERS.append(layout_of.cache_clear)
 
 
 def _field(field: Field, written: Any, style: Style) -> JsonField:

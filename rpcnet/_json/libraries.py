@@ -19,7 +19,7 @@ from typing import Annotated, Any
 import attrs
 
 from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
-from rpcnet._types.annotations import Annotation, Form, fields_of, parts, written_hints
+from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, Form, fields_of, parts, written_hints
 from rpcnet._types.arrays import is_array
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.custom_types import custom_type_of
@@ -140,6 +140,9 @@ def whole_adapter(annotation: Any, written: Any) -> Any | None:
 @functools.lru_cache(maxsize=1024)
 def _class_adapter(cls: type) -> Any | None:
     return _whole_adapter(cls, cls)
+
+
+CACHE_CLEARERS.append(_class_adapter.cache_clear)
 
 
 def _whole_adapter(annotation: Any, written: Any) -> Any | None:

@@ -398,8 +398,11 @@ class Values:
             case [str() as tag, inner] if tag in tagged and not self._is_own_array(value, tagged[tag]):
                 return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
-        if kind.format == "overlapping" and type(value) in (list, dict):
-            fitting = dict(list(fitting.items())[:1])
+        if kind.format == "overlapping" and type(value) in (list, dict) and len(fitting) > 1:
+            first = next(iter(fitting))
+            alike = (tag for tag in fitting if self._keys(tagged[tag]) == self._keys(tagged[first]))
+            best = next((tag for tag in alike if fitting[tag] == value), first)  # neither rounded nor read as Base64
+            return [best, fitting[best]]
         if len(fitting) > 1 and (self._for_programs or _is_whole(value)):
             exact = _EXACT.get(type(value))
             fitting = {tag: wire for tag, wire in fitting.items() if tagged[tag].exact_type == exact} or fitting
@@ -426,6 +429,9 @@ class Values:
                 return wire
         self._blame(value, kind.items)
         raise _wrong_type(value, kind)
+
+    def _keys(self, kind: TypeSchema) -> set[str]:
+        return set(self._fields[kind.name][0] if kind.type == "class" else ())
 
     def _blame(self, value: Any, members: Sequence[TypeSchema]) -> None:
         """Raise the error of the member for which a value was evidently meant, if there is one."""

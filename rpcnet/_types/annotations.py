@@ -42,12 +42,21 @@ from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspeci
 from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
 from .custom_types import CUSTOM_TYPES, sent_as
-from .delegation import OPAQUE, delegated, has_own_schema, is_opaque_class, serializes_field, without_opaque
+from .delegation import (
+    OPAQUE,
+    delegated,
+    has_costly_extra,
+    has_own_schema,
+    is_opaque_class,
+    serializes_field,
+    without_opaque,
+)
 from .fields import Field, Unsupported, is_pydantic_dataclass, read_fields, type_hints
 from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
 from .text_types import text_type
 
 __all__ = [
+    "CACHE_CLEARERS",
     "COLLECTIONS",
     "LEAF_TYPES",
     "PLAIN_TYPES",
@@ -80,13 +89,14 @@ __all__ = [
 
 T = TypeVar("T")
 _MAX_CACHED = 16_384
-_CACHES: list[dict[int, Any]] = []
+CACHE_CLEARERS: list[Callable[[], None]] = []
+"""Each empties a cache whose entries depend on which classes are registered."""
 
 
 def _cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache results by the identity of the argument: unions are slow to hash, and equal whatever their order."""
     cache: dict[int, tuple[Any, T]] = {}
-    _CACHES.append(cache)
+    CACHE_CLEARERS.append(cache.clear)
 
     @functools.wraps(function)
     def cached(argument: Any) -> T:
@@ -101,9 +111,9 @@ def _cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
 
 
 def forget_annotations() -> None:
-    """Empty the caches of this file."""
-    for cache in _CACHES:
-        cache.clear()
+    """Empty the caches of what annotations mean."""
+    for clear in CACHE_CLEARERS:
+        clear()
 
 
 class Form(enum.Enum):
@@ -148,12 +158,26 @@ class Annotation:
     arguments: tuple[Any, ...] = ()
     """Elements, key and value, members, the values of a Literal, the ``ArrayType`` of an array, or the types that
     replace the type variables of a generic class."""
+    _order: tuple[Any, ...] = attrs.field(init=False, repr=False)
+    """Tells ``list[A | B]`` from ``list[B | A]``, which are equal in Python, but may select different members."""
+
+    @_order.default
+    def _members_in_order(self) -> tuple[Any, ...]:
+        return () if self.form is Form.CLASS else tuple(_inner_members(self.arguments))
 
     @property
     def class_name(self) -> str:
         """The name of a class, with its type arguments."""
         name: str = self.type.__name__
         return f"{name}[{', '.join(map(show, self.arguments))}]" if self.arguments else name
+
+
+def _inner_members(annotations: Iterable[Any]) -> Iterator[Any]:
+    for annotation in annotations:
+        arguments = typing.get_args(annotation)
+        if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+            yield from arguments
+        yield from _inner_members(arguments)
 
 
 PLAIN_TYPES: tuple[type, ...] = (type(None), bool, int, float, str, bytes)
@@ -683,7 +707,8 @@ def extra_of(described: Annotation) -> Any:
         if not model.is_validated:
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
     except (ConfigError, Unsupported):
-        return Any if model.is_validated else type(None)  # the class still works without extra fields
+        is_delegated = model.is_validated and not has_costly_extra(described.type)
+        return Any if is_delegated else type(None)  # the class still works without extra fields
     return written
 
 

@@ -24,7 +24,7 @@ import attrs
 
 from .aliases import QUALIFIERS, is_alias, without_alias
 from .fields import Delegate, Field, Model
-from .pydantic_classes import schema_parts
+from .pydantic_classes import class_parts, schema_parts
 
 OPAQUE = object()
 MAX_HASHED = 1000
@@ -142,6 +142,13 @@ def delegated(cls: Any, field: Field) -> Field:
     return attrs.evolve(
         field, annotation=Any, delegate=Delegate(dump, parse, any(map(_hashes, found))), declared=field.annotation
     )
+
+
+def has_costly_extra(cls: Any) -> bool:
+    """Return whether a peer could make pydantic take endless time for the extra fields of a model."""
+    found = list(schema_parts([part.get("extras_schema") for part in class_parts(cls)]))
+    has_references = any(part["type"] == "definition-ref" for part in found)
+    return any(_is_guarded(part) or _hashes(part) for part in (class_parts(cls) if has_references else found))
 
 
 def _is_guarded(part: Mapping[str, Any]) -> bool:

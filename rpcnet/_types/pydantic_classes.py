@@ -17,6 +17,7 @@ import collections
 import dataclasses
 import functools
 import importlib
+import operator
 import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -144,6 +145,12 @@ class _Models:
         self._by_alias = bool(as_json) and _accepts_aliases(infos)
         aliased = infos.values() if self._by_alias or cls.__pydantic_custom_init__ else ()
         self._aliases = frozenset(key for info in aliased for key in _alias_keys(info))
+        self._names_by_alias = {
+            alias: name
+            for name, info in infos.items()
+            for alias in getattr(info.validation_alias, "choices", [info.validation_alias])
+            if isinstance(alias, str) and cls.model_config.get("validate_by_alias", True)
+        }
         self.has_code = bool(self._encoders) or self._is_lazy or _has_code(cls)
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
@@ -217,8 +224,10 @@ class _Models:
     def _with_extra(self, found: _Fields) -> _Fields:
         given = found.copy()
         given.update(extra := given.pop(EXTRA_KEY))
-        if not self._aliases.isdisjoint(extra):
-            raise ValueError(f"its extra field {min(self._aliases.intersection(extra))!r} is the alias of a field")
+        # It would stand in for a missing field, neither validated nor hidden. SDKs do repeat the fields that they have.
+        missing = (alias for alias, name in self._names_by_alias.items() if name not in found)
+        if taken := self._aliases.union(missing).intersection(extra):
+            raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
         return given
 
 
@@ -269,8 +278,9 @@ def with_lists(value: Any) -> Any:
         if value.index:
             raise ValueError("an Iterable in it has already been read; assign a list")
         value = list(value)
-    if type(value) is tuple:
-        return tuple(map(with_lists, value))
+    if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
+        items = list(map(with_lists, value))
+        return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
     if isinstance(value, (list, dict, collections.deque)):
         for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
             if (listed := with_lists(inner)) is not inner:

@@ -88,12 +88,11 @@ class Conversions:
 
     def without_constraints(self, described: Annotation) -> Conversion:
         """Return the conversion of an annotation, apart from the constraints on its outermost level."""
-        key = (described.form, described.type, described.arguments)
-        if key not in self._made:
-            self._made[key] = self._forward(key)  # used by classes and aliases that contain themselves
+        if described not in self._made:
+            self._made[described] = self._forward(described)  # used by classes and aliases that contain themselves
             made = self._make(described)
-            self._made[key] = _collection(described, made) if described.type in COLLECTIONS else made
-        return self._made[key]
+            self._made[described] = _collection(described, made) if described.type in COLLECTIONS else made
+        return self._made[described]
 
     def hashable(self, annotation: Any) -> Conversion:
         """Return the conversion of a dict's keys or a set's elements."""

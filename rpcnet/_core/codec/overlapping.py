@@ -3,6 +3,7 @@
 The rules of this file:
 
 * The first member that accepts a value is sent with its name, so the receiver tries nothing.
+* A member that rounds an int to a float gives way to one with the same keys that does not.
 * Literals, keys and lengths rule out most members without a conversion.
 * Outcomes are remembered while the outermost union is packed. Otherwise each level of unions would double the work.
 """
@@ -27,7 +28,9 @@ _WRONG_LITERAL = 1000
 def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str], by_type: Pack) -> Pack:
     """Return the packer of a union; ``by_type`` packs the values whose type belongs to one member."""
     choices = {
-        kind: _Choice([(_distance(one), tags[one], members[one].pack) for one in sorted(alike, key=_is_general)])
+        kind: _Choice(
+            [(_distance(one), tags[one], members[one].pack, _keys(one)) for one in sorted(alike, key=_is_general)]
+        )
         for kind, alike in shared_types(members).items()
     }
     own = [kind for kind in (describe(member).type for member in members) if kind not in choices]
@@ -45,6 +48,18 @@ def _is_general(member: Any) -> bool:
     """Return whether a member is tried last: a tuple arrives as a list in a Sequence, and a dict hides no field."""
     described = describe(member)
     return described.type is collections.abc.Sequence or described.form is Form.DICT
+
+
+def _keys(member: Any) -> frozenset[str]:
+    described = describe(member)
+    return frozenset(fields_of(described) if described.form is Form.CLASS else ())
+
+
+def _large_floats(packed: Any) -> int:
+    """Count the floats that may be rounded ints."""
+    if type(packed) in (list, tuple, dict):
+        return sum(map(_large_floats, packed.items() if type(packed) is dict else packed))
+    return type(packed) is float and abs(packed) >= 2**53
 
 
 def _distance(member: Any) -> Callable[[Any], int]:
@@ -69,9 +84,9 @@ def _distance(member: Any) -> Callable[[Any], int]:
 
 
 class _Choice:
-    """The members for one Python type, each as its distance, its name and its packer."""
+    """The members for one Python type, each as its distance, its name, its packer and its keys."""
 
-    def __init__(self, members: list[tuple[Callable[[Any], int], str, Pack]]) -> None:
+    def __init__(self, members: list[tuple[Callable[[Any], int], str, Pack, frozenset[str]]]) -> None:
         self._members = members
 
     def pack(self, value: Any) -> Any:
@@ -91,12 +106,15 @@ class _Choice:
 
     def _attempt(self, value: Any) -> list[Any] | tuple[str, str]:
         """Return the packed value, or the problem and the path for the member that came closest."""
-        distances = [distance(value) for distance, _, _ in self._members]
+        distances = [distance(value) for distance, _, _, _ in self._members]
         least, problems = min(distances), []
-        for distance, (_, tag, pack) in zip(distances, self._members, strict=True):
-            if distance == least:
+        best: list[Any] = []
+        best_keys = None
+        for distance, (_, tag, pack, keys) in zip(distances, self._members, strict=True):
+            if distance == least and (not best or (keys == best_keys and _large_floats(best))):
                 try:
-                    return [tag, pack(value)]
+                    packed = [tag, pack(value)]
+                    best, best_keys = min(best, packed, key=_large_floats) if best else packed, keys
                 except Mismatch as mismatch:
                     problems.append((mismatch.problem, mismatch.path))
-        return max(problems, key=lambda problem: len(problem[1]))
+        return best or max(problems, key=lambda problem: len(problem[1]))
