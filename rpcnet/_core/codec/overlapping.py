@@ -117,4 +117,6 @@ class _Choice:
                     best, best_keys = min(best, packed, key=_large_floats) if best else packed, keys
                 except Mismatch as mismatch:
                     problems.append((mismatch.problem, mismatch.path))
-        return best or max(problems, key=lambda problem: len(problem[1]))
+        if best:
+            return best
+        return max(problems, key=lambda problem: len(problem[1]))
