@@ -56,3 +56,7 @@ def test_an_error_below_a_union_has_its_path():
 
 def test_a_whole_number_with_a_point_is_an_int_unless_a_float_is_allowed():
     assert repr(converted(tuple[int, int | float], "[1200.0, 2.0]")) == "[1200, 2.0]"
+
+
+def test_the_member_that_keeps_a_number_is_preferred():
+    assert converted(tuple[float] | tuple[int], f"[{2**60 + 1}]") == ["tuple[int]", [2**60 + 1]]

@@ -184,6 +184,7 @@ MODELS = [
         (list[Question | Reply | str | None], [ASKED, OrderedDict(role="assistant", content="Hi"), "a", None]),
         (list[dict[str, int] | Meta], [{"token": "t"}, {"token": 1}]),
         (list[tuple[int, int] | tuple[int, int, int]], [(1, 2, 3), (1, 2)]),
+        (list[tuple[float, float] | tuple[float, int]], [(0.5, 2**60 + 1), (0.5, 0.5)]),
         (list[Sequence[int] | tuple[int, ...]], [(1,), [1]]),
     ],
 )
