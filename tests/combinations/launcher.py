@@ -6,6 +6,7 @@ what it has started. rpcnet itself then ends the worker processes of a node.
 
 import contextlib
 import gc
+import importlib
 import json
 import logging
 import os
@@ -23,6 +24,11 @@ import rpcnet.__main__
 from . import caller_process, ledger, node_process, relay_process
 from .handlers import HANDLERS, service_class, service_name
 from .values import VALUES
+
+_IMPORTED_LATE = (
+    *("rpcnet._net.quic.python_engine.endpoint", "rpcnet._assembly.pools", "rpcnet._assembly.client"),
+    *("rpcnet._json.node_codec", "rpcnet._json.describing", "rpcnet._net.relay.port", "uvloop", "encodings.idna"),
+)
 
 
 def _command(words):
@@ -101,6 +107,8 @@ def _kill(pid):
 
 
 def _serve():
+    for name in _IMPORTED_LATE:
+        importlib.import_module(name)
     rpcnet.Node(
         services=[service_class(service_name(handler, value))() for handler in HANDLERS for value in VALUES]
     )  # imports more
