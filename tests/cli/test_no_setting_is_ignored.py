@@ -153,7 +153,7 @@ def folder(tmp_path_factory):
     folder, authority = tmp_path_factory.mktemp("settings"), root()
     Files(folder).write(ca=authority.pem, leaf=authority.leaf("a"), keys=base64.b64encode(bytes(range(32))).decode())
     (folder / "node.toml").write_text("join = 'background'")
-    run(scenario).save(folder / "trace.jsonl")
+    run(scenario, trace_messages=True).save(folder / "trace.jsonl")
     GROUP.main(["cert", "init", "--dir", str(folder / "pki")], standalone_mode=False)
     return folder
 
