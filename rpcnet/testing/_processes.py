@@ -284,7 +284,10 @@ class Processes(HostFaults):
             if process.task is not None:
                 self._queue.freeze(process.task, _DEAD)
             self._nursery.start_soon(self._finish_killing, host, process, unplug)
+        had_jobs = bool(process.jobs)
         await host.ended.wait()
+        if had_jobs:
+            await trio.lowlevel.cancel_shielded_checkpoint()  # so that `run_on` has raised when this returns
 
     async def _finish_killing(self, host: SimulatedNode, process: Process, unplug: Callable[[str], None]) -> None:
         unplug(host.host)  # its last step may have opened a port
