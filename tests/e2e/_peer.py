@@ -95,7 +95,7 @@ class Peer:
 
     def _stub(self, node: str) -> Peer:
         assert self.node is not None
-        return self.node.stub(Peer, node=node)
+        return self.node.stub(Peer, node=node, wait_for_worker=PATIENCE)  # the news of it may be on its way
 
     async def watch(self, node: rpcnet.Node) -> None:
         """Record failed nodes while the node runs."""

@@ -85,7 +85,8 @@ def with_manual_timers(new_loop):
             return timers[-1][0]
 
         def pass_half_a_minute(self) -> None:
-            for timer, callback, args in timers:
+            for _ in range(len(timers)):  # each callback adds its next timer
+                timer, callback, args = timers.pop(0)
                 if not timer.cancelled():
                     timer.cancel()
                     callback(*args)

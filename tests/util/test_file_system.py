@@ -6,6 +6,7 @@ import os
 import stat
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
@@ -123,8 +124,9 @@ async def test_waiting_for_a_pipe_can_be_cancelled(tmp_path: Path, is_open: bool
         with pytest.raises(trio.TooSlowError), trio.fail_after(0.05):
             await anext(reader)
         await reader.aclose()  # type: ignore[attr-defined]
-    with pytest.raises(trio.TooSlowError), trio.fail_after(0.05):
-        await rpcnet.save_file(pipe, blocks(BLOCK))
+    async with aclosing(blocks(BLOCK)) as source:
+        with pytest.raises(trio.TooSlowError), trio.fail_after(0.05):
+            await rpcnet.save_file(pipe, source)
     for descriptor in descriptors:
         os.close(descriptor)
 

@@ -79,6 +79,13 @@ def held() -> tuple[Counter[str], int]:
     return Counter(kind.__name__ for kind in kinds if str(kind.__module__).startswith(OURS)), sys.getallocatedblocks()
 
 
+async def free_dead_processes(cluster: SimulatedCluster) -> None:
+    """Unwind the crashed processes, which a simulation keeps until its end, so that only the living ones count."""
+    while cluster._recently_dead:
+        cluster._unwind(process := cluster._recently_dead.pop())
+        await process.is_unwound.wait()
+
+
 DESCRIPTIONS = ("Hello", "MethodEntry", "NodeIdentity", "ServiceEntry")
 """Of what the cached descriptions of nodes consist."""
 
@@ -112,6 +119,7 @@ def test_former_nodes_leave_only_the_data_needed_against_replays() -> None:
         for _ in range(3):
             for start in range(STARTS):
                 await (cluster.stop if start % 2 else cluster.crash)(nodes[2])
+                await free_dead_processes(cluster)
                 await trio.sleep(4)
                 await cluster.bounce(nodes[2])
                 await call(nodes[0].node.stub(Mirror, node="n2"), 2)
