@@ -25,6 +25,7 @@ MODULES = {
     ],
     "geojson-pydantic": ["geojson_pydantic"],
     "fhir.resources": ["fhir.resources"],
+    "sqlmodel": ["harness.sql_models"],
 }
 _TEXTS = {
     "date-time": "2030-01-02T03:04:05Z",
@@ -217,7 +218,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
 def documents_of(package: str) -> list[tuple[Any, Any, Any]]:
     """Return the annotation, the JSON data and the object of each realistic document."""
     found = []
-    for name, data in DOCUMENTS[package].items():
+    for name, data in DOCUMENTS.get(package, {}).items():
         adapter = pydantic.TypeAdapter(annotation := pkgutil.resolve_name(name))
         found.append((annotation, data, with_lists(adapter.validate_json(json.dumps(data)))))
     return found

@@ -112,7 +112,7 @@ class Model:
     knows_unset: bool = False
     """Whether the content may have ``UNSET_KEY``."""
     private: Callable[[Any], dict[str, Any]] | None = None
-    """Returns the attributes of an object that count in comparisons, but are not sent."""
+    """Returns the attributes of an object that are not sent, but must not be lost."""
     extra: Any = None
     """The written annotation of its extra fields; None if it has none. The content may have ``EXTRA_KEY`` then."""
 

@@ -17,6 +17,7 @@ import collections
 import dataclasses
 import functools
 import importlib
+import math
 import operator
 import sys
 import typing
@@ -35,6 +36,10 @@ _Adapter = Callable[[Any], Any]
 """Converts the value of a field; returns other values as they are."""
 _Fields = dict[str, Any]
 _EMPTY = (list, dict, set)
+MAX_ITERATED_BYTES = 128 << 20
+"""The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
+_LEAST_BYTES = 128
+"""Smaller values count as this much, which limits the time too."""
 
 
 def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
@@ -120,9 +125,23 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
         return with_lists(made) if is_lazy else made
 
     def content(value: Any) -> _Fields:
-        return _adapted(plain.content(with_lists(value) if is_lazy else value), members)
+        return _adapted(plain.content(with_limited_lists(value) if is_lazy else value), members)
 
-    return Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
+    model = Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
+    if cls.__pydantic_config__.get("extra") == "allow":  # the native codec leaves the check of such a class to Python
+        return attrs.evolve(model, has_code=True, private=_extra_attributes)
+    return model
+
+
+def _extra_attributes(value: Any) -> _Fields:
+    """Return the attributes of a dataclass that are not fields; of private ones, such as locks, only the names."""
+    cls = type(value)
+    return {
+        name: None if name.startswith("_") else inner
+        for name, inner in getattr(value, "__dict__", {}).items()
+        if name not in cls.__dataclass_fields__ and name != "__orig_class__"
+        if not isinstance(getattr(cls, name, None), functools.cached_property)
+    }
 
 
 def _validates_by_name(version: str) -> bool:
@@ -161,7 +180,7 @@ class _Models:
     def content(self, value: Any) -> _Fields:
         """Return the fields that are sent, and the names of those among them that were never set."""
         if self._is_lazy:
-            with_lists(value)
+            with_limited_lists(value)
         stored, given = value.__dict__, value.__pydantic_fields_set__
         found, unset = {}, []
         for name, field in self.fields.items():
@@ -274,24 +293,53 @@ def has_iterators(cls: Any) -> bool:
 
 def with_lists(value: Any) -> Any:
     """Replace pydantic's iterators inside a value by lists, which validates their items, and return the value."""
-    if type(value).__name__ == "ValidatorIterator":
-        if value.index:
-            raise ValueError("an Iterable in it has already been read; assign a list")
-        value = list(value)
-    if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
-        items = list(map(with_lists, value))
-        return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
-    if isinstance(value, (list, dict, collections.deque)):
-        for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
-            if (listed := with_lists(inner)) is not inner:
-                value[step] = listed
-    elif hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type):
-        with_lists([vars(value), value.__pydantic_extra__])
-    elif dataclasses.is_dataclass(type(value)):
-        for field in dataclasses.fields(value):
-            if field.init and (listed := with_lists(inner := getattr(value, field.name))) is not inner:
-                object.__setattr__(value, field.name, listed)
-    return value
+    return _Lister(math.inf).listed(value, "", is_item=False)
+
+
+def with_limited_lists(value: Any) -> Any:
+    """Do the same for an object of the application, whose size no message has limited."""
+    return _Lister(MAX_ITERATED_BYTES).listed(value, "", is_item=False)
+
+
+@attrs.define
+class _Lister:
+    """Reads the iterators inside one value."""
+
+    bytes_left: float
+
+    def listed(self, value: Any, name: str, *, is_item: bool) -> Any:
+        """Return a part of the field ``name`` without iterators; ``is_item`` says whether it came out of one."""
+        if is_item:
+            self.bytes_left -= max(sys.getsizeof(value), _LEAST_BYTES)
+            if self.bytes_left < 0:
+                raise ValueError(f"an Iterable in {name!r:.40} is too long; assign a list, or use a stream")
+        if type(value) in (int, float, str, bytes):
+            return value
+        if type(value).__name__ == "ValidatorIterator":
+            if value.index:  # perhaps for a copy, up to the limit
+                raise ValueError(
+                    f"an Iterable in {name!r:.40} has already been read, or is too long; assign a list, or use a stream"
+                )
+            return [self.listed(item, name, is_item=True) for item in value]
+        if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
+            items = [self.listed(item, name, is_item=is_item) for item in value]
+            return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
+        self._replace_inside(value, name, is_item=is_item)
+        return value
+
+    def _replace_inside(self, value: Any, name: str, *, is_item: bool) -> None:
+        if isinstance(value, (list, dict, collections.deque)):
+            for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
+                if (listed := self.listed(inner, name or str(step), is_item=is_item)) is not inner:
+                    value[step] = listed
+        elif hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type):
+            for fields in (vars(value), value.__pydantic_extra__):
+                self._replace_inside(fields, name, is_item=is_item)
+        elif dataclasses.is_dataclass(type(value)):
+            for field in dataclasses.fields(value):
+                inner = getattr(value, field.name) if field.init else None
+                if (listed := self.listed(inner, name or field.name, is_item=is_item)) is not inner:
+                    object.__setattr__(value, field.name, listed)
 
 
 # --- code of the application in a schema

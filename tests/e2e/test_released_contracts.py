@@ -108,16 +108,50 @@ logging.basicConfig(level=logging.WARNING)
 trio.run(*([call, sys.argv[2]] if sys.argv[2:] else [serve]))
 """
 
+OPEN_PROGRAM = """
+import logging, sys
 
-@pytest.mark.slow
-@pytest.mark.parametrize("released", ["client", "server"])
-@pytest.mark.parametrize("release", RELEASES)
-def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
-    release: str, released: str, tmp_path: Path
-) -> None:
+import pydantic, rpcnet, trio
+
+class Open(pydantic.BaseModel, extra="allow"):
+    count: int
+
+@rpcnet.service
+class Box:
+    @rpcnet.rpc
+    async def put(self, value: Open) -> str:
+        return repr(value)
+
+    @rpcnet.rpc
+    async def get(self) -> Open:
+        return Open(count=1, later=2)
+
+async def serve():
+    async with rpcnet.Server([Box()]) as server:
+        print(rpcnet.__file__, server.address, sep="\\n", flush=True)
+        await trio.to_thread.run_sync(sys.stdin.read)
+
+async def call(address):
+    async with rpcnet.connect(address) as connection:
+        box = connection.stub(Box)
+        assert await box.put(Open(count=1)) == "Open(count=1)"
+        for attempt in (lambda: box.put(Open(count=1, later=2)), box.get):
+            try:
+                print(repr(await attempt()))
+            except rpcnet.RpcNetError as error:
+                print(type(error).__name__, repr(str(error)))
+    print(rpcnet.__file__)
+
+logging.basicConfig(level=logging.WARNING)
+trio.run(*([call, sys.argv[1]] if sys.argv[1:] else [serve]))
+"""
+
+
+def run_pair(release: str, released: str, tmp_path: Path, *program: str) -> tuple[list[str], str]:
+    """Run a program as a server and as its client, and return the client's printed lines and its log."""
     unpack_release(release, tmp_path)
     client, server = (tmp_path, ROOT) if released == "client" else (ROOT, tmp_path)
-    command = [sys.executable, "-c", PROGRAM, "offsets" if release == "3931964" else "zones"]  # it knows no zones
+    command = [sys.executable, "-c", *program]
     env = {**os.environ, "RPCNET_SECRET": "a secret for one test only, long enough", "RPCNET_ENGINE": "aioquic"}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=server, env=env, stdin=pipe, stdout=pipe, text=True) as serving:
@@ -126,5 +160,33 @@ def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
         done = subprocess.run(
             [*command, address], cwd=client, env=env, capture_output=True, text=True, timeout=60, check=False
         )
-    assert (done.returncode, done.stderr) == (0, "")
-    assert [Path(file).parent.parent for file in (done.stdout.strip(), package)] == [client, server]
+    assert done.returncode == 0, done.stderr
+    *lines, clients_package = done.stdout.splitlines()
+    assert [Path(file).parent.parent for file in (clients_package, package)] == [client, server]
+    return lines, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("released", ["client", "server"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_unchanged_contract_with_enums_defaults_and_time_zones_is_compatible(
+    release: str, released: str, tmp_path: Path
+) -> None:
+    moments = "offsets" if release == "3931964" else "zones"  # it knows no zones
+    assert run_pair(release, released, tmp_path, PROGRAM, moments) == ([], "")
+
+
+@pytest.mark.slow
+def test_a_released_server_drops_extra_fields_with_a_warning_and_sends_none(tmp_path: Path) -> None:
+    (put, got), log = run_pair("0774c612", "server", tmp_path, OPEN_PROGRAM)
+    assert put == "'Open(count=1)'"
+    assert "the server ignores extra fields" in log
+    assert got.startswith("Internal 'Box.get failed with TypeError")
+
+
+@pytest.mark.slow
+def test_a_released_client_drops_extra_fields_silently_and_sends_none(tmp_path: Path) -> None:
+    (put, got), log = run_pair("0774c612", "client", tmp_path, OPEN_PROGRAM)
+    assert put.startswith("InvalidArgument")
+    assert "its extra fields would be lost" in put
+    assert (got, log) == ("Open(count=1)", "")

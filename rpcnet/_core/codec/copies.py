@@ -30,7 +30,7 @@ from rpcnet._types.arrays import is_array, pack_array
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._types.fields import EXTRA_KEY, Unsupported, empty_object
 from rpcnet._types.models import is_model
-from rpcnet._types.pydantic_classes import has_iterators, with_lists
+from rpcnet._types.pydantic_classes import has_iterators, with_limited_lists
 from rpcnet._types.rows import ROW_STATE, empty_row, is_related_rows, is_row_class, row_problem
 
 IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
@@ -135,7 +135,7 @@ def layout_of(cls: type) -> Layout | None:
 
     def new_with_lists(value: Any) -> Any:
         with contextlib.suppress(ValueError):  # the codec reports it
-            with_lists(value)  # the copy must not use up the iterators of the original
+            with_limited_lists(value)  # the copy must not use up the iterators of the original
         return new()
 
     return Layout(names, slots, new_with_lists if has_iterators(cls) else lambda _: new(), get)

@@ -74,7 +74,8 @@ class Rebuilder:
         if model.private is not None:
             own, other = model.private(value), model.private(made)
             lost = self._changes(dict.fromkeys(other, MISSING) | own, other)
-            self._reject(lost, "does not send private attributes, and this one would be lost; make it a field")
+            kind = "private" if model.knows_unset else "extra"
+            self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")
 
     def coerced(self, name: str, content: dict[str, Any]) -> Any:
         """Return another form of a field from which validation gives an equal value; otherwise ``MISSING``."""

@@ -4,8 +4,10 @@ import dataclasses
 import datetime as dt
 import enum
 import fractions
+import functools
 import itertools
 import re
+import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import IO, Annotated, Any, Generic, Literal, NotRequired, TypeVar
@@ -94,6 +96,20 @@ class Left(TypedDict):
 class Right(TypedDict):
     child: "Left | Right | None"
     last: str
+
+
+VALIDATED = []
+COUNTED = pydantic.AfterValidator(lambda value: VALIDATED.append(None) or value)
+
+
+class Odd(TypedDict):
+    kind: Literal["odd"]
+    child: "Annotated[Odd | Even | None, Field(discriminator='kind'), COUNTED]"
+
+
+class Even(TypedDict):
+    kind: Literal["even"]
+    child: "Annotated[Odd | Even | None, Field(discriminator='kind'), COUNTED]"
 
 
 class Foreign:
@@ -287,6 +303,67 @@ def test_sending_a_model_does_not_use_up_its_iterables(prepare):
     next(chat.messages[0]["content"])
     with pytest.raises(InvalidArgument, match="has already been read"):
         sent(prepare(chat))
+
+
+@pytest.mark.parametrize("prepare", [copy_of_arguments, lambda value: value])
+@pytest.mark.parametrize(
+    ("annotation", "item"),
+    [
+        pytest.param(int, 1, marks=pytest.mark.slow),
+        (Part, {"data": "a" * (1 << 20)}),
+        (Iterable[bytes], [bytes(1 << 20)] * 100),
+    ],
+)
+def test_an_endless_iterable_is_refused(annotation, item, prepare):
+    with pytest.raises(InvalidArgument, match=r"Iterable in 'it' .*is too long; assign a list, or use a stream"):
+        sent(prepare(model(Iterable[annotation])(it=itertools.repeat(item))))
+
+
+def test_the_limit_on_iterables_does_not_apply_to_an_assigned_list(monkeypatch):
+    monkeypatch.setattr("rpcnet._types.pydantic_classes.MAX_ITERATED_BYTES", 1000)
+    cls = pydantic.dataclasses.dataclass(dataclasses.make_dataclass("Lazy", [("it", Iterable[int])]))
+    with pytest.raises(InvalidArgument, match="Iterable in 'it' is too long"):
+        sent(value := cls(range(100)))
+    value.it = list(range(100))
+    assert received(cls, sent(value)) == value
+
+
+@pytest.mark.parametrize("prepare", [copy_of_arguments, lambda value: value])
+@pytest.mark.parametrize("name", ["later", "_id"])
+def test_an_extra_attribute_of_a_dataclass_is_refused(name, prepare):
+    @pydantic.dataclasses.dataclass(config={"extra": "allow"})
+    class Loose:
+        count: int
+
+    assert round_trip(Loose, Loose(1)) == Loose(1)
+    value = Loose(1, **{name: 2})
+    for outer in (value, model(list[Loose])(it=[value])):
+        with pytest.raises(InvalidArgument, match=rf"\.{name}: Loose does not send extra attr.*make it a field"):
+            sent(prepare(outer))
+
+
+def test_an_open_dataclass_may_have_attributes_that_it_creates_itself():
+    @pydantic.dataclasses.dataclass(config={"extra": "allow"})
+    class Derived:
+        count: int
+        half = functools.cached_property(lambda self: self.count / 2)
+
+        def __post_init__(self):
+            self.double, self._lock = 2 * self.count, threading.Lock()
+
+    value = Derived(2)
+    assert value.half == 1
+    assert received(Derived, sent(value)).double == 4
+
+
+def test_a_discriminator_makes_a_recursive_union_in_a_model_cheap():
+    cls, value = model(Odd), None
+    for _ in range(12):
+        value = {"kind": "odd", "child": value}
+    content = sent(cls(it=value))
+    VALIDATED.clear()
+    assert received(cls, content).it == value
+    assert 12 <= len(VALIDATED) <= 12 * 12
 
 
 def test_a_copy_has_its_own_extra_fields():
