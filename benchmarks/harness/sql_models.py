@@ -1,6 +1,6 @@
 """Typical models of an application that uses SQLModel, which itself only publishes their base class."""
 
-import datetime
+import datetime as dt
 import decimal
 
 import sqlmodel
@@ -31,5 +31,5 @@ class Transfer(sqlmodel.SQLModel):
     """A response that contains a row."""
 
     player: Player
-    day: datetime.date
+    day: dt.date
     fee: decimal.Decimal

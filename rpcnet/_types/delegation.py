@@ -125,16 +125,21 @@ def delegated(cls: Any, field: Field) -> Field:
     if not found or any(map(_is_guarded, found)):
         return field
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # such a class only validates by alias
-    by_class, is_root = _has_field_serializer(cls, name), getattr(cls, "__pydantic_root_model__", False)
+    by_class = _has_field_serializer(cls, name)
+    is_inside = by_class and not getattr(cls, "__pydantic_root_model__", False)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
-        options = {"mode": "json", "round_trip": True, "warnings": False, "exclude_unset": exclude_unset}
-        if not by_class:
-            return adapter.serializer.to_python(getattr(owner, name), by_alias=by_alias, **options)
-        data = cls.__pydantic_serializer__.to_python(
-            owner, include=None if is_root else {name}, by_alias=False, **options
+        serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
+        data = serializer.to_python(
+            owner if by_class else getattr(owner, name),
+            mode="json",
+            include={name} if is_inside else None,
+            by_alias=by_alias and not by_class,
+            exclude_unset=exclude_unset,
+            round_trip=True,
+            warnings=False,
         )
-        return data if is_root else data[name]
+        return data[name] if is_inside else data
 
     def parse(data: Any) -> Any:
         return adapter.validator.validate_json(to_json(data), by_name=True)
@@ -185,9 +190,8 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
 
 
 def _build(build: Callable[[dict[str, Any]], Any], delegates: Mapping[str, Delegate], found: dict[str, Any]) -> Any:
-    given = {name: delegates[name] for name in found if name in delegates}
-    for name, delegate in given.items():
-        if delegate.hashes and _is_long(found[name]):
+    for name, delegate in delegates.items():
+        if delegate.hashes and name in found and _is_long(found[name]):
             raise ValueError(
                 f"its field {name!r} has sets or keys, so its containers are limited to {MAX_HASHED} elements"
             )
@@ -195,7 +199,7 @@ def _build(build: Callable[[dict[str, Any]], Any], delegates: Mapping[str, Deleg
         return build(found)
     except ValueError as error:
         try:  # a strict field only accepts JSON data if pydantic has parsed it
-            parsed = {name: delegate.parse(found[name]) for name, delegate in given.items()}
+            parsed = {name: delegates[name].parse(data) for name, data in found.items() if name in delegates}
         except Exception:  # noqa: BLE001 - code of the application
             raise error from None
     return build(found | parsed)

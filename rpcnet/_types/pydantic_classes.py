@@ -36,6 +36,7 @@ _Adapter = Callable[[Any], Any]
 """Converts the value of a field; returns other values as they are."""
 _Fields = dict[str, Any]
 _EMPTY = (list, dict, set)
+_LIST_REMEDY = "assign a list, or use a stream"
 MAX_ITERATED_BYTES = 128 << 20
 """The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
 _LEAST_BYTES = 128
@@ -312,14 +313,12 @@ class _Lister:
         if is_item:
             self.bytes_left -= max(sys.getsizeof(value), _LEAST_BYTES)
             if self.bytes_left < 0:
-                raise ValueError(f"an Iterable in {name!r:.40} is too long; assign a list, or use a stream")
+                raise ValueError(f"an Iterable in {name!r:.40} is too long; {_LIST_REMEDY}")
         if type(value) in (int, float, str, bytes):
             return value
         if type(value).__name__ == "ValidatorIterator":
             if value.index:  # perhaps for a copy, up to the limit
-                raise ValueError(
-                    f"an Iterable in {name!r:.40} has already been read, or is too long; assign a list, or use a stream"
-                )
+                raise ValueError(f"an Iterable in {name!r:.40} has already been read, or is too long; {_LIST_REMEDY}")
             return [self.listed(item, name, is_item=True) for item in value]
         if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
             items = [self.listed(item, name, is_item=is_item) for item in value]

@@ -176,7 +176,9 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
             attempt(value, found, packed, exclude_unset=True)
         except (Mismatch, ValueError):  # an unset field may be the tag of a union, or come from a factory
             attempt(value, found, packed, exclude_unset=False)
-        packed.update({name: packed.pop(name) for name in order if name in packed})  # as the native codec reads them
+        for name in order:  # as the native codec reads them
+            if name in packed:
+                packed[name] = packed.pop(name)
 
     return finish if delegated else rebuilder.check_round_trip
 

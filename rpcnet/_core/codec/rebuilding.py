@@ -158,9 +158,10 @@ class Rebuilder:
 
 
 def _is_equal(one: Any, other: Any) -> bool:
-    with contextlib.suppress(Exception):  # code of the application
+    try:
         return bool(one == other)
-    return False
+    except Exception:  # noqa: BLE001 - code of the application
+        return False
 
 
 def _is_same_text(one: Any, other: Any) -> bool:
