@@ -20,6 +20,7 @@ import trio
 
 from rpcnet._core.builtin_contracts import Reflection
 from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._core.schemas.schema import describe_service
 from rpcnet._services.binding import by_position
 from rpcnet._services.plain_lifetime import lifetime_of
@@ -87,6 +88,7 @@ def run_calls(calls: Calls, seed: int) -> None:
 
     async def scenario(cluster: SimulatedCluster) -> None:
         served, local = _make(calls), _make(calls)
+        contract_of(definition_of(served)).reflected.clear()  # an earlier check may have changed a default
         [server] = await cluster.start(services=lambda _: [served])
         [client] = await cluster.start(tags=lambda _: calls.tags)
         await cluster.converged()

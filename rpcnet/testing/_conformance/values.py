@@ -246,7 +246,7 @@ class Maker:
         if kind.__name__ == "NameEmail":
             return st.builds(kind, st.text("ab <."), st.integers(0, 99).map("user{}@example.com".format))
         if kind.__name__ == "ZoneInfo":
-            return st.timezone_keys(allow_prefix=False).map(kind)
+            return st.timezone_keys(allow_prefix=False).filter(lambda key: key != "localtime").map(kind)
         if not hasattr(kind, "_constraints"):
             return (st.text("ab./") if text.wire is str else st.binary()).map(kind)
         (scheme, *_) = kind._constraints.allowed_schemes or ["https"]  # noqa: SLF001 - pydantic has no public name for it
