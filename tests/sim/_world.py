@@ -117,3 +117,10 @@ def seen(trace: Iterable[TraceEntry], kind: str, subject: str = "") -> list[str]
 def stub(handle: SimulatedNode, node: SimulatedNode | None = None) -> Work:
     """Return the stub of the service on any node, or on that one."""
     return handle.node.stub(Work, node=node.name if node else None)
+
+
+async def free_dead_processes(cluster: SimulatedCluster) -> None:
+    """Unwind the crashed processes, which a simulation keeps until its end, so that only the living ones count."""
+    while cluster._recently_dead:
+        cluster._unwind(process := cluster._recently_dead.pop())
+        await process.is_unwound.wait()

@@ -148,7 +148,7 @@ def _loses_all_in_a_cluster(schedule: FaultSchedule) -> bool:
 @pytest.mark.slow
 def test_a_race_between_two_faults_is_reported_with_the_minimal_schedule() -> None:
     drawn = fault_schedules(nodes=3, seconds=10.0, kinds=(Pause, Partition, Bounce), max_faults=3)
-    found = find(drawn, _loses_all, settings=FAST)
+    found = find(drawn, _loses_all, settings=settings(FAST, max_examples=20_000))
     assert found == FaultSchedule(3, [Bounce(2.0, 0, 0.1), Bounce(2.0, 1, 0.1)])
     assert _loses_all_in_a_cluster(found)
     assert not any(_loses_all_in_a_cluster(FaultSchedule(3, [fault])) for fault in found.faults)

@@ -11,7 +11,7 @@ import pytest
 import trio
 from _followers import until
 from _observations import all_know, moments, one_cluster, subjects
-from _world import World, seen, stub
+from _world import World, free_dead_processes, seen, stub
 
 import rpcnet
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
@@ -167,6 +167,7 @@ def test_the_preceding_scenarios_leave_nothing_behind() -> None:
         cluster.repair()
         await one_cluster([node.node for node in nodes], within=20)
         await cluster.kill(nodes[4])
+        await free_dead_processes(cluster)
         await trio.sleep(15)
         await world.bounce(nodes[4])
         await nodes[5].node.update_tags({"map": "x" * 20_000})

@@ -15,6 +15,7 @@ from itertools import pairwise
 import attrs
 import pytest
 import trio
+from _world import free_dead_processes
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
 import rpcnet
@@ -77,13 +78,6 @@ def held() -> tuple[Counter[str], int]:
     gc.collect()
     kinds = (type(each) for each in gc.get_objects())
     return Counter(kind.__name__ for kind in kinds if str(kind.__module__).startswith(OURS)), sys.getallocatedblocks()
-
-
-async def free_dead_processes(cluster: SimulatedCluster) -> None:
-    """Unwind the crashed processes, which a simulation keeps until its end, so that only the living ones count."""
-    while cluster._recently_dead:
-        cluster._unwind(process := cluster._recently_dead.pop())
-        await process.is_unwound.wait()
 
 
 DESCRIPTIONS = ("Hello", "MethodEntry", "NodeIdentity", "ServiceEntry")

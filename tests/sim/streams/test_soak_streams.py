@@ -95,11 +95,13 @@ class Soak:
     rng: Random
     handles: list[SimulatedNode] = attrs.field(factory=list)
     mixers: list[Mixer] = attrs.field(factory=list)
+    living: dict[str, Mixer] = attrs.field(factory=dict)
     outcomes: Counter[str] = attrs.field(factory=Counter)
     is_over: bool = False
 
-    def make(self, _: str) -> list[object]:
-        self.mixers.append(Mixer())
+    def make(self, name: str) -> list[object]:
+        self.living[name] = Mixer()
+        self.mixers.append(self.living[name])
         return [self.mixers[-1]]
 
     async def start(self) -> None:
@@ -198,11 +200,9 @@ class Soak:
             assert set(handle.node.statistics().restarts.values()) == {0}
             for session in handle.node._running.endpoint.sessions():
                 assert not [stream for stream in session._streams.values() if stream.call_stream is not None]
-        begun, ended = Counter[str](), Counter[str]()
-        for mixer in self.mixers:
-            begun += mixer.begun
-            ended += mixer.ended
-        assert begun == ended
+        for mixer in self.living.values():  # a crash ends no handler
+            assert mixer.begun == mixer.ended
+        begun = sum((mixer.begun for mixer in self.mixers), Counter[str]())
         assert max(begun.values()) == 1, "a call that may not run twice did"
 
 
