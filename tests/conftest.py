@@ -2,7 +2,7 @@
 
 ``make test`` passes ``--short``, which has to stay near five minutes on two cores. It leaves out
 
-* tests marked ``slow``. Mark a test that takes more than half a second of CPU time, or one set of its parameters with
+* tests marked ``slow``. Mark a test that takes more than 0.3 seconds of CPU time, or one set of its parameters with
   ``pytest.param(..., marks=pytest.mark.slow)``, unless nothing faster covers the same feature;
 * all but the first ``SHORT_SEEDS`` values of a parameter named ``seed``;
 * all but the first ``SHORT_EXAMPLES`` examples of each Hypothesis test.
@@ -63,12 +63,14 @@ LONG_RUNS = {"large", "packages", "realnet"}
 LONG_TIMEOUT = 3600
 """Seconds for a test in ``LONG_RUNS``, or one marked ``release``. pyproject.toml has the limit for all others."""
 CORE = Path(__file__).with_name("core")
+WITHOUT_ENGINE = {Path(__file__).with_name(name) for name in ("services", "simulator", "tasks", "util")}
 SIMULATIONS = Path(__file__).with_name("sim")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
     parser.addoption("--release", action="store_true", help="also run the tests that are marked `release`")
+    parser.addoption("--after-short", action="store_true", help="leave out short tests that use no QUIC engine")
     parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
 
 
@@ -98,6 +100,12 @@ def mark_further_seeds(items: list[pytest.Item]) -> None:
                 item.add_marker("release")
 
 
+def repeats_the_short_run(item: pytest.Item) -> bool:
+    """Return whether the short run has done all that a test does, even with the other engine and fewer programs."""
+    differs = any(map(item.get_closest_marker, ("slow", "skipif", "hypothesis")))
+    return item.path.parent in WITHOUT_ENGINE and not differs
+
+
 def draw_fewer_examples(test: object) -> None:
     drawn = getattr(test, "_hypothesis_internal_use_settings", None)
     if drawn is not None and drawn.max_examples > SHORT_EXAMPLES:
@@ -115,6 +123,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     mark_further_seeds(items)
     if not config.getoption("--release"):
         leave_out(config, items, lambda item: item.get_closest_marker("release") is not None)
+    if config.getoption("--after-short"):
+        leave_out(config, items, repeats_the_short_run)
     if config.getoption("--short"):
         leave_out(config, items, lambda item: item.get_closest_marker("slow") is not None)
         for item in items:

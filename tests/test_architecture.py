@@ -275,6 +275,7 @@ FILES = sorted(
 )
 
 
+@pytest.mark.slow
 def test_every_file_follows_the_rules() -> None:
     found = [line for path in FILES for line in violations(path, (ROOT / path).read_text(encoding="utf-8"))]
     assert found == [], "\n".join(found)
@@ -325,6 +326,7 @@ def cycle(graph: Mapping[str, set[str]]) -> list[str]:
     return []
 
 
+@pytest.mark.slow
 def test_nothing_is_imported_in_a_cycle() -> None:
     graph = graph_of(PACKAGE)
     assert cycle(graph) == []

@@ -113,10 +113,12 @@ def probe(own: list[str], foreign: set[str], directory: Path) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_imports_have_no_side_effects(tmp_path: Path) -> None:
     assert probe(MODULES, foreign_modules(), tmp_path) == ""
 
 
+@pytest.mark.slow
 def test_side_effects_of_imports_are_detected(tmp_path: Path) -> None:
     (tmp_path / "careless.py").write_text(
         "import logging, trio, socket\n"
@@ -161,6 +163,7 @@ PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - {
 """The folders of the implementation; the other three are in the lowest layer, with the public types."""
 
 
+@pytest.mark.slow
 def test_the_public_types_do_not_import_the_implementation() -> None:
     found = imported_by(WORDS)
     assert {each.split(".")[1] for each in found if each.startswith("rpcnet.")} & PARTS == set()
@@ -173,6 +176,7 @@ def test_importing_rpcnet_loads_nothing_until_it_is_used() -> None:
     assert {"trio", "attrs", "logging"} & found == set()
 
 
+@pytest.mark.slow
 def test_the_decorator_keeps_its_name_in_any_import_order() -> None:
     imported_by(
         "import rpcnet.service, rpcnet\n"
@@ -183,6 +187,7 @@ def test_the_decorator_keeps_its_name_in_any_import_order() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_client_does_not_import_the_membership_code() -> None:
     found = imported_by("import rpcnet\nrpcnet.connect")
     assert {"rpcnet.connection", "rpcnet._core.membership.swim", "rpcnet.node"} & found == {"rpcnet.connection"}
@@ -201,6 +206,7 @@ NOT_FOR_CLIENTS = (
 )
 
 
+@pytest.mark.slow
 async def test_a_process_that_makes_a_blocking_call_imports_no_part_of_a_node_and_only_its_engine() -> None:
     async with Node(bind="127.0.0.1:0") as node:
         found = await trio.to_thread.run_sync(imported_by, FIRST_CALL.format(address=node.address))
@@ -209,11 +215,13 @@ async def test_a_process_that_makes_a_blocking_call_imports_no_part_of_a_node_an
     assert {"asyncio", "numpy", "pydantic", "msgspec"} & found == set()
 
 
+@pytest.mark.slow
 def test_aioquic_is_imported_before_the_event_loop_runs_if_it_is_the_engine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_ENGINE", '"aioquic"')  # Docker keeps the quotes of an env file
     assert "rpcnet._net.quic.python_engine.engine" in imported_by("import rpcnet\nrpcnet.connect")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Node", "Server"])
 def test_referring_to_a_class_does_not_import_its_implementation(name: str) -> None:
     found = imported_by(f"import rpcnet\nrpcnet.{name}")
@@ -222,6 +230,7 @@ def test_referring_to_a_class_does_not_import_its_implementation(name: str) -> N
     assert {each for each in ("aioquic", "cbor2", "cryptography", "OpenSSL") if each in found} == set()
 
 
+@pytest.mark.slow
 def test_type_hints_can_be_evaluated_before_the_first_node_or_server_is_created() -> None:
     imported_by(
         "import typing, rpcnet\n"
@@ -238,6 +247,7 @@ def test_type_hints_can_be_evaluated_before_the_first_node_or_server_is_created(
     )
 
 
+@pytest.mark.slow
 def test_the_parts_of_a_node_show_their_public_path() -> None:
     imported_by("import rpcnet\nassert type(rpcnet.Node().keys).__module__ == 'rpcnet'")
 

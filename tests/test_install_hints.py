@@ -42,6 +42,7 @@ def test_the_check_recognises_an_installation_by_name(text: str, is_by_name: boo
     assert bool(BY_NAME.search(text)) == is_by_name
 
 
+@pytest.mark.slow
 def test_nothing_suggests_to_install_rpcnet_by_its_name() -> None:
     found = [
         f"{file.relative_to(ROOT)}: {match[0]}"

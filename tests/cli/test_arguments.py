@@ -85,6 +85,7 @@ def test_an_internal_error_is_one_line_with_a_traceback_only_for_debug(monkeypat
     assert (traced.stderr.startswith("Traceback"), traced.stderr.endswith(line)) == (True, True)
 
 
+@pytest.mark.slow
 def test_a_command_does_not_import_other_commands() -> None:
     program = (
         "import sys\n"

@@ -266,6 +266,7 @@ def typed_values(draw: st.DrawFn, depth: int = 2) -> tuple[TypeSchema, Any]:
     return several("dict", key, inner), dict.fromkeys(draw(st.lists(SCALARS[key], max_size=3)), value)
 
 
+@pytest.mark.slow
 @given(typed_values())
 def test_values_survive_the_conversion_to_json_and_back(case: tuple[TypeSchema, Any]) -> None:
     kind, wire = case
@@ -279,6 +280,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(PLAIN)
 @settings(max_examples=30)
 def test_plain_data_of_any_kind_can_be_shown(value: object) -> None:

@@ -132,6 +132,7 @@ async def test_workers_end_when_the_demo_is_killed(tree: Path) -> None:
             assert await process.wait() == -signal.SIGKILL
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
 async def test_a_closed_pipe_ends_the_demo_and_its_workers_without_a_traceback(tree: Path) -> None:
     with trio.fail_after(PATIENCE):
@@ -141,12 +142,14 @@ async def test_a_closed_pipe_ends_the_demo_and_its_workers_without_a_traceback(t
     assert (done.returncode, done.stderr) == (128 + signal.SIGPIPE, b"")
 
 
+@pytest.mark.slow
 async def test_a_directory_without_files_is_rejected(tmp_path: Path) -> None:
     done = await trio.run_process(command(tmp_path, "--json"), capture_stdout=True, capture_stderr=True, check=False)
     assert (done.returncode, done.stdout) == (2, b"")
     assert b"no file" in done.stderr
 
 
+@pytest.mark.slow
 async def test_a_single_worker_is_rejected(tree: Path) -> None:
     done = await trio.run_process(command(tree, "--workers", "1"), capture_stderr=True, check=False)
     assert done.returncode == 2

@@ -99,6 +99,7 @@ def test_options_select_entries(options: tuple[str, ...], expected: list[TraceEn
     assert invoke(file, *options).stdout.splitlines()[1:] == [str(entry) for entry in expected]
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_causes_no_error_message(file: str) -> None:
     command = [sys.executable, "-m", "rpcnet", "sim", "replay", file]
     reading, writing = os.pipe()
@@ -322,6 +323,7 @@ def test_overlapping_faults_share_a_mark() -> None:
     assert any(title.endswith("more") for title in marks)
 
 
+@pytest.mark.slow
 def test_many_simultaneous_faults_are_listed_in_part() -> None:
     entries = [TraceEntry(1.0, f"n{number}", "crashes") for number in range(5000)]
     assert len(draw_timeline(Timeline(entries))) < 40_000

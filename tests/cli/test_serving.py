@@ -333,6 +333,7 @@ async def test_metrics_are_served_until_the_server_has_drained(
             await prometheus.get(url)
 
 
+@pytest.mark.slow
 async def test_probes_are_answered_from_before_the_services_start_until_they_have_stopped() -> None:
     answers, go_on, reached = [], trio.Semaphore(0), trio.Semaphore(0)
 

@@ -48,11 +48,13 @@ def test_the_short_run_has_every_possible_pair():
     check_all_pairs(chosen_cases(has_native=True)[0], DIMENSIONS)
 
 
+@pytest.mark.slow
 def test_without_the_native_engine_aioquic_gets_every_possible_pair():
     cases = [case for case in chosen_cases(has_native=False)[0] if case.engine != "native"]
     check_all_pairs(cases, DIMENSIONS | {"engine": ["aioquic"]})
 
 
+@pytest.mark.slow
 def test_a_new_value_gets_its_pairs():
     dimensions = DIMENSIONS | {"value": [*DIMENSIONS["value"], "new"]}
     paired = {item for case in covering_all_pairs(dimensions) if case.value == "new" for item in case._asdict().items()}

@@ -85,6 +85,7 @@ async def show(
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str) -> None:
     world = World(NAMES, Random(1))
 
@@ -127,6 +128,7 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
     await show(chromium, world, see, DESK)
 
 
+@pytest.mark.slow
 async def test_the_first_screen_shows_the_problems_of_services(chromium: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world, markup = World(NAMES[:4], Random(1)), "<img src=x>"
     world.statistics["worker-1"] = {
@@ -159,6 +161,7 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
     await show(chromium, world, see, DESK)
 
 
+@pytest.mark.slow
 async def test_the_page_claims_nothing_before_and_after_it_gets_news(
     chromium: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +188,7 @@ async def test_the_page_claims_nothing_before_and_after_it_gets_news(
     await show(chromium, world, see, DESK)
 
 
+@pytest.mark.slow
 async def test_a_click_works_even_if_the_page_changes_meanwhile(chromium: str) -> None:
     world = World(NAMES, Random(1))
 
@@ -210,6 +214,7 @@ async def test_a_click_works_even_if_the_page_changes_meanwhile(chromium: str) -
     await show(chromium, world, see, DESK)
 
 
+@pytest.mark.slow
 async def test_a_phone_with_the_token_shows_a_partition_and_its_end(chromium: str) -> None:
     world = World(NAMES, Random(1))
 

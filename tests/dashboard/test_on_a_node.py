@@ -66,6 +66,7 @@ def test_the_command_checks_the_token_before_it_connects() -> None:
     assert (told.exit_code, TOKEN_VARIABLE in told.stderr) == (2, True)
 
 
+@pytest.mark.slow
 def test_without_a_dashboard_its_packages_are_not_imported() -> None:
     program = (
         "import sys, rpcnet\n"

@@ -165,6 +165,7 @@ async def test_an_address_in_use_is_reported() -> None:
             await serve_dashboard(bind, Hidden(None), source)
 
 
+@pytest.mark.slow
 async def test_shutdown_does_not_wait_for_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "_BUFFER_BYTES", 4096)
     world = World([f"worker-{number}" for number in range(900)], Random(1))  # more than the buffers can hold

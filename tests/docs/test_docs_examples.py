@@ -73,6 +73,7 @@ def test_no_example_awaits_at_top_level() -> None:
                 compile("\n" * (example.line - 1) + example.text, section.document, "exec", dont_inherit=True)
 
 
+@pytest.mark.slow
 def test_the_example_without_a_cluster_counts_words(tmp_path: Path) -> None:
     text = tmp_path / "text"
     text.write_text("one two\ntwo three three\n\nthree", encoding="utf-8")

@@ -152,6 +152,7 @@ def test_scatter_and_the_cluster_nursery_work_from_asyncio() -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_files_are_sent_and_saved_from_asyncio(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.write_bytes(bytes(range(256)) * 10_000)
@@ -286,6 +287,7 @@ def test_a_node_that_fails_ends_its_block_with_the_reason() -> None:
         run_program(main())
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_cancelling_a_program_at_any_point_leaves_nothing_behind() -> None:
     async def main() -> None:

@@ -87,6 +87,7 @@ def long_headers(rng: random.Random) -> Iterator[bytes]:
         yield b"\xc0" + version.to_bytes(4, "big") + b"\x08" + rng.randbytes(1200)
 
 
+@pytest.mark.slow
 async def test_garbage_is_counted_and_changes_nothing() -> None:
     rng = random.Random(7)
     garbage = [*every_first_byte(rng), *long_headers(rng)]
@@ -253,6 +254,7 @@ async def test_rejected_datagrams_are_summarised_in_one_log_line(caplog: pytest.
 # --- half-open handshakes
 
 
+@pytest.mark.slow
 async def test_half_open_handshakes_are_limited_and_a_valid_client_still_connects() -> None:
     narrow = rpcnet.RpcConfig(max_unauthenticated=8, connect_timeout=3.0)
     with trio.fail_after(PATIENCE):
@@ -506,6 +508,7 @@ def links_of(target: rpcnet.Node) -> list[QuicLink]:
     return list(target._running.endpoint._quic._links)
 
 
+@pytest.mark.slow
 async def test_results_far_above_the_watermark_all_arrive_when_they_are_read() -> None:
     limits = rpcnet.RpcConfig(send_watermark_bytes=65536, max_calls_per_connection=16)
     answers: list[bytes] = []

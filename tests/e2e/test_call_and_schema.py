@@ -66,6 +66,7 @@ def test_no_control_character_reaches_the_terminal(printer: Server, run: Runner)
     assert refused.complained == "NOT_FOUND: no \\x1b[31mcopies\n"
 
 
+@pytest.mark.slow
 def test_streamed_results_are_printed_one_per_line(printer: Server, run: Runner) -> None:
     assert run("call", "--node", printer.address, "Printing.count", "upto=1000").values == list(range(1000))
 
@@ -75,6 +76,7 @@ def test_results_before_an_error_are_printed(printer: Server, run: Runner) -> No
     assert (failed.code, failed.said, failed.complained) == (75, "0\n1\n2\n", "OUT_OF_RANGE: no more numbers\n")
 
 
+@pytest.mark.slow
 def test_streamed_requests_are_read_from_standard_input(printer: Server, run: Runner) -> None:
     total = ("call", "--node", printer.address, "Printing.total", "start=5")
     assert run(*total, stdin=b"1\n2\n\n 3").value == 11
@@ -84,6 +86,7 @@ def test_streamed_requests_are_read_from_standard_input(printer: Server, run: Ru
     assert run(*total, stdin="\n".join(map(str, range(5_000))).encode()).value == 5 + sum(range(5_000))
 
 
+@pytest.mark.slow
 def test_files_are_sent_and_saved(printer: Server, run: Runner, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.write_bytes(bytes(range(256)) * 8192)
@@ -205,6 +208,7 @@ def test_built_in_services_can_be_called(printer: Server, run: Runner) -> None:
     assert "Printing" in [each["name"] for each in services]
 
 
+@pytest.mark.slow
 def test_a_node_is_found_by_name_through_another_node(printer: Server, run: Runner) -> None:
     with serving("--name", "other", "--seed", printer.address) as other:
         through = ("--seed", other.address)
@@ -328,6 +332,7 @@ def test_a_member_whose_version_accepts_the_arguments_is_selected(run: Runner) -
             assert (left.code, left.said) == (0, "left\n")
 
 
+@pytest.mark.slow
 def test_arguments_are_read_from_a_file_or_from_standard_input(
     printer: Server, run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

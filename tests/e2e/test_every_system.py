@@ -94,6 +94,7 @@ def next_event(process: Process, expected: str) -> dict[str, Any]:
     return json.loads(line)
 
 
+@pytest.mark.slow
 def test_the_example_of_the_readme_creates_the_secret_of_the_user(tmp_path: Path) -> None:
     assert output_of(str(ROOT / "examples" / "hello.py")).splitlines() == [b"Hello, world!"]
     assert [path.name for path in (tmp_path / "data" / "rpcnet").iterdir()] == ["secret"]

@@ -84,6 +84,7 @@ def simulate(scenario: Callable[[Pool], Awaitable[None]], *, seed: int = 1) -> N
     run(whole, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_job_runs_on_a_suitable_device_and_streams_finished_rows() -> None:
     async def scenario(pool: Pool) -> None:
         begun = trio.current_time()
@@ -97,6 +98,7 @@ def test_a_job_runs_on_a_suitable_device_and_streams_finished_rows() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_device_runs_one_job_at_a_time_and_is_released_on_cancellation() -> None:
     async def scenario(pool: Pool) -> None:
         first, second = pool.order("gpu=t4"), pool.order("gpu=t4")
@@ -128,6 +130,7 @@ def test_another_worker_continues_the_job_of_a_lost_one(rpcnet_seed: int) -> Non
     simulate(scenario, seed=rpcnet_seed)
 
 
+@pytest.mark.slow
 def test_a_job_waits_until_a_suitable_device_joins() -> None:
     async def scenario(pool: Pool) -> None:
         job = pool.order("gpu=h100")

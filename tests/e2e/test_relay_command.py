@@ -96,6 +96,7 @@ def test_a_command_that_changes_a_node_needs_its_name(relay, run):
     assert run("tags", "set", "a=b", "--seed", url, "--node", "till").code == 0
 
 
+@pytest.mark.slow
 def test_top_asks_the_workers_through_the_relay_too(relay):
     url, metrics = relay
     before = accepted(metrics)
@@ -114,6 +115,7 @@ def test_an_asyncio_client(relay):
         assert runner.run(ask()) == "till"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_forked_child_opens_its_own_tunnel_and_leaves_that_of_its_parent_alone(relay):
     url, metrics = relay

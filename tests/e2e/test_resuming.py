@@ -38,6 +38,7 @@ def film(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_an_interrupted_download_is_resumed(cinema: Server, run: Runner, film: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     download = ["call", "--node", cinema.address, "Films.download", f"path={film}", "--output", str(copy)]

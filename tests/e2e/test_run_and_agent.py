@@ -117,6 +117,7 @@ async def director(*services: object) -> AsyncIterator[rpcnet.Node]:
             yield node
 
 
+@pytest.mark.slow
 async def test_an_agent_reports_that_it_is_ready_and_then_events() -> None:
     async with director() as node, command("agent", "--name", "watcher", *BRIEF, "--json") as agent:
         ready = await agent.said_object()

@@ -15,6 +15,7 @@ LATE = functools.partial(Cache, settle_seconds=100_000.0)
 """A cache that does not move entries as long as a test lasts."""
 
 
+@pytest.mark.slow
 def test_every_node_reads_the_writes_of_any_node() -> None:
     async def scenario(caches: Caches) -> None:
         await caches.members[0].cache.set_many({key: key.encode() for key in KEYS})
@@ -36,6 +37,7 @@ def test_a_key_is_stored_on_the_first_two_nodes_of_its_ranking() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_reads_find_an_entry_immediately_after_a_replica_crashed() -> None:
     async def scenario(caches: Caches) -> None:
         for key in KEYS:
@@ -63,6 +65,7 @@ def test_after_a_crash_entries_are_replicated_again_to_survive_another() -> None
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_reads_find_existing_entries_after_a_node_has_joined() -> None:
     async def scenario(caches: Caches) -> None:
         for key in KEYS:
@@ -77,6 +80,7 @@ def test_reads_find_existing_entries_after_a_node_has_joined() -> None:
     simulate(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_reads_find_and_repair_entries_that_have_not_been_moved_yet() -> None:
     async def scenario(caches: Caches) -> None:
         for key in KEYS:
@@ -91,6 +95,7 @@ def test_reads_find_and_repair_entries_that_have_not_been_moved_yet() -> None:
     simulate(scenario, make=LATE)
 
 
+@pytest.mark.slow
 def test_a_leaving_node_hands_over_its_entries() -> None:
     async def scenario(caches: Caches) -> None:
         keys = [f"{key} of {number}" for key in KEYS for number in range(20)]
@@ -118,6 +123,7 @@ def test_a_replica_gets_a_missed_write_through_another_node() -> None:
     simulate(scenario, nodes=4, make=LATE)
 
 
+@pytest.mark.slow
 def test_a_missed_write_survives_a_crash_of_the_writer() -> None:
     async def scenario(caches: Caches) -> None:
         first, second = caches.holders("key")
@@ -147,6 +153,7 @@ def test_an_entry_expires_after_its_lifetime() -> None:
     simulate(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_an_older_value_does_not_come_back_when_a_newer_one_expires() -> None:
     async def scenario(caches: Caches) -> None:
         await caches.members[0].cache.set("key", b"old")
@@ -161,6 +168,7 @@ def test_an_older_value_does_not_come_back_when_a_newer_one_expires() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_deletion_survives_the_crash_of_a_replica() -> None:
     async def scenario(caches: Caches) -> None:
         await caches.members[0].cache.set("key", b"x")
@@ -174,6 +182,7 @@ def test_a_deletion_survives_the_crash_of_a_replica() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_clearing_deletes_all_entries_and_keeps_later_ones() -> None:
     async def scenario(caches: Caches) -> None:
         await caches.members[0].cache.set_many(dict.fromkeys(KEYS, b"x"))
@@ -233,6 +242,7 @@ def test_after_a_partition_the_last_write_or_deletion_wins() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_two_concurrent_writes_of_one_node_have_two_versions_and_one_wins_everywhere() -> None:
     """Found by the campaign (``--workload cache --seed 37``): replicas kept the first value and never agreed."""
 
@@ -269,6 +279,7 @@ def test_concurrent_increments_on_all_nodes_are_each_counted_once() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_one_of_several_concurrent_compare_and_set_succeeds() -> None:
     async def scenario(caches: Caches) -> None:
         async def append(cache: Cache, name: str) -> None:
@@ -288,6 +299,7 @@ def test_one_of_several_concurrent_compare_and_set_succeeds() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_when_the_coordinating_node_dies_writes_succeed_and_increments_have_an_unknown_result() -> None:
     async def scenario(caches: Caches) -> None:
         first, asked = caches.holders("key")[0], caches.others("key")[0]
@@ -432,6 +444,7 @@ async def test_oversized_keys_and_values_are_rejected_with_the_rule() -> None:
         await Cache(max_value_bytes=10).set("key", bytes(11))
 
 
+@pytest.mark.slow
 def test_arguments_of_the_wrong_type_are_rejected_and_change_nothing() -> None:
     async def load_text() -> str:
         return "text"

@@ -160,6 +160,7 @@ async def test_memcached_gives_the_expected_answers(tmp_path: Path, monkeypatch:
         await process.wait()
 
 
+@pytest.mark.slow
 def test_all_nodes_serve_the_same_cache_and_report_failed_changes() -> None:
     async def scenario(connect: Callable[[], trio.abc.Stream], caches: Caches) -> None:
         client = connect()

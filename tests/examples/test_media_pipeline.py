@@ -58,6 +58,7 @@ def difference(one: Image.Image, other: Image.Image) -> float:
     return statistics.mean(ImageStat.Stat(ImageChops.difference(one, other.convert("RGB"))).mean)
 
 
+@pytest.mark.slow
 async def test_no_preview_is_lost_while_workers_are_killed_added_and_upgraded(
     simulated_cluster: SimulatedCluster, photos: list[Path], previews: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -87,6 +88,7 @@ async def test_no_preview_is_lost_while_workers_are_killed_added_and_upgraded(
     assert re.fullmatch(r"40 of 40 photos: \d+ by n0, \d+ by n1, \d+ by n2, \d+ by n3 \(new\)", last_line)
 
 
+@pytest.mark.slow
 async def test_old_and_new_workers_answer_together_and_only_new_ones_get_the_new_argument(
     simulated_cluster: SimulatedCluster, photos: list[Path]
 ) -> None:

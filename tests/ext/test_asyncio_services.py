@@ -183,6 +183,7 @@ async def test_all_four_shapes_run_between_entering_and_leaving_the_service() ->
     assert shop.log == ["entered", "left"]
 
 
+@pytest.mark.slow
 @in_loops("asyncio")
 async def test_a_stream_waits_for_credit_and_sends_bulky_values_and_files(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 300_000)

@@ -680,6 +680,7 @@ async def test_a_stream_of_lines_has_the_limits_of_a_body_and_of_an_upload():
         assert (await post(content=b"", headers={**LINES, "content-encoding": "gzip"})).status_code == 415
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_many_lines_in_one_block_keep_their_order_and_their_numbers():
     lines = b"".join(b'{"name": "a", "count": %d}\n' % number for number in range(600))

@@ -274,6 +274,7 @@ class Desk:
         return user
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_json_calls_and_other_calls_on_one_connection_share_the_rules_but_no_results(style):

@@ -286,6 +286,7 @@ async def compare(module, methods, rng, *, mutates):
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 25))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @in_asyncio
 async def test_models_accept_the_same_requests_and_have_the_same_json(seed):
@@ -295,6 +296,7 @@ async def test_models_accept_the_same_requests_and_have_the_same_json(seed):
     await compare(program.serve(methods), methods, rng, mutates=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @in_asyncio
 async def test_values_outside_models_have_the_same_json(seed):

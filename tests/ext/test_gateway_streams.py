@@ -80,6 +80,7 @@ async def test_events_that_have_arrived_are_written_together_and_none_waits_for_
     assert not has_large_values or any(write.startswith(b"data: 77\n") for write in writes)
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_the_events_before_a_value_that_cannot_be_written_arrive(monkeypatch):
     monkeypatch.setattr(_responses, "HEAD_AFTER", 3600)

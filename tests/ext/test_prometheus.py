@@ -97,6 +97,7 @@ def test_calls_are_counted_on_both_sides_by_method_and_status() -> None:
     assert parsed(seen[1])["rpcnet_client_calls_begun_total",] == 5
 
 
+@pytest.mark.slow
 def test_the_number_of_series_does_not_depend_on_the_cluster_size() -> None:
     def series(others: int) -> set[tuple[str, ...]]:
         found = set[tuple[str, ...]]()

@@ -82,6 +82,7 @@ async def from_asyncio_and_gateway(address, style):
             assert (await http.post("/Rooms/order", json={"order": wrong})).status_code == 400
 
 
+@pytest.mark.slow
 @pytest.mark.trio
 async def test_every_client_and_every_method_reaches_the_same_process_for_a_key():
     assert set(owners(KEYS)) == set(owners(CUSTOMERS)) == {0, 1}

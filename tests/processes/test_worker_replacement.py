@@ -40,6 +40,7 @@ def errors(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
+@pytest.mark.slow
 async def test_a_worker_is_replaced_after_its_calls_without_a_failed_one_and_its_counters_stay(caplog):
     pool = rpcnet.ProcessPool("_measured_app:Measured", workers=1, max_calls=20, max_calls_jitter=5)
     async with serving(pool) as (node, _), trio.open_nursery() as nursery:

@@ -22,6 +22,7 @@ def notes(signs, *verbs):
     return [line for line in lines if line.startswith(verbs)]
 
 
+@pytest.mark.slow
 async def test_values_and_runs_go_on_after_a_kill_and_a_reload(signs, caplog):
     def counts():
         loaded = node.statistics().loaded["Stateful.model"]

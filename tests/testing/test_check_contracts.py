@@ -115,6 +115,7 @@ class Everything:
             yield tree
 
 
+@pytest.mark.slow
 def test_whatever_may_be_in_a_contract_travels() -> None:
     check_service(Everything, generated=8)
 

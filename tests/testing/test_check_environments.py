@@ -42,6 +42,7 @@ async def test_the_real_environment_passes(tmp_path: Path) -> None:
     await check_environment(RealEnvironment(), path=str(tmp_path / "snapshot"), within=30)
 
 
+@pytest.mark.slow
 async def test_the_simulated_environment_passes(autojump_clock: MockClock) -> None:
     async with simulated() as environment:
         await check_environment(environment, path="/snapshot")

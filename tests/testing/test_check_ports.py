@@ -27,10 +27,12 @@ async def simulated() -> AsyncIterator[SimulatedEnvironment]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_the_real_port_passes() -> None:
     await check_datagram_port(RealEnvironment(), within=30)
 
 
+@pytest.mark.slow
 async def test_the_simulated_port_passes(autojump_clock: MockClock) -> None:
     async with simulated() as environment:
         await check_datagram_port(environment)
@@ -45,6 +47,7 @@ def binding(
     return bind
 
 
+@pytest.mark.slow
 async def test_a_port_that_wraps_another_one_passes(autojump_clock: MockClock) -> None:
     async with simulated() as environment:
         await check_datagram_port(binding(environment, Port))

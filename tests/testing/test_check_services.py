@@ -84,6 +84,7 @@ class Printing:
         raise KeyError("nobody declared this")
 
 
+@pytest.mark.slow
 def test_correct_handlers_of_every_shape_pass() -> None:
     check_service(
         Printing,

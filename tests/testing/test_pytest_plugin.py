@@ -53,6 +53,7 @@ def said(result: pytest.RunResult) -> str:
     return result.stdout.str()
 
 
+@pytest.mark.slow
 def test_an_async_test_runs_in_a_cluster_beside_other_fixtures_and_parameters(run_pytest: Run) -> None:
     result = run_pytest(
         """
@@ -91,6 +92,7 @@ def test_an_async_test_runs_in_a_cluster_beside_other_fixtures_and_parameters(ru
     result.assert_outcomes(passed=5)
 
 
+@pytest.mark.slow
 def test_outcomes_raised_inside_a_cluster_reach_pytest(run_pytest: Run) -> None:
     result = run_pytest(
         """
@@ -111,6 +113,7 @@ def test_outcomes_raised_inside_a_cluster_reach_pytest(run_pytest: Run) -> None:
     result.assert_outcomes(skipped=2, xfailed=1, failed=1)
 
 
+@pytest.mark.slow
 def test_every_seed_is_a_test_with_a_stable_name(run_pytest: Run) -> None:
     source = """
         @pytest.mark.rpcnet(seeds=2)
@@ -153,6 +156,7 @@ FAILING = """
 """
 
 
+@pytest.mark.slow
 def test_a_test_that_fails_says_what_repeats_it_alone_and_where_its_trace_is(run_pytest: Run) -> None:
     text = said(run_pytest(FAILING, "--rpcnet-seed", "5", "--rpcnet-seeds", "2", "--rpcnet-trace-dir", "traces"))
     commands = re.findall(r"^Seed \d\. The same again: (pytest .*)$", text, re.MULTILINE)
@@ -166,6 +170,7 @@ def test_a_test_that_fails_says_what_repeats_it_alone_and_where_its_trace_is(run
         run_pytest("", *shlex.split(command)[1:]).assert_outcomes(failed=1)
 
 
+@pytest.mark.slow
 def test_runs_in_fixtures_and_unexpected_passes_are_reported_too(run_pytest: Run) -> None:
     text = said(
         run_pytest(
@@ -214,6 +219,7 @@ def test_the_command_repeats_what_hypothesis_found_and_the_order_of_sets(
     assert f"The same again: PYTHONHASHSEED=7 {command}\n" in again
 
 
+@pytest.mark.slow
 def test_the_trace_is_kept_in_the_directory_of_pytest_by_default(run_pytest: Run) -> None:
     text = said(run_pytest(FAILING, "--rpcnet-seed", "6", "-k", "cluster"))
     (file,) = re.findall(r"^The trace is saved; see it with: rpcnet sim replay (.*)$", text, re.MULTILINE)
@@ -221,6 +227,7 @@ def test_the_trace_is_kept_in_the_directory_of_pytest_by_default(run_pytest: Run
     assert Trace.load(file).seed == 6
 
 
+@pytest.mark.slow
 def test_every_example_of_hypothesis_is_a_run_of_its_own(run_pytest: Run) -> None:
     result = run_pytest(
         """
@@ -241,6 +248,7 @@ def test_every_example_of_hypothesis_is_a_run_of_its_own(run_pytest: Run) -> Non
     result.assert_outcomes(passed=2)
 
 
+@pytest.mark.slow
 def test_a_test_that_does_not_repeat_fails_when_that_is_checked(
     run_pytest: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -298,6 +306,7 @@ def test_a_marker_that_says_what_there_is_not_is_refused(run_pytest: Run) -> Non
         assert "@pytest.mark.rpcnet" in said(result), said_there
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("--rpcnet-seeds", "0"), ("--rpcnet-seeds", "100001"), ("--rpcnet-seed", "-1")])
 def test_an_option_that_makes_no_sense_is_refused_at_once(run_pytest: Run, options: tuple[str, str]) -> None:
     result = run_pytest("async def test_it(simulated_cluster): pass", *options)
@@ -305,6 +314,7 @@ def test_an_option_that_makes_no_sense_is_refused_at_once(run_pytest: Run, optio
     assert f"ERROR: {options[0]} {options[1]}: must be " in result.stderr.str()
 
 
+@pytest.mark.slow
 def test_the_bound_of_the_marker_holds(run_pytest: Run) -> None:
     result = run_pytest(
         """
@@ -316,6 +326,7 @@ def test_the_bound_of_the_marker_holds(run_pytest: Run) -> None:
     assert "not done after 5 virtual seconds" in said(result)
 
 
+@pytest.mark.slow
 def test_nothing_of_rpcnet_is_imported_for_tests_that_do_not_ask_for_it() -> None:
     code = """if True:
         import sys
@@ -328,6 +339,7 @@ def test_nothing_of_rpcnet_is_imported_for_tests_that_do_not_ask_for_it() -> Non
     assert found.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_the_options_hold_for_one_session_only(run_pytest: Run) -> None:
     source = """
         import os

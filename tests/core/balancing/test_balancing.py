@@ -178,6 +178,7 @@ def test_two_choices_are_nearly_even_and_one_is_not() -> None:
 # --- many workers
 
 
+@pytest.mark.slow
 def test_least_connections_finds_idle_or_nearly_idle_workers_among_many() -> None:
     nodes = crowd(1000)
     spread = shares(LeastConnections(), nodes, 20_000)
@@ -270,6 +271,7 @@ def test_every_client_sends_a_key_to_the_same_worker() -> None:
     assert homes(ConsistentHash(), nodes) == homes(ConsistentHash(), nodes[::-1])
 
 
+@pytest.mark.slow
 def test_keys_are_spread_evenly() -> None:
     counts = Counter(homes(ConsistentHash(), crowd(20), 20_000).values())
     assert all(700 < count < 1300 for count in counts.values())
@@ -280,6 +282,7 @@ def test_the_worker_of_a_key_never_changes_between_versions() -> None:
     assert "".join(homes(ConsistentHash(), workers("a", "b", "c", "d"), 12).values()) == "dcaacccaccab"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_remembered", [True, False])
 @given(gone=st.sets(st.integers(0, 19), max_size=5), came=st.integers(0, 5))
 @settings(max_examples=30)

@@ -178,6 +178,7 @@ def test_a_long_success_resets_the_ejection_time() -> None:
     assert A in breakers.candidates(NODES, 105)
 
 
+@pytest.mark.slow
 def test_the_number_of_remembered_failures_is_bounded() -> None:
     breakers = Breakers(CircuitBreaker(failures=1))
     many = [node(str(number)) for number in range(5000)]

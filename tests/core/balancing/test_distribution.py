@@ -41,6 +41,7 @@ def test_latency_is_the_better_guide_for_equal_jobs_on_unequal_workers() -> None
     assert latency.p99 < 0.7 * least.p99
 
 
+@pytest.mark.slow
 def test_the_same_plan_gives_the_same_figures(results: dict[str, Any]) -> None:
     again = MODEL["Simulation"](MODEL["STRATEGIES"]["LeastConnections()"], PLAN).run()
     assert again == results["LeastConnections()"]

@@ -114,6 +114,7 @@ def test_a_node_without_peers_asks_itself() -> None:
     assert world.peers[0].outcomes[1].answers == {world.peers[0].info.id: b"n0"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "seeds"), [(3, 50), (12, 30), (40, 15)])
 def test_at_most_one_of_a_thousand_answers_is_lost_at_30_percent_loss(n: int, seeds: int) -> None:
     answers = receipts = 0

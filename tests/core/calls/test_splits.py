@@ -72,6 +72,7 @@ messages = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(messages, min_size=1, max_size=4), st.booleans(), st.data())
 @settings(max_examples=150)
 def test_every_split_of_a_stream_gives_the_same_frames_and_values(

@@ -261,6 +261,7 @@ def test_the_elements_of_arrays_are_in_their_place_among_values_of_any_size(size
     assert MessageSizer(len(expected)).size_of(sent) == len(expected)
 
 
+@pytest.mark.slow
 def test_arrays_after_many_other_values_arrive() -> None:
     one = codec(list[int], np.ndarray, list[np.ndarray], max_bytes=1 << 27)
     value = np.zeros(LONG)

@@ -42,6 +42,7 @@ def count(value: Any) -> int:
     return 1 + sum(map(count, value)) if isinstance(value, list) else 1
 
 
+@pytest.mark.slow
 @given(VALUES, st.sampled_from([1, 600]))
 def test_values_are_counted_exactly(value: Any, repeats: int) -> None:
     message = [value, [1.5] * repeats, value]

@@ -487,6 +487,7 @@ class Fork:
     right: Fork | None
 
 
+@pytest.mark.slow
 def test_a_tree_without_containers_may_be_bulky() -> None:
     one, tree = native_codec(Fork).result._native.writer, Fork(None, None)
     for _ in range(BULKY_ELEMENTS.bit_length() - 1):

@@ -180,6 +180,7 @@ def test_encoding_stops_when_a_value_exceeds_the_limit(annotation: Any, value: A
             tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_a_large_value_within_the_limit_arrives() -> None:
     for annotation, value in LARGE[1:4]:
         assert round_trip_within(annotation, value, 1 << 24) == value

@@ -347,6 +347,7 @@ def test_zones_need_no_python_codec() -> None:
     assert Pair(Any).decodes_natively(pair.encode(value))
 
 
+@pytest.mark.slow
 @needs_native
 @pytest.mark.parametrize("seed", range(3))
 def test_both_codecs_agree_on_mutated_zones(seed: int) -> None:

@@ -55,6 +55,7 @@ def test_faster_and_slower_dissemination_is_measured(factor: float) -> None:
     assert measured(ages(400, factor * TAU)) == pytest.approx(factor * FORMULA, rel=0.25)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1.0, 2.0])
 def test_the_time_covers_all_but_one_node_in_a_hundred(factor: float) -> None:
     slowest = sorted(ages(200_000, factor * TAU, seed=2))[int(0.99 * 200_000)]

@@ -164,6 +164,7 @@ def test_one_exchange_merges_both_tables(
     assert sync(asker, answerer).n_bytes == 529
 
 
+@pytest.mark.slow
 def test_random_tables_of_three_hundred_converge_in_one_exchange() -> None:
     rng = random.Random(4)
     for _ in range(10):

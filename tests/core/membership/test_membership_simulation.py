@@ -81,6 +81,7 @@ def test_every_node_detects_a_crash_in_a_small_cluster_in_time(n: int) -> None:
     assert town.subjects(NodeFailed) == {1}
 
 
+@pytest.mark.slow
 def test_a_crashed_process_is_detected_sooner_than_a_lost_host() -> None:
     killed, gone = settled(1, 10), settled(1, 10)
     killed.kill(4)
@@ -114,6 +115,7 @@ def test_a_node_that_pauses_for_five_seconds_is_not_declared_failed(n: int) -> N
     assert town.everyone_sees(range(n))
 
 
+@pytest.mark.slow
 def test_a_node_that_was_paused_accuses_nobody_when_it_resumes() -> None:
     town = settled(1, 10)
     town.pause(1, 60.0)

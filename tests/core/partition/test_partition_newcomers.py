@@ -225,6 +225,7 @@ def heal(world: World) -> None:
     assert world.writable == everyone
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_consecutive_partitions_never_leave_two_writable_sides(rng: random.Random) -> None:
@@ -236,6 +237,7 @@ def test_consecutive_partitions_never_leave_two_writable_sides(rng: random.Rando
     heal(world)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_nodes_that_start_inside_a_part_never_create_a_second_writable_side(rng: random.Random) -> None:

@@ -326,6 +326,7 @@ def test_a_static_quorum_holds_during_failures_and_joins(rng: random.Random) -> 
 # --- whatever membership says
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.randoms(use_true_random=False))
 def test_any_order_of_events_keeps_the_machine_consistent(rng: random.Random) -> None:

@@ -83,6 +83,7 @@ def wrapped(pair: tuple[Any, list[Any]], wrappers: list[Wrap]) -> Version:
         raise
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60, derandomize=True)  # a witness may be too weak for a rare pair
 @given(st.sampled_from(TABLE), st.sampled_from(TABLE), st.lists(st.sampled_from(WRAPPERS), min_size=1, max_size=3))
 def test_nested_versions_are_compatible_exactly_if_calls_succeed(
@@ -283,6 +284,7 @@ def test_an_invalid_description_is_rejected() -> None:
             differences(client, server)
 
 
+@pytest.mark.slow
 def test_infinitely_nested_classes_are_rejected() -> None:
     definitions = {
         f"C{i}": {

@@ -95,6 +95,7 @@ def test_a_flood_from_spoofed_addresses_blocks_nobody() -> None:
     assert pair.server.statistics().handshaking == 0
 
 
+@pytest.mark.slow
 def test_a_flood_that_spoofs_a_clients_address_does_not_block_it() -> None:
     pair = Pair(config=RpcConfig(max_connections_per_address=20, max_handshakes_per_second=30))
     strangers = UnknownSourceLimiter(pair)

@@ -34,6 +34,7 @@ def mixed(client: str, **settings: object) -> Pair:
     return pair
 
 
+@pytest.mark.slow
 @MIXED
 @pytest.mark.parametrize("max_bytes", [1200, 16383])
 def test_streams_arrive_complete_in_both_directions(client: str, max_bytes: int) -> None:

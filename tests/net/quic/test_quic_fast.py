@@ -183,6 +183,7 @@ def test_a_small_stream_is_not_delayed_by_many_large_ones() -> None:
     assert sum(len(heard.data) for heard in wire.heard[1].values()) < 40_000
 
 
+@pytest.mark.slow
 def test_a_constantly_active_stream_leaves_bandwidth_for_a_large_one() -> None:
     wire = Wire(window_bytes=8 << 20)
     client, _ = engines(wire)

@@ -38,6 +38,7 @@ from rpcnet._net.relay import port as port_module
 QUICK = rpcnet.RpcConfig(connect_timeout=0.3, silence_timeout=0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_a_client_calls_every_member(engine, monkeypatch):
     monkeypatch.setenv("RPCNET_ENGINE", engine)

@@ -47,6 +47,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 # --- one secret defines one cluster
 
 
+@pytest.mark.slow
 def test_the_same_secret_gives_the_same_cluster_in_every_process() -> None:
     here = shared()
     code = (
@@ -334,6 +335,7 @@ def test_the_default_data_directory_is_used_without_the_variable(
     assert (tmp_path / ".local/share/rpcnet/secret").is_file()
 
 
+@pytest.mark.slow
 def test_two_processes_that_start_together_use_the_same_secret(home: Path) -> None:
     code = "from rpcnet._net.security.secrets_file import read_or_create_secret as r; print(r().decode())"
     started = [subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) for _ in range(3)]

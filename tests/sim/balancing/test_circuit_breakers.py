@@ -94,6 +94,7 @@ def test_errors_raised_by_handlers_eject_no_node(error: Exception) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_oversized_request_ejects_no_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_message_bytes=1 << 20))
@@ -154,6 +155,7 @@ def test_a_restarted_node_starts_with_a_clean_record() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_stream_lost_with_its_node_counts_as_a_failure_but_leaving_a_stream_early_does_not() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 2)

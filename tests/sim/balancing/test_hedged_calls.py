@@ -30,6 +30,7 @@ def check_counts(client: rpcnet.ClusterClient, calls: int, attempts: int) -> Non
     assert attempts == calls + statistics.retries + statistics.hedges
 
 
+@pytest.mark.slow
 def test_a_slow_call_is_answered_by_another_worker_and_cancelled_on_the_first() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 3)
@@ -49,6 +50,7 @@ def test_a_slow_call_is_answered_by_another_worker_and_cancelled_on_the_first() 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_non_idempotent_method_is_not_hedged() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 3)

@@ -96,6 +96,7 @@ async def passing_on(call, proceed):
     return await proceed()
 
 
+@pytest.mark.slow
 def test_every_way_of_calling_reaches_the_owner_of_a_key():
     async def scenario(cluster):
         node, other, _ = await started(cluster)
@@ -130,6 +131,7 @@ def test_every_way_of_calling_reaches_the_owner_of_a_key():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_without_the_declaration_learns_it_before_its_first_call_runs():
     async def scenario(cluster):
         node, *_ = await started(cluster)
@@ -177,6 +179,7 @@ def test_an_integer_that_is_too_long_is_an_invalid_argument_as_a_key_too():
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_go_to_the_next_owner_while_the_first_is_crowded_not_ready_or_gone():
     async def scenario(cluster):
         nodes = {node.name: node for node in await started(cluster, 4)}

@@ -24,6 +24,7 @@ def slow(field: Field, seconds: float) -> None:
         service.seconds = seconds
 
 
+@pytest.mark.slow
 def test_calls_above_the_in_flight_limit_of_a_worker_are_queued() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 3)
@@ -181,6 +182,7 @@ def test_a_call_queued_for_a_dead_worker_fails_or_waits_for_another_if_configure
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_rejected_by_a_full_node_run_once_on_another() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_running_handlers=2, max_waiting_calls=0))

@@ -240,6 +240,7 @@ def test_calls_without_a_deadline_queue_beside_refused_ones(method: str) -> None
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_method_that_is_slow_without_a_queue_is_not_limited() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with serving(cluster) as (_, _, stub):
@@ -252,6 +253,7 @@ def test_a_method_that_is_slow_without_a_queue_is_not_limited() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_long_polling_is_not_an_overload() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with serving(cluster) as (_, work, stub), trio.open_nursery() as nursery:
@@ -266,6 +268,7 @@ def test_long_polling_is_not_an_overload() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_long_polls_in_threads_that_outlast_their_deadline_are_not_refused_while_threads_are_free() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with serving(cluster, max_threads=40) as (_, _, stub):
@@ -301,6 +304,7 @@ def test_a_method_that_has_become_faster_is_not_taken_for_one_with_a_queue(secon
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", SECONDS)
 def test_the_refusal_of_late_calls_can_be_switched_off(method: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -313,6 +317,7 @@ def test_the_refusal_of_late_calls_can_be_switched_off(method: str) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_that_wait_for_max_running_handlers_are_refused_in_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with serving(cluster, max_running_handlers=4) as (_, _, stub):
@@ -426,6 +431,7 @@ async def streams_on_all_threads(stub: Any) -> AsyncIterator[None]:
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queue_timeout", "seconds"), [(None, 30), (3, 3)])
 def test_a_call_gives_up_when_streams_hold_all_threads(queue_timeout: float | None, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -446,6 +452,7 @@ def test_a_call_gives_up_when_streams_hold_all_threads(queue_timeout: float | No
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queue_timeout", "answered"), [(None, 3), (30, 1)])
 def test_calls_wait_behind_long_unary_calls_unless_a_queue_timeout_is_set(
     queue_timeout: float | None, answered: int

@@ -67,6 +67,7 @@ def test_clients_outside_the_cluster_avoid_only_the_service_that_is_not_ready() 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_readiness_and_the_tags_of_the_application_do_not_overwrite_each_other() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         first, second = await two_workers(cluster)

@@ -69,6 +69,7 @@ def test_calls_by_name_support_keys() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_uses_the_current_zone_of_its_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await started(cluster)

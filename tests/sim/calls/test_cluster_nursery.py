@@ -104,6 +104,7 @@ def test_concurrent_failures_are_raised_in_one_group() -> None:
 # --- cancellation and deadlines
 
 
+@pytest.mark.slow
 def test_cancelling_the_nursery_cancels_the_handlers_without_an_error() -> None:
     async def scenario(shop: Shop) -> None:
         async with shop.node.open_nursery() as nursery:
@@ -363,6 +364,7 @@ def test_a_task_in_the_block_that_waits_for_a_failing_child_is_cancelled() -> No
 # --- what is called, and where
 
 
+@pytest.mark.slow
 def test_children_run_on_the_nodes_selected_by_the_nursery_and_the_stub() -> None:
     async def scenario(shop: Shop) -> None:
         await shop.cluster.nodes[1].node.update_tags({"role": "worker", "zone": "eu"})
@@ -414,6 +416,7 @@ def test_a_child_may_receive_a_stream() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_child_started_in_a_handler_inherits_the_deadline_of_its_call() -> None:
     @rpcnet.service
     class Foreman:

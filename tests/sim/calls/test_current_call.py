@@ -218,6 +218,7 @@ def test_a_streaming_handler_sees_its_call_at_every_value() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_the_arguments_are_those_of_the_caller() -> None:
     async def scenario(three: Three) -> None:
         stub = three.stub(0, 1)

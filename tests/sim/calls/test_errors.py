@@ -155,6 +155,7 @@ def simulate(scenario: Callable[[Pair], object], *, seed: int = 0, **rpc: Any) -
     run(main, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STATUSES, ids=lambda kind: kind.__name__)
 def test_a_status_error_raised_by_a_handler_arrives_as_the_same_class(kind: type[rpcnet.StatusError]) -> None:
     async def scenario(pair: Pair) -> None:
@@ -283,6 +284,7 @@ def test_an_unknown_method_is_unimplemented() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_unavailable_nested_call_does_not_claim_that_the_outer_handler_never_ran() -> None:
     async def scenario(pair: Pair) -> None:
         pair.cluster.partition(pair.cluster.nodes[:1], pair.cluster.nodes[1:])
@@ -431,6 +433,7 @@ def test_a_call_that_waits_for_workers_survives_undetected_dead_ones() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_call_that_lost_its_last_worker_waits_for_another_if_configured() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -477,6 +480,7 @@ def test_a_stub_pinned_to_a_node_calls_only_that_node() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calling_all_workers_collects_results_and_errors() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

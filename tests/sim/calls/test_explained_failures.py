@@ -29,6 +29,7 @@ class Pictures:
         await trio.sleep_forever()
 
 
+@pytest.mark.slow
 def test_the_error_of_a_call_names_every_worker_that_it_has_crashed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         send, called = trio.open_memory_channel[str](3)

@@ -56,6 +56,7 @@ def test_two_thousand_concurrent_small_calls_on_one_connection_succeed() -> None
     run(scenario)
 
 
+@pytest.mark.slow
 def test_two_thousand_calls_without_a_checkpoint_succeed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

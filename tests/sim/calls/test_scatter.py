@@ -64,6 +64,7 @@ def test_results_are_returned_in_the_order_of_the_items() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_results_can_be_returned_as_they_complete() -> None:
     async def scenario(shop: Shop) -> None:
         seconds = [3.0, 1.0, 2.0, 0.5]

@@ -112,6 +112,7 @@ def mixed(scenario: Callable[[Any], Any], *, old: int = 2, new: int = 1, seed: i
     run(as_outsider, seed=seed, limit=300)
 
 
+@pytest.mark.slow
 def test_old_and_new_callers_are_served_without_errors_for_every_kind_of_call() -> None:
     async def scenario(client: rpcnet.ClusterClient) -> None:
         old, new = client.stub(Old), client.stub(New)
@@ -161,6 +162,7 @@ def test_scatter_call_all_workers_and_the_cluster_nursery_use_compatible_workers
     mixed(scenario)
 
 
+@pytest.mark.slow
 def test_calls_by_name_find_a_compatible_worker() -> None:
     async def scenario(client: rpcnet.ClusterClient) -> None:
         for _ in range(9):

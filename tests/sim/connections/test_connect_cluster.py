@@ -319,6 +319,7 @@ class ChangingSeeds:
         return [self.address]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.5])
 def test_a_client_asks_its_sources_as_soon_as_no_node_answers(seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -103,6 +103,7 @@ class Mirror:
         return f"{self.node.name} {await caller.ask_back(times - 1) if times else await caller.name()}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 def test_a_node_calls_back_at_once_on_the_connection_of_the_first_call(loss: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -355,6 +356,7 @@ def test_an_outage_loses_calls_only_if_it_lasts(seconds: float) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_restarted_node_is_not_called_on_its_old_connection() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -140,6 +140,7 @@ async def test_the_least_recently_used_value_is_closed_before_the_next_is_opened
         assert (counts().hits, counts().loads, counts().evictions, counts().items) == (2, 4, 2, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @simulated
 async def test_a_call_waits_until_its_deadline_while_all_values_are_in_use(kind):
@@ -252,6 +253,7 @@ async def test_errors_that_no_call_reports_are_logged(caplog):
     assert caplog.messages == ["Models.model failed to load", "Models.model failed after its value was open"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @simulated
 async def test_a_value_is_closed_when_it_was_unused_for_its_idle_timeout(kind):
@@ -276,6 +278,7 @@ async def test_a_key_whose_value_is_being_closed_waits_for_that():
         assert service.log == ["open a", "close a", "open a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_calls_never_exceed_the_limit_or_see_a_closed_value(kind):
     service = models(kind, max_items=3, idle_timeout=4)()

@@ -61,6 +61,7 @@ def test_a_running_call_reaches_its_own_node_although_new_calls_do_not(pause):
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("drains_too", "pause", "seller"), [(False, 2, "other"), (True, 0, "shop"), (True, 2, "shop")])
 def test_it_prefers_another_node_unless_that_drains_too(drains_too, pause, seller):
     async def scenario(cluster):

@@ -210,6 +210,7 @@ def test_a_drifting_clock_neither_repeats_nor_drops_runs(drift):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_cancelled_run_that_goes_on_is_not_overlapped():
     class Stubborn(Tidying):
         async def tidy(self):

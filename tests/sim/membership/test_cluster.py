@@ -25,6 +25,7 @@ def test_five_nodes_join_and_call_each_other() -> None:
     run(scenario, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_crash_is_detected_by_all_others_and_calls_go_elsewhere(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -66,6 +67,7 @@ def test_an_idempotent_call_to_a_crashed_node_is_retried_on_another() -> None:
     run(scenario, seed=4)
 
 
+@pytest.mark.slow
 def test_a_non_idempotent_call_is_not_retried_and_the_error_says_it_may_have_run() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -91,6 +93,7 @@ def test_a_non_idempotent_call_is_not_retried_and_the_error_says_it_may_have_run
     run(scenario, seed=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_partition_separates_the_nodes_and_heals(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -122,6 +125,7 @@ def test_a_one_way_block_causes_no_failure() -> None:
     run(scenario, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0.0, 0.5, 30.0])
 def test_a_restarted_node_has_a_higher_boot_id_and_serves_again(pause: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -169,6 +173,7 @@ def test_calls_from_a_recently_restarted_node_are_not_interrupted() -> None:
         run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_graceful_shutdown_is_seen_as_leaving_and_never_as_a_failure(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -224,6 +229,7 @@ def test_a_cancelled_leave_is_completed_at_shutdown() -> None:
     run(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_new_tags_reach_all_nodes_and_affect_the_selection_of_workers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

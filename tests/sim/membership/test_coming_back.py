@@ -131,6 +131,7 @@ def test_a_damaged_snapshot_is_logged_and_the_node_starts(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_another_node_is_logged_and_not_changed(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await started(cluster, 3)

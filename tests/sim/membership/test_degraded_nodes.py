@@ -26,6 +26,7 @@ def stall_of(node: SimulatedNode, name: str) -> float:
     return info.stall
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
 @pytest.mark.parametrize("count", [3, 10])
 def test_a_pause_of_five_seconds_is_tolerated(count: int, seed: int) -> None:

@@ -86,6 +86,7 @@ def test_a_subscriber_always_reaches_the_current_state(seed: int, size: int) -> 
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_subscription_starts_with_one_event_per_known_member() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(4)

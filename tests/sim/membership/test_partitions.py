@@ -362,6 +362,7 @@ async def with_the_lease(
     return left.node
 
 
+@pytest.mark.slow
 def test_a_lease_is_renewed_at_regular_intervals_however_long_each_request_takes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         asked: list[float] = []

@@ -14,6 +14,7 @@ from rpcnet.testing import SimulatedCluster, run
 ALIVE, FAILED, LEFT = rpcnet.NodeState.ALIVE, rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT
 
 
+@pytest.mark.slow
 def test_nodes_can_be_awaited_by_number_tag_and_state() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (first,) = await cluster.start(1)
@@ -37,6 +38,7 @@ def test_nodes_can_be_awaited_by_number_tag_and_state() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_selectors_return_only_usable_nodes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3, tags=lambda name: {"role": "worker"})
@@ -97,6 +99,7 @@ def test_waiting_for_nodes_ends_when_the_node_ends() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_phi_grows_while_a_node_is_silent() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3)

@@ -40,6 +40,7 @@ async def members_of(admin: rpcnet.Admin, where: str = "") -> dict[str, rpcnet.M
         return {member.name: member async for member in members}
 
 
+@pytest.mark.slow
 def test_any_node_can_list_members_and_their_health() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3, tags=lambda name: {"number": name[1:]})

@@ -47,6 +47,7 @@ def test_an_idle_node_rarely_wakes_up() -> None:
     run(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_connections_are_watched_only_while_there_are_any() -> None:
     async def watching() -> set[str]:
         steps = Steps()

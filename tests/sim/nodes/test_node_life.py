@@ -64,6 +64,7 @@ def test_shutdown_waits_at_most_for_the_drain_timeout() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_to_a_draining_node_go_to_others() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -135,6 +136,7 @@ def test_a_single_node_leaves_immediately() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_leaving_an_unreachable_cluster_takes_limited_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

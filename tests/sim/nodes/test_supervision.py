@@ -271,6 +271,7 @@ def test_a_node_leaves_properly_although_membership_fails_while_processing_the_c
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_command_from_a_shielded_block_fails_when_membership_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     injected = faults()["membership"]
     injected.install(monkeypatch)

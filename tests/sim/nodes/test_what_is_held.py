@@ -128,6 +128,7 @@ def test_former_nodes_leave_only_the_data_needed_against_replays() -> None:
     run(scenario, check_determinism=False, max_trace_entries=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_idle_nodes_hold_no_closed_connection(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -125,6 +125,7 @@ def goodbye_of(world: World) -> bytes:
     return encode_datagram(encode_head(None), [encode_age(0.0) + encode_update(local)])
 
 
+@pytest.mark.slow
 def test_a_leave_message_sealed_with_another_secret_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     async def attack(attacker: Attacker, world: World) -> None:
         for secret, cluster in (

@@ -118,6 +118,7 @@ BROKEN: dict[str, tuple[bool, Callable[[Connection], object], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("greets", "misbehave", "rule"), BROKEN.values(), ids=BROKEN)
 def test_a_peer_that_violates_the_protocol_is_disconnected_with_the_reason(
     greets: bool, misbehave: Callable[[Connection], object], rule: str

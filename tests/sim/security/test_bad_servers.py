@@ -366,6 +366,7 @@ def test_a_server_that_drains_before_its_hello_is_disconnected() -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_incomplete_answers_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(long_bodies, "_SHORT_BYTES", 20_000)
     monkeypatch.setattr(long_bodies, "_MAX_INCOMPLETE", 0)

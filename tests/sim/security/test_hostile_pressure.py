@@ -146,6 +146,7 @@ def test_flooding_a_slow_handler_fills_only_the_window_and_one_value() -> None:
 # --- large requests
 
 
+@pytest.mark.slow
 def test_large_requests_above_the_announced_limit_are_rejected_and_other_clients_are_served() -> None:
     async def scenario(scene: Scene) -> None:
         connection = await scene.connect()

@@ -252,6 +252,7 @@ MOMENTS: dict[str, tuple[bytes, float, bytes]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["reset", "stop"])
 def test_resetting_or_stopping_its_stream_cancels_a_call(way: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -409,6 +410,7 @@ def test_ten_thousand_consecutive_streams_leave_nothing_behind() -> None:
 # --- metadata
 
 
+@pytest.mark.slow
 def test_calls_with_keys_are_answered_among_others_wherever_their_bytes_are_cut():
     metadata = encode_metadata({"k": "v"}, 100)
     bodies = [

@@ -276,6 +276,7 @@ def test_concurrent_changes_by_two_operators_both_take_effect() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_changes_by_one_operator_are_queued_and_each_has_its_own_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         *present, absent = await cluster.start(4)
@@ -438,6 +439,7 @@ def test_a_client_may_list_the_keys_but_not_read_or_change_them() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_key_that_only_one_node_has_spreads_in_an_idle_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3)

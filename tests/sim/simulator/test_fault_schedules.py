@@ -227,6 +227,7 @@ def test_a_removed_host_stays_removed_despite_scheduled_starts() -> None:
     assert "starts again" not in [what for _, what in told(trace, "n1")]
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_during_its_restart_does_not_end_the_run() -> None:
     cut = Partition(1.0, (1, 2), 8.0)  # so that starting takes long
     trace = played(FaultSchedule(3, [cut, Bounce(2.0, 0, 1.0), Bounce(5.0, 0, 1.0)]))

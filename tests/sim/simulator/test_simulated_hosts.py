@@ -324,6 +324,7 @@ async def remembered(cluster: SimulatedCluster) -> list[SimulatedNode]:
     return nodes
 
 
+@pytest.mark.slow
 def test_each_host_has_its_own_disk() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await remembered(cluster)

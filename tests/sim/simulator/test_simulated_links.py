@@ -195,6 +195,7 @@ def test_network_functions_accept_one_node_several_or_all() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_isolated_node_is_also_isolated_from_new_nodes_until_the_repair() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         a, b = await cluster.start(2)

@@ -52,6 +52,7 @@ def test_a_deterministic_scenario_passes_and_does_not_notice_the_check() -> None
     assert not [entry for entry in checked if entry.kind == "message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [throws_dice, looks_at_the_clock])
 def test_a_nondeterministic_scenario_is_reported_with_the_first_difference(
     scenario: Callable[[SimulatedCluster], Awaitable[object]], tmp_path: Path

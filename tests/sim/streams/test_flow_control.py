@@ -70,6 +70,7 @@ async def transfer(stub: Files, direction: str, size: int, count: int) -> None:
 # --- windows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["up", pytest.param("down", marks=pytest.mark.slow)])
 def test_a_stream_outgrows_its_window_and_the_watermark(direction: str) -> None:
     async def scenario(stub: Files, _files: Files, _caller: SimulatedNode) -> None:
@@ -80,6 +81,7 @@ def test_a_stream_outgrows_its_window_and_the_watermark(direction: str) -> None:
     play(scenario, stream_window_bytes=32 << 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("growth", "streams", "most"),
     [
@@ -110,6 +112,7 @@ def test_readers_that_stop_buffer_at_most_the_documented_bound(growth: int, stre
 # --- turns
 
 
+@pytest.mark.slow
 def test_streams_on_a_full_connection_take_turns() -> None:
     async def scenario(stub: Files, files: Files, _caller: SimulatedNode) -> None:
         with trio.move_on_after(20 * RTT):
@@ -122,6 +125,7 @@ def test_streams_on_a_full_connection_take_turns() -> None:
     play(scenario, window_growth_bytes=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "round_trips"), [(2_000, 1.9), (40_000, 5)], ids=["overtakes", "waits for its turn"])
 def test_calls_do_not_starve_beside_uploads(size: int, round_trips: float) -> None:
     async def scenario(stub: Files, _files: Files, _caller: SimulatedNode) -> None:
@@ -138,6 +142,7 @@ def test_calls_do_not_starve_beside_uploads(size: int, round_trips: float) -> No
     play(scenario, window_growth_bytes=0, lane_limit_bytes=1024)
 
 
+@pytest.mark.slow
 def test_a_flood_of_calls_does_not_starve_a_stream() -> None:
     async def scenario(stub: Files, _files: Files, _caller: SimulatedNode) -> None:
         async def keep_calling() -> None:
