@@ -21,7 +21,7 @@ import inspect
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
@@ -52,7 +52,7 @@ class SimulatedThreads:
         """The functions that have had a turn, and may hold locks."""
         self._loop = threading.get_ident()
         self._patches = ExitStack()
-        self._watches_locks = False
+        self._watches_locks = self._is_starting = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -64,6 +64,15 @@ class SimulatedThreads:
             replaced(trio.from_thread, "run_sync", current_turn, _run_sync_from_thread),
         ):
             yield
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Let the event loop really wait inside the block, because a new thread reports its start through a lock."""
+        self._is_starting = True
+        try:
+            yield
+        finally:
+            self._is_starting = False
 
     def suspend(self, turns: _Turns) -> None:
         """Note that a function waits for its next turn. Until the first one does, no lock needs watching."""
@@ -79,6 +88,8 @@ class SimulatedThreads:
                 return False
             turn.sleep(seconds)
             return True
+        if self._is_starting:
+            return False
         # A blocked event loop stops virtual time, so the holder would never wake up by itself.
         return threading.get_ident() == self._loop and sum(each.wake() for each in list(self.unfinished)) > 0
 
@@ -234,7 +245,8 @@ class _Turns:
 
     def _give_turn(self, answer: Outcome[Any]) -> None:
         if self._unstarted:
-            trio.lowlevel.start_thread_soon(partial(lend_run(), self._begin), self._requests.put)
+            with nullcontext() if self._threads is None else self._threads.starting():
+                trio.lowlevel.start_thread_soon(partial(lend_run(), self._begin), self._requests.put)
         self._answers.put(answer)
         self._request = self._requests.get()  # meanwhile, the event loop stands still
         if self._threads is not None:

@@ -72,6 +72,16 @@ def test_updates_are_lost_unless_a_lock_protects_them(kind: Any) -> None:
     run(scenario, strict=True, check_determinism=True)
 
 
+def test_waiting_for_a_new_thread_wakes_no_sleeping_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    def start_slowly(function: Callable[[], object], deliver: Callable[..., object]) -> None:
+        threading.Event().wait(0.01)  # as Thread.start does on a busy machine
+        start(function, deliver)
+
+    start = trio.lowlevel.start_thread_soon
+    monkeypatch.setattr(trio.lowlevel, "start_thread_soon", start_slowly)
+    test_updates_are_lost_unless_a_lock_protects_them(nullcontext)
+
+
 async def test_the_event_loop_gets_the_lock_of_a_sleeping_thread(simulated_cluster: SimulatedCluster) -> None:
     stub = await stub_of(simulated_cluster, Counter(threading.Lock()))
     async with trio.open_nursery() as nursery:
