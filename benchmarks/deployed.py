@@ -1,12 +1,14 @@
 """Calls as they are deployed, with a timeout, a token and traces, next to gRPC with the same layers.
 
-The workloads are those of ``ordinary.py``: pydantic models for rpcnet, and protobuf for gRPC. The candidates take
-turns, each round with fresh processes. All rows take about six minutes. The result is a table in Markdown.
+The workloads are those of ``ordinary.py``: pydantic models for rpcnet, and protobuf for gRPC. All candidates stay
+running and take short turns, because the speed of a shared machine changes within seconds. All rows take about five
+minutes. The result is a table in Markdown.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -78,13 +80,13 @@ def prepare(directory: Path, seconds: float) -> Bench:
 def measure(names: Sequence[str], *, rounds: int, seconds: float) -> list[Turn]:
     """Measure the candidates, and report the progress."""
     turns = []
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         bench = prepare(Path(directory), seconds)
-        for number in range(1, rounds + 1):
-            for name in names:
-                for turn in bench.turns(name, CELLS, 1):
-                    turns.append(turn)
-                    print(f"round {number}, {progress(turn)}", file=sys.stderr, flush=True)
+        running = [stack.enter_context(contextlib.closing(bench.turns(name, CELLS * rounds, 1))) for name in names]
+        for index, of_one_cell in enumerate(zip(*running, strict=True)):
+            turns += of_one_cell
+            for turn in of_one_cell:
+                print(f"round {index // len(CELLS) + 1}, {progress(turn)}", file=sys.stderr, flush=True)
     return turns
 
 
@@ -103,8 +105,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=ROWS, default=ROWS, help="the rows")
-    parser.add_argument("--rounds", type=int, default=3, help="turns of each candidate")
-    parser.add_argument("--seconds", type=float, default=1.0, help="of measuring, for each workload in a turn")
+    parser.add_argument("--rounds", type=int, default=11, help="turns of each candidate")
+    parser.add_argument("--seconds", type=float, default=0.3, help="of measuring, for each workload in a turn")
     parser.add_argument("--no-save", action="store_true", help="write no file into results/")
     options = parser.parse_args(arguments)
     if options.rounds < 1 or not options.seconds > 0:
