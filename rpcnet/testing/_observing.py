@@ -11,6 +11,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import functools
 import logging
 import reprlib
 from collections.abc import Callable, Hashable, Iterator
@@ -55,9 +56,14 @@ def described(error: BaseException) -> str:
 def _shown(body: bytes, *, is_list: bool = False) -> str:
     if len(body) <= _MAX_DECODED_BYTES:
         with suppress(Exception):
-            value = cbor2.loads(body)
-            return shortened(", ".join(map(_REPR.repr, value if is_list else [value])), _MAX_VALUE)
+            return _decoded(bytes(body), is_list=is_list)
     return f"<{len(body)} bytes>" if body else ""
+
+
+@functools.lru_cache(maxsize=_MAX_MATCHED)  # a search makes the same calls under each schedule
+def _decoded(body: bytes, *, is_list: bool) -> str:
+    value = cbor2.loads(body)
+    return shortened(", ".join(map(_REPR.repr, value if is_list else [value])), _MAX_VALUE)
 
 
 @attrs.define(eq=False)
