@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import gc
 import json
 import math
 import os
@@ -114,6 +115,7 @@ def play(case: Case, *, switches_valgrind: bool) -> None:
         client, *_ = await cluster.start(3, services=lambda name: [] if name == "n0" else [Store()])
         await cluster.converged()
         load = functools.partial(LOADS[case.load], client.node.stub(Store), case.in_flight)
+        gc.collect()  # otherwise the imports decide whether a collection of their objects is counted
         await load(case.warm_up)
         if switches_valgrind:
             _switch("on")
