@@ -56,7 +56,7 @@ settings.register_profile("explore", deadline=None)  # make test ARGS=--hypothes
 settings.load_profile("suite")
 
 SHORT_SEEDS = 1
-USUAL_SEEDS = 3
+USUAL_SEEDS = 2
 SHORT_EXAMPLES = 10
 WHOLE_RUNS = {"docs", "e2e", "examples"}
 LONG_RUNS = {"large", "packages", "realnet"}

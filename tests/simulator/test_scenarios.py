@@ -48,7 +48,7 @@ SHORT: dict[str, tuple[Scenario, int]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("scenario", "seeds"), SHORT.values(), ids=SHORT.keys())
 def test_shipped_scenarios_meet_their_requirements(scenario: Scenario, seeds: int) -> None:
     report = run(scenario, seeds)

@@ -145,7 +145,7 @@ def _loses_all_in_a_cluster(schedule: FaultSchedule) -> bool:
     return ledger.is_lost
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_race_between_two_faults_is_reported_with_the_minimal_schedule() -> None:
     drawn = fault_schedules(nodes=3, seconds=10.0, kinds=(Pause, Partition, Bounce), max_faults=3)
     found = find(drawn, _loses_all, settings=settings(FAST, max_examples=20_000))

@@ -173,7 +173,7 @@ def test_at_three_times_its_capacity_a_node_answers_in_time_and_refuses_the_rest
 
 
 @pytest.mark.parametrize("method", ["compute", "use_pool", "in_thread"])
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_expensive_method_does_not_crowd_out_a_cheap_one(method: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with serving(cluster) as (_, _, stub):
@@ -330,7 +330,7 @@ def test_calls_that_wait_for_max_running_handlers_are_refused_in_time() -> None:
 
 
 @pytest.mark.parametrize("method", ["use_pool", "in_thread"])
-@pytest.mark.slow
+@pytest.mark.release
 def test_another_node_answers_the_calls_that_a_slow_one_refuses(method: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         set_thread_runner(thread_of_given_seconds)
@@ -388,7 +388,7 @@ def in_asyncio(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 
 @needs_trio_asyncio
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("in_asyncio")
 @pytest.mark.parametrize("method", ["compute", "wait_and_compute", "use_pool"])
 def test_asyncio_handlers_are_protected_in_the_same_way(method: str) -> None:
@@ -397,7 +397,7 @@ def test_asyncio_handlers_are_protected_in_the_same_way(method: str) -> None:
 
 
 @needs_trio_asyncio
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("in_asyncio")
 def test_asyncio_handlers_are_limited_by_their_number_but_not_while_they_poll() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -18,7 +18,7 @@ async def disconnected(world: World, count: int) -> list[SimulatedNode]:
     return nodes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_call_may_last_many_times_the_idle_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -31,7 +31,7 @@ def test_a_call_may_last_many_times_the_idle_timeout() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("pause", [59.9, 59.99, 59.995, 60.0, 60.001, 60.005, 60.01, 60.1, 150.0])
 def test_a_call_around_the_idle_timeout_is_answered_without_delay(pause: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

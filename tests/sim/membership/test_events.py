@@ -48,7 +48,7 @@ def usable(node: rpcnet.Node) -> dict[str, rpcnet.NodeInfo]:
     return {info.name: info for info in node.registry.nodes() if info.is_usable}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("size", [1, 4, 1000])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_subscriber_always_reaches_the_current_state(seed: int, size: int) -> None:

@@ -63,7 +63,7 @@ async def idle_traffic(cluster: SimulatedCluster, seeds: list[str], seconds: flo
     return (traffic(nodes) - before) / seconds / len(nodes)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_unavailable_seed_causes_little_traffic() -> None:
     rates: dict[int, float] = {}
 

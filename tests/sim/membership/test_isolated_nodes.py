@@ -12,7 +12,7 @@ from rpcnet.testing import SimulatedCluster, run
 NAMES = {f"n{i}" for i in range(10)}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(1))
 @pytest.mark.parametrize("seconds", [20.0, 75.0])
 def test_an_isolated_node_of_ten_reports_it_and_declares_no_other_failed(seconds: float, seed: int) -> None:
@@ -38,7 +38,7 @@ def test_an_isolated_node_of_ten_reports_it_and_declares_no_other_failed(seconds
     assert subjects(trace, "NodeFailed", by="n9") == (NAMES - {"n9"} if seconds > 60 else set())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_node_that_receives_almost_nothing_causes_no_false_failures() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(10)

@@ -30,7 +30,7 @@ def death(count: int, seed: int, *, is_host_gone: bool) -> float:
     return taken[0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("count", SIZES)
 def test_a_killed_process_on_a_live_host_is_detected_sooner_than_a_lost_host(count: int) -> None:
     seeds = range(3)

@@ -47,7 +47,7 @@ def test_a_lost_host_is_detected_by_all_and_no_other_is_declared_failed(loss: fl
     assert subjects(trace, "NodeFailed") == {"n5"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_thirty_percent_packet_loss_causes_no_failure() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await ten(cluster, 0.3)

@@ -392,7 +392,7 @@ def test_four_failures_within_the_window_end_the_node(fault: tuple[str, Fault]) 
     run(scenario, seed=2)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_failures_further_apart_do_not(fault: tuple[str, Fault]) -> None:
     task, injected = fault
 
