@@ -64,6 +64,8 @@ class Launcher:
         environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
         if self._threads < (os.cpu_count() or 1) and not any(map(environment.get, _THREAD_VARIABLES)):
             environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
+        # glibc gives each thread an arena, and each arena keeps up to 16 MB of the messages that were decoded in it.
+        environment.setdefault("MALLOC_ARENA_MAX", str(max(2, self._threads)))
         options, root = _interpreter_options(), Path(__file__).parents[3]
         if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))

@@ -26,7 +26,6 @@ from rpcnet._asyncio.host import CallerIterator
 from rpcnet._asyncio.views import View
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.invalid import InvalidInput
-from rpcnet._util.heap import LARGE_BYTES, note_large_message
 from rpcnet.errors import InvalidArgument, Status
 
 from ._errors import HttpError, is_own_error
@@ -148,8 +147,6 @@ class IncomingRequest:
             raise InvalidInput("the arguments of this method belong in the body, not in the query")
         if self._body is None:
             self._body = await self._read_body()
-        if len(self._body) > LARGE_BYTES:
-            note_large_message()
         if len(self._body) < _THREAD_BYTES:
             return method.arguments_from_body(self._body, max_depth)
         return await asyncio.to_thread(method.arguments_from_body, self._body, max_depth)
