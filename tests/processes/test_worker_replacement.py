@@ -201,3 +201,12 @@ def test_workers_share_the_processors_unless_the_user_has_chosen(monkeypatch, wo
     monkeypatch.setenv("OMP_NUM_THREADS", own)
     monkeypatch.delenv("VECLIB_MAXIMUM_THREADS", raising=False)
     assert launching.Launcher("shop:Shop", workers).launch(0).environment["OMP_NUM_THREADS"] == threads
+
+
+def test_workers_get_few_malloc_arenas_unless_the_user_has_chosen(monkeypatch):
+    monkeypatch.setattr(launching, "usable_processors", lambda: 8)
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    launcher = launching.Launcher("shop:Shop", 8)
+    assert launcher.launch(0).environment["MALLOC_ARENA_MAX"] == "2"
+    monkeypatch.setenv("MALLOC_ARENA_MAX", "9")
+    assert launcher.launch(0).environment["MALLOC_ARENA_MAX"] == "9"
