@@ -9,8 +9,8 @@ CONSTRAINTS ?= constraints.txt
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet
 # The engine is built by its own rule, in parallel with pip.
 INSTALL := RPCNET_BUILD_ENGINE=off $(PIP) $(if $(CONSTRAINTS),--constraint $(CONSTRAINTS)) --editable
-# Many tests wait for processes and timers, so it takes three at a time to keep two cores busy.
-JOBS ?= $(shell $(PYTHON) -c 'import os; print(max(3, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()))')
+# Many tests wait for processes and timers, so it takes four at a time to keep two cores busy.
+JOBS ?= $(shell $(PYTHON) -c 'import os; print(max(4, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()))')
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 # Hundreds of tests start processes, which would otherwise compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -42,7 +42,8 @@ test: prepare ## Run all tests except the slow ones
 # Without the native engine, the file that uses it does not count.
 NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
-ALL = -m pytest -n $(JOBS) --dist worksteal --native-simulations
+# Some slow tests measure time, so fewer of them share the cores.
+ALL := -m pytest -n 3 --dist worksteal --native-simulations
 test-all: prepare $(VENV)/.installed-interop $(VENV)/.installed-generators ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase

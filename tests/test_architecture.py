@@ -386,6 +386,7 @@ def test_the_page_about_the_architecture_names_every_layer_and_only_files_that_e
     assert [path for path in paths if not any(f"/{path}" in f"/{file}" for file in FILES)] == []
 
 
+@pytest.mark.slow
 def test_every_file_that_may_inspect_code_still_does() -> None:
     assert [
         path for path in INSPECTING_FILES if not any(inspections(path, [*ast.walk(ast.parse(PACKAGE[path]))]))

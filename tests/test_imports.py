@@ -279,6 +279,7 @@ except SystemExit as end:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--help"], []])
 def test_command_help_and_completion_import_no_command(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     if not words:
@@ -289,6 +290,7 @@ def test_command_help_and_completion_import_no_command(words: list[str], monkeyp
     assert {"trio", "attrs", "cryptography", "rich", "rpcnet.cli.ping", "rpcnet.cli.run"} & found == set()
 
 
+@pytest.mark.slow
 def test_a_health_check_imports_neither_trio_nor_quic_nor_typer(monkeypatch: pytest.MonkeyPatch) -> None:
     secret = "kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C"
     monkeypatch.setenv("RPCNET_SECRET", secret)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 CARELESS = """\
 import asyncio, gc, os, signal, time, trio
 from greenlet import getcurrent, greenlet
@@ -107,7 +109,6 @@ def output(tmp_path_factory: pytest.TempPathFactory) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("test", LEFT)
 def test_a_test_that_leaves_something_behind_fails_by_name(output: str, test: str) -> None:
     assert f"test_careless.py::test_{test} leaves {LEFT[test]}" in output

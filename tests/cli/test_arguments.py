@@ -47,6 +47,7 @@ def test_a_shell_completes_commands_and_options() -> None:
     assert completed("rpcnet members --wa") == ["--watch"]
 
 
+@pytest.mark.slow
 def test_an_unreachable_node_exits_with_78_and_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_SECRET", "kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C")
     with socket.socket(type=socket.SOCK_DGRAM) as unused:

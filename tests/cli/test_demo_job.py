@@ -102,6 +102,7 @@ def by_path(reports: list[FileReport]) -> dict[str, FileReport]:
     return {report.path: report for report in reports}
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(REPORTS, st.randoms(use_true_random=False))
 def test_totals_do_not_depend_on_the_order_of_reports(reports: list[FileReport], rng: random.Random) -> None:

@@ -306,6 +306,7 @@ async def test_a_slow_start_is_reported_before_the_server_is_ready(monkeypatch: 
     assert [line.partition(":")[0] for line in said[:2]] == ["starting", "ready"]
 
 
+@pytest.mark.slow
 async def test_metrics_are_served_until_the_server_has_drained(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -141,6 +141,7 @@ def test_a_picture_that_cannot_be_written_is_an_error(fast: str, tmp_path: Path)
     assert shown.stderr.endswith("No such file or directory\n")
 
 
+@pytest.mark.slow
 def test_a_scenario_may_be_saved_by_any_editor(tmp_path: Path) -> None:
     text = scenario_to_json(FAST)
     for name, content in {"a.json": text.encode("utf-16"), "B.JSON": text.encode("utf-8-sig")}.items():

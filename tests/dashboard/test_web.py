@@ -157,6 +157,7 @@ def test_a_public_address_requires_a_token(monkeypatch: pytest.MonkeyPatch) -> N
     assert "sesame" not in str(refused.value)
 
 
+@pytest.mark.slow
 async def test_an_address_in_use_is_reported() -> None:
     source = World(["a"], Random(1)).source
     async with dashboard(source) as client:

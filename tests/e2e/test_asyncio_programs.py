@@ -206,6 +206,7 @@ def test_cancellation_and_deadlines_reach_handlers_of_both_kinds() -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_leaving_a_stream_early_ends_its_handler() -> None:
     async def scenario(service: Printing, _: rpcnet.Node, office: rpcnet.Node) -> None:
         async def read() -> None:

@@ -147,6 +147,7 @@ class Relay:
         return [data for data in self.there if data[0] & 0x40]
 
 
+@pytest.mark.slow
 async def test_replayed_truncated_and_altered_datagrams_are_rejected() -> None:
     rng = random.Random(7)
     with trio.fail_after(PATIENCE):
@@ -323,6 +324,7 @@ def hello_of(**changes: object) -> Callable[[RawClient], None]:
 HELLO_FRAME = encode_frame(FrameKind.HELLO, 0, body=encode_hello(HELLO))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("misbehave", "why"),
     [

@@ -325,6 +325,7 @@ async def test_middleware_reads_a_copy_of_bulky_arguments_in_a_thread(watch: Wat
             assert (await client.stub(Tables).small(3)).numbers == [3]
 
 
+@pytest.mark.slow
 def test_middleware_in_asyncio_reads_bulky_arguments_in_a_thread(watch: Watch) -> None:
     async def main() -> Table:
         async with (
@@ -338,6 +339,7 @@ def test_middleware_in_asyncio_reads_bulky_arguments_in_a_thread(watch: Watch) -
     assert threading.get_ident() not in watch.threads
 
 
+@pytest.mark.slow
 async def test_scatter_copies_a_bulky_item_for_middleware_in_a_thread(watch: Watch) -> None:
     async def after_the_change(_: rpcnet.ClientCall, proceed: Any) -> object:
         await changed.wait()
@@ -410,6 +412,7 @@ async def test_cancelling_a_read_loses_no_bulky_value(watch: Watch) -> None:
         assert [len(table.numbers) async for table in tables] == [len(NUMBERS), 0]
 
 
+@pytest.mark.slow
 async def test_invalid_bulky_arguments_are_refused_as_a_call_that_never_ran() -> None:
     async with connected(Tables()) as connection:
         with pytest.raises(rpcnet.InvalidArgument, match=r"table\.stamp: missing") as caught:

@@ -97,6 +97,7 @@ def simulate(scenario: Callable[[Chat], Awaitable[None]], *, seed: int = 1, peop
     run(whole, seed=seed)
 
 
+@pytest.mark.slow
 def test_every_participant_gets_each_message_once_and_newcomers_get_the_history() -> None:
     async def scenario(chat: Chat) -> None:
         for person in chat.people:
@@ -109,6 +110,7 @@ def test_every_participant_gets_each_message_once_and_newcomers_get_the_history(
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_message_reaches_everyone_even_if_its_author_is_killed_while_sending() -> None:
     async def scenario(chat: Chat) -> None:
         author, friend, stranger = chat.people
@@ -161,6 +163,7 @@ def test_a_slow_reader_delays_nobody_and_catches_up() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_the_first_participant_can_leave_and_gets_the_history_when_it_returns() -> None:
     async def scenario(chat: Chat) -> None:
         first = chat.people[0]
@@ -178,6 +181,7 @@ def test_the_first_participant_can_leave_and_gets_the_history_when_it_returns() 
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_participant_with_many_connections_leaves_immediately() -> None:
     async def scenario(chat: Chat) -> None:
         await trio.sleep(2)

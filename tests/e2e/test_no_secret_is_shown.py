@@ -107,6 +107,7 @@ def test_a_key_in_the_variable_for_its_file(files, monkeypatch, capsys):
         assert lines_with(PLANTED, text) == []
 
 
+@pytest.mark.slow
 def test_the_warnings_about_credentials(files, logged, monkeypatch):
     monkeypatch.setattr(variables, "_told", set())
     monkeypatch.setenv("RPCNET_SECRET", f"{SECRET}\r")
@@ -118,6 +119,7 @@ def test_the_warnings_about_credentials(files, logged, monkeypatch):
     assert len(logged) == 3
 
 
+@pytest.mark.slow
 def test_a_key_rotation(logged):
     async def scenario(cluster):
         first, _ = await cluster.start(2)

@@ -114,6 +114,7 @@ async def test_an_invalid_setting_is_rejected_with_name_value_and_rule_and_binds
     bind_udp(free_address).close()
 
 
+@pytest.mark.slow
 async def test_a_port_in_use_is_rejected_by_name(free_address: str) -> None:
     before = open_files()
     with bind_udp(free_address), trio.fail_after(PATIENCE), pytest.raises(rpcnet.ConfigError) as caught:
@@ -122,6 +123,7 @@ async def test_a_port_in_use_is_rejected_by_name(free_address: str) -> None:
     assert open_files() == before
 
 
+@pytest.mark.slow
 async def test_a_node_that_fails_to_join_releases_its_port(free_address: str) -> None:
     before = open_files()
     with trio.fail_after(PATIENCE), bind_udp("127.0.0.1:0") as silent:

@@ -42,6 +42,7 @@ def run(pair: Pair, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.Monke
     return Runner(capfd)
 
 
+@pytest.mark.slow
 def test_members_are_listed_as_a_table_or_as_json_lines(pair: Pair, run: Runner) -> None:
     head, first, second = run("members").said.splitlines()
     assert head.split() == ["name", "address", "state", "phi", "load", "rtt", "since", "tags", "services"]
@@ -53,6 +54,7 @@ def test_members_are_listed_as_a_table_or_as_json_lines(pair: Pair, run: Runner)
     assert run("members", "--where", "zone in").code == 67
 
 
+@pytest.mark.slow
 def test_a_node_reports_its_details_and_its_health(pair: Pair, run: Runner) -> None:
     shown = run("info").said
     assert re.search(r"^cluster +2 alive, 0 suspect, 0 failed, 0 left; whole, writable$", shown, re.MULTILINE)
@@ -93,6 +95,7 @@ def test_tags_events_and_queries_work_from_the_command_line(pair: Pair, run: Run
     }
 
 
+@pytest.mark.slow
 def test_a_key_is_rotated_on_all_nodes_in_three_steps(run: Runner) -> None:
     def keys(*step: str) -> list[list[str]]:
         head, *lines = run("keys", *step).said.splitlines()

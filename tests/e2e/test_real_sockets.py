@@ -40,6 +40,7 @@ def cluster() -> Iterator[Cluster]:
         yield Cluster(("a", "b", "c"), seed, rpcnet.Security.shared_secret(secret))
 
 
+@pytest.mark.slow
 async def test_every_process_can_call_every_other_by_name(cluster: Cluster) -> None:
     with trio.fail_after(PATIENCE):
         async with cluster.node("caller", [Peer("caller")]) as node:
@@ -52,6 +53,7 @@ async def test_every_process_can_call_every_other_by_name(cluster: Cluster) -> N
                     assert await stub.ask(called) == called
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [MIB, 3 * MIB], ids=["1 MiB", "3 MiB"])
 async def test_a_large_payload_arrives_complete_in_both_directions(cluster: Cluster, size: int) -> None:
     with trio.fail_after(PATIENCE):
@@ -62,6 +64,7 @@ async def test_a_large_payload_arrives_complete_in_both_directions(cluster: Clus
             assert await node.stub(Peer, node="b").send("c", size)
 
 
+@pytest.mark.slow
 async def test_five_hundred_concurrent_calls_each_get_their_own_result(cluster: Cluster) -> None:
     answers: dict[int, int] = {}
     with trio.fail_after(PATIENCE):
@@ -100,6 +103,7 @@ async def test_more_large_calls_than_available_streams_all_complete(cluster: Clu
     assert answers == dict.fromkeys(range(200), True)
 
 
+@pytest.mark.slow
 async def test_a_small_call_is_not_blocked_by_large_ones_that_use_all_streams() -> None:
     data = pattern(17_000)
     answers: list[int] = []
@@ -197,6 +201,7 @@ async def test_a_seed_of_another_address_family_causes_a_join_error_that_names_i
     assert list(caught.value.answers) == [one.address]
 
 
+@pytest.mark.slow
 async def test_a_node_with_an_unreachable_advertised_port_says_so_and_is_not_declared_failed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

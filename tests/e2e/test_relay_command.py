@@ -80,6 +80,7 @@ def accepted(metrics):
     return int(found[1]) if found else 0
 
 
+@pytest.mark.slow
 def test_commands_take_a_relay_as_node_or_as_seed(relay, run):
     url, _ = relay
     assert run("info", "--json", "--node", url).value["name"] == "till"

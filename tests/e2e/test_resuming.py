@@ -64,6 +64,7 @@ def test_an_interrupted_download_is_resumed(cinema: Server, run: Runner, film: P
     assert copy.read_bytes() == FILM
 
 
+@pytest.mark.slow
 def test_a_failed_download_can_be_resumed(cinema: Server, run: Runner, film: Path, tmp_path: Path) -> None:
     torn, copy = film.rename(tmp_path / "torn"), tmp_path / "copy"
     download = ["call", "--node", cinema.address, "Films.download", f"path={torn}", "--output", str(copy)]

@@ -49,6 +49,7 @@ def look_again(node: rpcnet.Node) -> None:
     node._assembly._security._files._checked_at = float("-inf")
 
 
+@pytest.mark.slow
 async def test_certificates_are_replaced_on_disk_while_a_connection_stays_open(tmp_path: Path) -> None:
     old, new = root("old"), root("new")
     both = old.pem + new.pem

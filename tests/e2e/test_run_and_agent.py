@@ -256,6 +256,7 @@ async def test_an_application_is_restarted_when_its_file_changes(tmp_path: Path)
                     assert await served.process.wait() == 128 + signal.SIGINT
 
 
+@pytest.mark.slow
 async def test_an_application_drains_when_its_file_watcher_is_killed(tmp_path: Path) -> None:
     (tmp_path / "greeting.py").write_text("import rpcnet\napp = rpcnet.Server([])\n")
     with trio.fail_after(2 * PATIENCE):

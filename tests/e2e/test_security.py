@@ -185,6 +185,7 @@ class Impersonator(_SharedSecret):
         return attrs.evolve(shown, renew_after=0.0)  # so that every connection requests a new one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("forge", "why"),
     [

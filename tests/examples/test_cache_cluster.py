@@ -27,6 +27,7 @@ def test_every_node_reads_the_writes_of_any_node() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_key_is_stored_on_the_first_two_nodes_of_its_ranking() -> None:
     async def scenario(caches: Caches) -> None:
         for key in KEYS:
@@ -135,6 +136,7 @@ def test_a_missed_write_survives_a_crash_of_the_writer() -> None:
     simulate(scenario, make=LATE)
 
 
+@pytest.mark.slow
 def test_an_entry_expires_after_its_lifetime() -> None:
     async def scenario(caches: Caches) -> None:
         writer = caches.members[0].cache
@@ -346,6 +348,7 @@ def test_a_rejected_change_is_explained_and_has_no_effect() -> None:
     simulate(scenario, nodes=1, make=functools.partial(Cache, max_value_bytes=10))
 
 
+@pytest.mark.slow
 def test_a_restarted_node_does_not_reuse_versions() -> None:
     async def scenario(caches: Caches) -> None:
         await caches.members[0].cache.set("key", b"x")
@@ -364,6 +367,7 @@ def test_a_restarted_node_does_not_reuse_versions() -> None:
     simulate(scenario, nodes=3)
 
 
+@pytest.mark.slow
 def test_concurrent_requests_on_all_nodes_load_a_value_once() -> None:
     async def scenario(caches: Caches) -> None:
         loads, got = 0, []

@@ -137,6 +137,7 @@ def served(scenario: Callable[[Callable[[], trio.abc.Stream], Caches], Awaitable
     simulate(whole, nodes=nodes)
 
 
+@pytest.mark.slow
 def test_the_cache_gives_the_same_answers_as_memcached() -> None:
     async def scenario(connect: Callable[[], trio.abc.Stream], caches: Caches) -> None:
         assert await converse(connect()) == CONVERSATION

@@ -106,6 +106,7 @@ async def test_old_and_new_workers_answer_together_and_only_new_ones_get_the_new
         await n0.node.stub(NewPreviews).make(photo, width=0)
 
 
+@pytest.mark.slow
 def test_the_front_end_reports_files_that_are_not_photos(
     photos: list[Path], previews: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -87,6 +87,7 @@ USERS = list(range(5))
 layers = pytest.mark.parametrize("middleware", [[], [waiting]], ids=["plain", "middleware"])
 
 
+@pytest.mark.slow
 @layers
 def test_asyncio_callers_get_their_own_results(middleware):
     async def scatter(caller, user):
@@ -103,6 +104,7 @@ def test_asyncio_callers_get_their_own_results(middleware):
     run_in("asyncio", main)
 
 
+@pytest.mark.slow
 @layers
 def test_scatter_sends_a_bulky_item_as_it_was_and_returns_the_item_itself(middleware):
     order = dict.fromkeys(map(str, range(BULKY_ELEMENTS)), 0) | {"user": 1}

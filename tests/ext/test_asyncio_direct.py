@@ -90,6 +90,7 @@ async def test_an_ordinary_call_needs_no_trio_task_on_either_side() -> None:
         assert not [name for name in steps.tasks if "for asyncio" in name or "._work" in name or "rpcnet port" in name]
 
 
+@pytest.mark.slow
 @in_loops("asyncio")
 async def test_bulky_arguments_and_results_take_the_long_way() -> None:
     async with serving() as (_, _, stub):
@@ -163,6 +164,7 @@ async def test_a_handler_that_blocks_the_loop_is_named(caplog: pytest.LogCapture
     assert "Counter.block blocked the event loop" in caplog.text
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_a_handler_ends_the_program() -> None:
     async def main() -> None:
         async with serving() as (_, _, stub):
@@ -173,6 +175,7 @@ def test_ctrl_c_in_a_handler_ends_the_program() -> None:
     gc.collect()  # asyncio logs the interrupted task when it is freed, which must not happen in another test
 
 
+@pytest.mark.slow
 @in_loops("asyncio")
 async def test_an_error_while_the_loop_reads_the_port_ends_the_block(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: object) -> None:

@@ -385,6 +385,7 @@ async def test_calls_of_a_handler_inherit_its_deadline() -> None:
         assert await stub.relay_streams() == [3, 7]
 
 
+@pytest.mark.slow
 @in_loops("asyncio", "simulation")
 async def test_the_node_and_the_drain_of_the_current_call_are_awaited_from_asyncio() -> None:
     shop = Shop()

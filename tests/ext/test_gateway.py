@@ -161,6 +161,7 @@ async def test_a_datetime_with_a_zone_is_a_text_with_its_offset():
         assert detail["debug"] == {"until": expected}
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_arrays_are_lists_whose_floats_are_rounded():
     async with site() as at:
@@ -214,6 +215,7 @@ async def test_invalid_arguments_get_an_error_that_names_the_field_or_the_limit(
             assert text in message
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_numbers_that_were_chosen_to_have_one_hash_are_rejected():
     numbers = [number * sys.hash_info.modulus for number in range(300)]
@@ -475,6 +477,7 @@ async def test_no_content_type_of_a_form_is_accepted():
         assert error_of(await at.http.post("/Store/history", headers=latin))[2].endswith("in UTF-8")
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_only_listed_headers_become_metadata():
     sent = [("X-Id", "1"), ("x-id", "2"), ("x-user", "root"), ("cookie", "a=b")]
@@ -582,6 +585,7 @@ async def test_a_client_that_disconnects_cancels_its_call_and_frees_its_place(pa
 # --- streams
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_results_are_events_and_the_last_one_says_how_they_ended():
     async with site() as at:

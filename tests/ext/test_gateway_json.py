@@ -191,6 +191,7 @@ def fits(document, path, value, *, is_request=False):
     return jsonschema.Draft202012Validator(schema).is_valid(value)
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_requests_may_have_either_name_and_either_form_of_a_union(style):
@@ -488,6 +489,7 @@ class Mirror:
         yield attrs.evolve(value, anything={1: (b"a", math.nan), None: value.anything})
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_the_default_style_is_the_json_that_older_nodes_give(monkeypatch, caplog):
     async def unknown(self, name: str, style: str):

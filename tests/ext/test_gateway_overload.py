@@ -101,6 +101,7 @@ def about(seconds: float, spread: float = 0.3) -> Draw:
     return lambda rng: seconds * rng.uniform(1 - spread, 1 + spread)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("is_warm", [False, True])
 @pytest.mark.parametrize("spread", [0, 0.3])

@@ -95,6 +95,7 @@ AMBIGUOUS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", AMBIGUOUS.values(), ids=AMBIGUOUS)
 def test_a_request_that_proxies_may_read_differently_is_refused(url, data):
     with Client(url, data) as client:

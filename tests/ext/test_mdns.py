@@ -21,6 +21,7 @@ def free_address() -> str:
         return f"127.0.0.1:{found.getsockname()[1]}"
 
 
+@pytest.mark.slow
 async def test_a_node_finds_only_nodes_of_its_own_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     security = rpcnet.Security.shared_secret(secrets.token_urlsafe(32))
     cluster, first = secrets.token_hex(4), free_address()

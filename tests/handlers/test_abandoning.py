@@ -189,6 +189,7 @@ class Under:
                 self.caught.set()
 
 
+@pytest.mark.slow
 def test_an_asyncio_task_that_catches_its_cancellation_is_abandoned(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         service = Under()

@@ -65,6 +65,7 @@ async def test_in_a_plain_program(directory):
         check_output(output())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [pytest.param((), marks=pytest.mark.slow), ("--workers", "1")], ids=["no", "one"])
 async def test_under_rpcnet_run_with_workers(directory, workers):
     words = ("-m", "rpcnet", "run", "_ordinary_app:Ordinary", "created=yes", "--log-level", "info", *workers)

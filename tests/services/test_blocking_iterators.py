@@ -80,6 +80,7 @@ class Readings:
         assert len(self.threads - {threading.get_ident()}) == len(self.threads) == 1
 
 
+@pytest.mark.slow
 async def test_a_call_ends_at_its_deadline_while_its_requests_wait(meter: Meter) -> None:
     readings = Readings()
     async with trio.open_nursery() as nursery:

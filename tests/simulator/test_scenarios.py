@@ -83,6 +83,7 @@ def test_scenarios_are_compared_when_both_were_run() -> None:
     assert compare(reports[:1]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_only_the_first_run_records_how_the_nodes_see_each_other(jobs: int) -> None:
     scenario = shipped("killed-10", seconds=8)

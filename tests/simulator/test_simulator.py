@@ -255,6 +255,7 @@ def test_a_process_that_has_ended_does_nothing_more(fault: Leave | UpdateTags) -
     assert math.inf in (*both.samples.get("spread", ()), *both.samples["all_know"])
 
 
+@pytest.mark.slow
 def test_a_paused_process_leaves_when_it_resumes() -> None:
     faults = (Pause(5, 3, 3), Leave(6, 3))
     result = simulate(Scenario(name="late", nodes=8, seconds=20, faults=faults), seed=1)
@@ -272,6 +273,7 @@ def test_a_node_that_is_restarted_while_it_leaves_stays() -> None:
     assert town.everyone_sees(range(4))
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_minority_halt_together() -> None:
     town = World(1, 5, converged=True)
     town.run(30)

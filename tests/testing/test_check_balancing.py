@@ -38,12 +38,14 @@ def test_the_strategies_of_rpcnet_keep_the_rules_and_are_fair(kind: Callable[[],
     check_balancing(kind, is_fair=True, remembers=1024)
 
 
+@pytest.mark.slow
 def test_an_object_is_copied_and_not_used_up() -> None:
     strategy = rpcnet.RoundRobin()
     check_balancing(strategy, remembers=1024)
     assert not strategy._rotations
 
 
+@pytest.mark.slow
 def test_a_strategy_may_prefer_one_worker_forever() -> None:
     class First:
         def select(self, workers: WorkerView) -> NodeInfo:
@@ -230,6 +232,7 @@ def test_a_broken_strategy_is_reported_with_its_rule(kind: type[Base], monkeypat
         check_balancing(kind, remembers=FAST)
 
 
+@pytest.mark.slow
 def test_one_rotation_for_all_sets_of_candidates_starves_a_worker() -> None:
     @attrs.define
     class OneRotation:
@@ -244,6 +247,7 @@ def test_one_rotation_for_all_sets_of_candidates_starves_a_worker() -> None:
         check_balancing(OneRotation, remembers=FAST, is_fair=True)
 
 
+@pytest.mark.slow
 def test_a_strategy_that_remembers_as_much_as_it_says_passes() -> None:
     class Bounded(Base):
         def __init__(self) -> None:
@@ -267,6 +271,7 @@ def test_an_object_that_is_not_a_strategy_is_rejected(strategy: Any) -> None:
         check_balancing(strategy)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_copied_must_be_made() -> None:
     class Locked(Base):
         def __init__(self) -> None:

@@ -56,6 +56,7 @@ async def test_a_port_that_wraps_another_one_passes(autojump_clock: MockClock) -
 # --- one broken port per rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", BROKEN, ids=lambda kind: kind.__name__)
 async def test_a_broken_port_is_reported_with_its_rule(kind: type[Port], autojump_clock: MockClock) -> None:
     async with simulated() as environment:

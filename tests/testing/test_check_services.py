@@ -123,6 +123,7 @@ def test_an_example_may_have_a_long_string_of_bytes() -> None:
     check_service(Files, generated=0, examples={"echo": [((data,), data)], "count": [(([data],), len(data))]})
 
 
+@pytest.mark.slow
 def test_who_may_not_call_gets_what_the_example_says() -> None:
     refused = {"stop": [((), rpcnet.PermissionDenied())]}
     check_service(Printing, generated=0, compares_direct=False, examples=refused)
@@ -254,6 +255,7 @@ class Urgent(Job):
     why: str = "now"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "example", "told"),
     [
@@ -319,10 +321,12 @@ def test_a_broken_handler_is_reported_with_its_rule(method: str, example: Any, t
         check_service(Broken, generated=0, examples={method: [example]})
 
 
+@pytest.mark.slow
 def test_handlers_that_need_a_call_are_not_called_directly_if_one_says_so() -> None:
     check_service(Broken, generated=0, compares_direct=False, examples={"asks_who_calls": [((), "n1")]})
 
 
+@pytest.mark.slow
 def test_an_idempotent_method_may_answer_differently_if_one_says_so() -> None:
     check_service(Broken, generated=0, repeats_idempotent=False, examples={"counts": [((), 1), ((), 2)]})
 
@@ -365,5 +369,6 @@ class Visits:
         return f"{page} {store} {address}"
 
 
+@pytest.mark.slow
 def test_addresses_are_generated_too() -> None:
     check_service(Visits())

@@ -46,6 +46,7 @@ def test_decorated_classes_keep_their_static_types(pytestconfig: pytest.Config) 
     assert (done.returncode, done.stdout) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_wrong_call_is_refused(pytestconfig: pytest.Config, tmp_path: Path) -> None:
     assert pytestconfig.cache is not None
     snippet = tmp_path / "snippet.py"

@@ -26,6 +26,7 @@ def test_strategies_that_compare_more_workers_are_faster(results: dict[str, Any]
     assert results["Random()"].p99 > 3 * results["LeastConnections()"].p99
 
 
+@pytest.mark.slow
 def test_only_strategies_that_consider_load_keep_up(results: dict[str, Any]) -> None:
     done = {name: result.throughput for name, result in results.items()}
     lost = {name for name, count in done.items() if count < 0.97 * done["LeastConnections()"]}
@@ -47,6 +48,7 @@ def test_the_same_plan_gives_the_same_figures(results: dict[str, Any]) -> None:
     assert again == results["LeastConnections()"]
 
 
+@pytest.mark.slow
 def test_calls_of_other_clients_matter(monkeypatch: pytest.MonkeyPatch, results: dict[str, Any]) -> None:
     """The same strategy is slower without the loads from answers and gossip."""
     simulation = MODEL["Simulation"](MODEL["STRATEGIES"]["LeastConnections()"], PLAN)

@@ -43,6 +43,7 @@ def test_no_server_input_breaks_a_client(steps: bytes) -> None:
     play(against_a_client, steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [against_a_server, against_a_client])
 def test_long_random_sessions_are_survived(program: Callable[[bytes], Awaitable[None]]) -> None:
     for seed in range(40):

@@ -270,6 +270,7 @@ def test_arrays_after_many_other_values_arrive() -> None:
     assert len(found[2]) == 101
 
 
+@pytest.mark.slow
 def test_many_arrays_are_measured_while_they_are_packed() -> None:
     one = codec(list[np.ndarray], max_bytes=100_000)
     with pytest.raises(ResourceExhausted, match="more than 100000 bytes, at most 100000 are allowed; send a stream"):

@@ -114,6 +114,7 @@ def test_a_tree_may_be_bulky_without_a_container() -> None:
         is_abandoned.reset(token)
 
 
+@pytest.mark.slow
 def test_fewer_elements_are_bulky_if_they_are_large() -> None:
     codec, rows = codec_of(list[tuple[str, int]]), [("x" * 700, 1)] * 8000
     assert codec.decode_result(codec.encode_result(rows[:5500], may_block=False)) == rows[:5500]
@@ -186,6 +187,7 @@ def test_decoding_stays_within_the_documented_memory(element: object, values_eac
     assert peak_of(lambda: codec.decode_result(body)) < 150 * 2000 * values_each + 30 * len(body)
 
 
+@pytest.mark.slow
 def test_too_many_values_are_refused_with_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values, "MAX_VALUES", 1000)
     codec = codec_of(Any, 400_000)

@@ -56,6 +56,7 @@ def assert_refused(annotation: Any, body: bytes, engine: Any, problem: str = "co
         codec(annotation, engine=engine).decode_arguments(b"\x81" + body)
 
 
+@pytest.mark.slow
 @ENGINES
 @pytest.mark.parametrize("annotation", [dict[int, int], dict[float, int], Any])
 def test_integer_keys_that_collide_are_refused(annotation: Any, engine: Any) -> None:

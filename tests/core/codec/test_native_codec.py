@@ -39,6 +39,7 @@ SEEDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_both_codecs_agree_on_generated_types_values_and_mutated_messages(seeds: range) -> None:
     counts = collections.Counter[str]()
@@ -522,6 +523,7 @@ def test_a_message_whose_arrays_have_taken_its_memory_can_be_decoded_again() -> 
         assert exactly(one.decode_result(body).tolist()) == exactly(one.decode_result(body).tolist())
 
 
+@pytest.mark.slow
 def test_too_many_values_are_refused_before_they_are_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values, "MAX_VALUES", 1000)
     with pytest.raises(rpcnet.ResourceExhausted, match="more than 100000 values"):

@@ -161,6 +161,7 @@ LARGE: list[tuple[Any, Any]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("annotation", "value"), LARGE)
 def test_encoding_stops_when_a_value_exceeds_the_limit(annotation: Any, value: Any) -> None:
     one = codec(annotation, result=annotation, requests=annotation, max_bytes=50_000)

@@ -316,6 +316,7 @@ def one_way(n: int = 10) -> OneWay:
     return bench
 
 
+@pytest.mark.slow
 def test_a_member_that_answers_only_helpers_is_reported_once_and_never_suspected() -> None:
     bench = one_way()
     said = bench.run(60)
@@ -333,6 +334,7 @@ def test_a_link_is_reported_after_more_than_three_silent_periods() -> None:
     assert 3.0 < link.at - first < 5.0
 
 
+@pytest.mark.slow
 def test_a_direct_answer_ends_the_link_problem() -> None:
     bench = one_way()
     while not probes(bench.run(0.01), "n00"):

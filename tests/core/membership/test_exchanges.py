@@ -185,6 +185,7 @@ def test_random_tables_of_three_hundred_converge_in_one_exchange() -> None:
 LARGE = {f"tag-{i}": "x" * 60 for i in range(7)}
 
 
+@pytest.mark.slow
 def test_large_tables_are_paged_in_both_directions() -> None:
     ours = [record(i, tags=LARGE) for i in range(1500)]
     theirs = [record(i, tags=LARGE) for i in range(1500, 3000)]
@@ -252,6 +253,7 @@ def test_a_node_can_send_records_without_reading_any() -> None:
     assert cost.n_bytes < 100
 
 
+@pytest.mark.slow
 def test_changes_between_pages_do_no_harm() -> None:
     answerer = Table([record(i, tags=LARGE) for i in range(2000)])
     before = answerer.records()

@@ -97,6 +97,7 @@ def test_half_of_the_cluster_detects_a_crash_of_the_other_half() -> None:
     town.run_until(lambda: town.everyone_sees(range(6)), within=40)
 
 
+@pytest.mark.slow
 def test_duplicate_and_late_datagrams_change_nothing() -> None:
     town = settled(1, 10, duplication=0.3)
     town.run(60)

@@ -178,6 +178,7 @@ def as_refresh(record: MemberRecord, age: float) -> Refresh:
     return Refresh(record.id[:16], record.boot_id % 2**16, vital.epoch, vital.stall, told, age, *halt)
 
 
+@pytest.mark.slow
 @given(heads, st.lists(updates, max_size=2), st.lists(refreshes, max_size=3), st.lists(strings, max_size=2))
 @settings(max_examples=100, deadline=None)
 def test_a_datagram_is_decoded_as_it_was_encoded(

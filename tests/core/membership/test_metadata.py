@@ -253,6 +253,7 @@ class Answers:
                 asker.answered(fetch, {digest: self.bodies[digest] for digest in fetch.digests}, at)
 
 
+@pytest.mark.slow
 def test_a_new_node_fetches_a_thousand_bodies_in_few_requests() -> None:
     peers = [f"{number:032x}" for number in range(1000)]
     bodies = [body(number) for number in range(1000)]

@@ -165,6 +165,7 @@ def test_a_second_report_of_the_same_node_is_complete_again() -> None:
     assert told(followed, *full_report([node("a"), node("c")])) == ["NodeFailed b", "NodeReaped b"]
 
 
+@pytest.mark.slow
 def test_events_are_consistent_and_the_snapshot_shows_the_last_report() -> None:
     rng = Random(7)
     for _ in range(200):

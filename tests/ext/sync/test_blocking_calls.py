@@ -121,6 +121,7 @@ def test_the_typed_forms_make_the_same_calls(client):
         assert list(numbers) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_the_options_of_a_stub_apply(cluster):
     assert cluster.stub(Shop, where="zone=a", metadata={"k": "v"}).who() == ("shop", "web", {"k": "v"})
     with pytest.raises(rpcnet.NoWorkers):
@@ -292,6 +293,7 @@ def test_a_call_that_reaches_an_ended_run_fails(address):
         sync._jobs.BridgedTask(loop, remote.name, until, trio.sleep_forever).run()
 
 
+@pytest.mark.slow
 def test_a_client_that_is_dropped_closes_but_not_while_a_stub_lives(address):
     before = client_threads()
     stub = sync.connect(address).stub(Shop)

@@ -48,6 +48,7 @@ def panic(*_: object) -> None:
     calls.ends[CLIENT].ignore(calls.ends[SERVER].receive(first, CLIENT, 0.0))
 
 
+@pytest.mark.slow
 def test_a_panic_is_raised_as_an_ordinary_exception() -> None:
     with pytest.raises(RuntimeError, match="panic in the native engine: invalid key"):
         panic()

@@ -137,6 +137,7 @@ def test_an_answer_to_an_unknown_source_is_smaller_than_its_datagram_and_needs_n
     assert len(pair.server._admission._origins) == 1
 
 
+@pytest.mark.slow
 def test_a_flood_from_one_real_address_blocks_no_other_address() -> None:
     pair = Pair(config=RpcConfig(max_unauthenticated=40))
     strangers = UnknownSourceLimiter(pair)
@@ -462,6 +463,7 @@ def test_a_reserve_is_only_for_its_name_is_limited_and_is_returned() -> None:
     assert (strict.reserved, strict._verified, strict.accepted) == ({"node": 2}, 0, 0)
 
 
+@pytest.mark.slow
 def test_the_counters_are_consistent_and_the_limits_hold_for_any_sequence() -> None:
     for seed in range(30):
         rng = Random(seed)

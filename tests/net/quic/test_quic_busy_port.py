@@ -209,6 +209,7 @@ async def test_a_busy_server_rejects_an_impostor_with_and_without_a_ticket(netwo
     assert server.end.statistics().resumed == other.end.statistics().resumed == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dials", ["the busy host", "the others"])
 async def test_simultaneous_handshakes_each_keep_their_own_name_and_kind(network: Network, dials: str) -> None:
     hub = network.start("hub")

@@ -189,6 +189,7 @@ def test_a_large_request_is_partly_sent_early_and_arrives_complete() -> None:
         assert client.received == {0: ANSWER}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True], ids=["taken", "lost"])
 @pytest.mark.parametrize("accepts_early", [False, True])
 def test_a_request_is_answered_once_whichever_datagram_is_lost(accepts_early: bool, restart: bool) -> None:
@@ -211,6 +212,7 @@ def test_a_request_is_answered_once_whichever_datagram_is_lost(accepts_early: bo
         assert [r.received for r in pair.accepted[1:] if r.received] == [{0: b"a longer question" * 100}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True], ids=["taken", "lost"])
 def test_a_request_is_answered_once_over_a_lossy_and_reordering_network(restart: bool) -> None:
     question = Random(5).randbytes(20_000)

@@ -216,6 +216,7 @@ def test_finished_streams_are_removed_without_a_flush() -> None:
     assert client.open_streams == server.open_streams == 0
 
 
+@pytest.mark.slow
 def test_a_side_that_only_receives_keeps_a_limited_list_of_acknowledgements() -> None:
     wire = Wire(window_bytes=8 << 20)
     send(wire, 0, bytes(4 * MEGABYTE))
@@ -439,6 +440,7 @@ def test_the_slow_path_handles_acknowledgements_of_packets_from_the_fast_path() 
 # --- long silence
 
 
+@pytest.mark.slow
 def test_a_connection_with_a_long_idle_timeout_survives_an_hour_of_silence() -> None:
     wire = Wire(idle_timeout=10_000)
     wire.loss = 1.0

@@ -31,6 +31,7 @@ async def test_a_full_server_is_not_considered_dead(setting: str) -> None:
             assert await three.stub(Echo).echo(4) == 4
 
 
+@pytest.mark.slow
 async def test_a_server_with_too_many_handshakes_is_retried_and_then_reported_by_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

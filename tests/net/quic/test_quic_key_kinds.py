@@ -44,6 +44,7 @@ def connect_twice(a: Security, b: Security, server_engine: str) -> None:
     assert pair.server.statistics().resumed == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_engine", ENGINES)
 @pytest.mark.parametrize(("bits", "exponent"), [(2048, 3), pytest.param(2560, 65537, marks=pytest.mark.slow)])
 def test_unusual_rsa_keys_work(tmp_path: Path, server_engine: str, bits: int, exponent: int) -> None:

@@ -79,6 +79,7 @@ def test_a_lost_first_packet_is_repeated_after_a_fifth_of_a_second() -> None:
     assert link.is_ready
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("native")
 def test_heavy_reordering_leaves_most_of_the_rate() -> None:
     assert Path(rtt=0.037, jitter=0.041, mbit=20, queue_bytes=200_000).goodput(6) > 14

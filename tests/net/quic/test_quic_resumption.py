@@ -323,6 +323,7 @@ def test_a_peer_of_a_removed_authority_cannot_resume(by_files: FilesPair) -> Non
     assert len(pair.accepted) == 1
 
 
+@pytest.mark.slow
 def test_certificate_chains_and_keys_of_every_kind_work_in_handshakes(tmp_path: Path) -> None:
     for kind in ("ed25519", "p256", "p384", "rsa2048"):
         top = root(kind="rsa2048")

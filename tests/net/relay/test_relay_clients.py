@@ -50,6 +50,7 @@ async def test_a_client_calls_every_member(engine, monkeypatch):
         assert min(relay.counters.forwarded_bytes[way] for way in ("to_members", "to_clients")) > 2 * len(data)
 
 
+@pytest.mark.slow
 async def test_a_connection_is_with_the_named_member():
     async with node("a") as a, node("b", a.address) as b, relay_of(a, b) as (_, url):
         for member in a, b:
@@ -79,6 +80,7 @@ async def test_members_may_advertise_names_and_ipv6_addresses(ip, host):
         assert client._host.endpoint.pump.explain("240.0.0.1:1") == f"{host.strip('[]')}:1 (through the relay {url})"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_a_stream_goes_on_when_tcp_is_cut_and_when_another_relay_takes_over(engine, monkeypatch):
     monkeypatch.setenv("RPCNET_ENGINE", engine)

@@ -153,6 +153,7 @@ def certificate_of_localhost(folder):
     return Files(folder).write(leaf=Issued(builder.sign(key, hash_for(key)), key))
 
 
+@pytest.mark.slow
 async def test_tls_is_verified_by_authority_and_name(tmp_path, monkeypatch):
     files = certificate_of_localhost(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

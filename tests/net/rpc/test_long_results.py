@@ -91,6 +91,7 @@ async def copied(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["array", "later", "frames", "view", "buffer", "in_thread", "from_stream"])
 async def test_a_result_arrives_as_it_was_returned(name: str, copied: list[bool]) -> None:
     async with rpcnet.Server([Frames()], config=CONFIG) as server, rpcnet.connect(server.address) as connection:

@@ -83,6 +83,7 @@ def test_another_secret_or_cluster_shares_nothing(other: Security) -> None:
         mine.verify(other.issue("a").certificate)
 
 
+@pytest.mark.slow
 @given(st.text(st.characters(codec="utf-8"), min_size=1, max_size=20))
 @settings(deadline=None, max_examples=50)
 def test_any_name_can_be_certified(name: str) -> None:

@@ -202,6 +202,7 @@ async def test_a_service_has_records_unless_they_say_that_it_does_not_exist() ->
         assert await resolver.services("_gone._udp.example") == []
 
 
+@pytest.mark.slow
 async def test_a_large_dns_answer_is_fetched_over_tcp() -> None:
     many = [f"10.0.{number // 250}.{number % 250 + 1}" for number in range(600)]
     async with Server({("many.example.", "A"): many}, truncates=True).open() as resolver:

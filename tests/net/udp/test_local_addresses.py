@@ -62,6 +62,7 @@ def test_a_server_is_reachable_at_each_of_its_addresses(everywhere: str) -> None
     run_in_own_network(main)
 
 
+@pytest.mark.slow
 @families
 def test_a_node_can_join_and_be_probed_through_any_address(everywhere: str) -> None:
     first, second, third = FAMILIES[everywhere]

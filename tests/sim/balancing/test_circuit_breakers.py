@@ -142,6 +142,7 @@ def test_a_node_that_only_this_client_cannot_reach_is_avoided_only_by_it() -> No
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_restarted_node_starts_with_a_clean_record() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 3)

@@ -78,6 +78,7 @@ def test_a_method_called_by_name_is_hedged_if_the_server_declares_it_idempotent(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_each_further_hedge_goes_to_another_worker() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 4)
@@ -95,6 +96,7 @@ def test_each_further_hedge_goes_to_another_worker() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_an_error_raised_by_a_handler_ends_the_call_but_a_lost_worker_does_not() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 2)
@@ -120,6 +122,7 @@ def test_an_error_raised_by_a_handler_ends_the_call_but_a_lost_worker_does_not()
     run(scenario)
 
 
+@pytest.mark.slow
 def test_cancelling_a_hedged_call_cancels_all_its_handlers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 2)

@@ -149,6 +149,7 @@ def test_a_client_without_the_declaration_learns_it_before_its_first_call_runs()
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_key_of_a_stub_has_the_threshold_that_nodes_announce():
     async def scenario(cluster):
         node, *_ = await started(cluster)
@@ -203,6 +204,7 @@ def test_calls_go_to_the_next_owner_while_the_first_is_crowded_not_ready_or_gone
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_key_of_a_stub_is_not_ignored_silently(caplog):
     class ByKey:
         uses_keys = True

@@ -72,6 +72,7 @@ def test_a_call_that_may_not_wait_any_longer_fails_and_is_not_sent() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_busy_caller_does_not_starve_others() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 1)
@@ -126,6 +127,7 @@ def test_no_call_slot_is_lost_when_calls_are_cancelled_and_nodes_die(seed: int) 
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_new_worker_takes_queued_calls_immediately() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 1)
@@ -202,6 +204,7 @@ def test_calls_rejected_by_a_full_node_run_once_on_another() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_of_a_full_method_go_elsewhere_while_its_service_stays_available() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         rpc = rpcnet.RpcConfig(method_limits={"uneven.work": 2, "uneven": 3})
@@ -246,6 +249,7 @@ def test_a_method_limit_must_be_valid_and_name_a_served_method() -> None:
         rpcnet.Node("a", services=[Uneven("a")], config=config)
 
 
+@pytest.mark.slow
 def test_a_full_node_with_a_single_slot_still_answers_followers_and_health_checks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         rpc = rpcnet.RpcConfig(max_running_handlers=1, max_waiting_calls=1, max_watchers=2)
@@ -269,6 +273,7 @@ def test_a_full_node_with_a_single_slot_still_answers_followers_and_health_check
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_call_queued_too_long_on_one_node_runs_on_another() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_running_handlers=1, queue_timeout=0.5))

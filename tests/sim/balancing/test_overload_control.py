@@ -199,6 +199,7 @@ def test_under_lasting_overload_the_answered_calls_hardly_wait(method: str) -> N
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", SECONDS)
 def test_bursts_that_can_be_served_in_time_are_not_refused(method: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -279,6 +280,7 @@ def test_long_polls_in_threads_that_outlast_their_deadline_are_not_refused_while
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["compute", "in_thread"])
 def test_a_burst_after_a_slow_start_is_not_refused(method: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -292,6 +294,7 @@ def test_a_burst_after_a_slow_start_is_not_refused(method: str) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.1, 0.3])
 def test_a_method_that_has_become_faster_is_not_taken_for_one_with_a_queue(seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -35,6 +35,7 @@ async def called(client: rpcnet.ClusterClient, service: type[Model] = Model) -> 
     return {await client.stub(service).who() for _ in range(20)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policies", [{}, {"limit": rpcnet.LoadLimit()}, {"breaker": rpcnet.CircuitBreaker()}])
 def test_a_worker_that_is_not_ready_gets_calls_only_if_no_other_is_ready(policies: dict[str, object]) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -54,6 +55,7 @@ def test_a_worker_that_is_not_ready_gets_calls_only_if_no_other_is_ready(policie
     run(scenario)
 
 
+@pytest.mark.slow
 def test_clients_outside_the_cluster_avoid_only_the_service_that_is_not_ready() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         first, second = await two_workers(cluster)

@@ -19,6 +19,7 @@ def by_name(results: dict[rpcnet.NodeInfo, Any]) -> dict[str, Any]:
     return {node.name: result for node, result in results.items()}
 
 
+@pytest.mark.slow
 def test_results_in_time_are_returned_and_missing_ones_are_marked() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -53,6 +54,7 @@ def test_concurrency_is_limited_and_workers_not_called_in_time_are_marked() -> N
     simulate(scenario, workers=5)
 
 
+@pytest.mark.slow
 def test_the_deadline_of_the_caller_cancels_all_calls() -> None:
     async def scenario(shop: Shop) -> None:
         with trio.move_on_after(1) as scope:

@@ -63,6 +63,7 @@ def test_a_handler_is_cancelled_at_its_deadline_even_if_the_caller_is_unreachabl
     run(scenario)
 
 
+@pytest.mark.slow
 def test_nested_calls_inherit_the_remaining_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -79,6 +80,7 @@ def test_nested_calls_inherit_the_remaining_time() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_deadline_inside_a_handler_does_not_end_the_call_of_its_caller() -> None:
     @rpcnet.service
     class Patient:
@@ -250,6 +252,7 @@ def test_a_call_cancelled_while_it_waits_for_a_free_handler_does_not_run() -> No
     run(scenario)
 
 
+@pytest.mark.slow
 def test_no_call_slot_is_lost_through_cancellations() -> None:
     """Whatever the order of cancellations, a free slot is always taken."""
 
@@ -294,6 +297,7 @@ def test_cancelling_one_caller_does_not_affect_others() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_loses_its_caller_cancels_the_handlers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, *_ = await two(cluster)

@@ -17,6 +17,7 @@ LONG = 3000.0
 """Virtual seconds that no deadline of a test is away; the run as a whole has one that is further."""
 
 
+@pytest.mark.slow
 def test_the_block_ends_when_all_children_have() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -30,6 +31,7 @@ def test_the_block_ends_when_all_children_have() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_empty_block_ends_immediately() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -40,6 +42,7 @@ def test_an_empty_block_ends_immediately() -> None:
     simulate(scenario, workers=1)
 
 
+@pytest.mark.slow
 def test_children_may_start_children_until_the_block_has_ended() -> None:
     async def scenario(shop: Shop) -> None:
         async with trio.open_nursery() as outer, shop.node.open_nursery() as nursery:
@@ -117,6 +120,7 @@ def test_cancelling_the_nursery_cancels_the_handlers_without_an_error() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_cancelled_block_waits_until_handlers_have_cleaned_up() -> None:
     async def scenario(shop: Shop) -> None:
         shop.diary.cleanup = 2.0
@@ -155,6 +159,7 @@ def test_the_wait_for_unresponsive_handlers_and_nodes_is_limited() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_deadline_around_the_block_applies_to_the_children() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -180,6 +185,7 @@ def test_a_deadline_around_start_soon_does_not_apply_to_the_child() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_child_can_be_cancelled_and_have_a_deadline_of_its_own() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -221,6 +227,7 @@ def test_cancelling_at_any_moment_leaves_nothing_behind() -> None:
 # --- nodes that die
 
 
+@pytest.mark.slow
 def test_the_children_of_a_dead_node_fail() -> None:
     async def scenario(shop: Shop) -> None:
         with pytest.RaisesGroup(rpcnet.Unavailable):
@@ -236,6 +243,7 @@ def test_the_children_of_a_dead_node_fail() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["kill", "crash", "stop"])
 def test_idempotent_children_of_a_dead_node_are_restarted_elsewhere(verb: str) -> None:
     async def scenario(shop: Shop) -> None:
@@ -279,6 +287,7 @@ def test_start_returns_when_the_child_reports_that_it_has_started() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_deadline_around_start_applies_only_until_the_child_has_started() -> None:
     async def scenario(shop: Shop) -> None:
         async with shop.node.open_nursery() as nursery:
@@ -391,6 +400,7 @@ def test_children_can_wait_for_a_worker() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_the_nursery_limits_the_number_of_concurrent_children() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()

@@ -202,6 +202,7 @@ def test_a_task_started_by_a_handler_sees_the_same_call() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_streaming_handler_sees_its_call_at_every_value() -> None:
     async def words() -> AsyncIterator[str]:
         yield "one"
@@ -258,6 +259,7 @@ def test_outside_a_handler_there_is_no_current_call() -> None:
 # --- deadlines of calls inside of calls
 
 
+@pytest.mark.slow
 def test_a_nested_call_inherits_the_remaining_time_unless_it_is_detached() -> None:
     async def scenario(three: Three) -> None:
         with trio.fail_after(5):
@@ -307,6 +309,7 @@ MALFORMED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("metadata", "kind", "message"), MALFORMED.values(), ids=MALFORMED.keys())
 def test_malformed_metadata_is_rejected_before_the_handler_runs(
     metadata: bytes, kind: type[rpcnet.StatusError], message: str
@@ -350,6 +353,7 @@ async def call(connection: Connection, frame: bytes) -> object:
 # --- who may call
 
 
+@pytest.mark.slow
 def test_a_caller_with_matching_tags_is_permitted() -> None:
     async def scenario(three: Three) -> None:
         assert await three.stub(0, 1).restricted(1) == "done"
@@ -445,6 +449,7 @@ async def enter(stream: object) -> None:
         pytest.fail("it was accepted")
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_not_a_member_has_no_tags() -> None:
     async def scenario(three: Three) -> None:
         async with open_raw_peer(three.cluster.security) as peer:

@@ -214,6 +214,7 @@ BADLY = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", BADLY)
 def test_any_exception_in_a_handler_ends_only_its_call(method: str) -> None:
     async def scenario(pair: Pair) -> None:
@@ -226,6 +227,7 @@ def test_any_exception_in_a_handler_ends_only_its_call(method: str) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["swallow_cancellation", "fail_in_cleanup"])
 def test_a_handler_that_mishandles_its_cancellation_affects_no_other_call(method: str) -> None:
     async def scenario(pair: Pair) -> None:
@@ -239,6 +241,7 @@ def test_a_handler_that_mishandles_its_cancellation_affects_no_other_call(method
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["return_nonsense", "return_the_unspeakable"])
 def test_a_result_of_the_wrong_type_is_an_internal_error(method: str, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(pair: Pair) -> None:
@@ -264,6 +267,7 @@ def test_invalid_arguments_are_rejected_before_anything_is_sent() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("args", "names"), [(("seven",), "x"), ((), "x"), ((1, 2), "2"), ((None,), "x")])
 def test_invalid_arguments_are_rejected_by_name_on_the_server(args: tuple[object, ...], names: str) -> None:
     async def scenario(pair: Pair) -> None:
@@ -275,6 +279,7 @@ def test_invalid_arguments_are_rejected_by_name_on_the_server(args: tuple[object
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_unknown_method_is_unimplemented() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.Unimplemented, match=r"Faulty\.cube") as caught:
@@ -462,6 +467,7 @@ def test_a_call_that_lost_its_last_worker_waits_for_another_if_configured() -> N
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_stub_pinned_to_a_node_calls_only_that_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -51,6 +51,7 @@ def test_the_error_of_a_call_names_every_worker_that_it_has_crashed() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_error_of_a_single_attempt_has_no_note() -> None:
     async def scenario(shop: Shop) -> None:
         with pytest.raises(rpcnet.NotFound) as caught:

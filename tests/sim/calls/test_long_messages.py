@@ -88,6 +88,7 @@ def play(scenario: Callable[[Pair], Awaitable[None]]) -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_other_calls_are_answered_while_long_messages_are_on_their_way() -> None:
     async def scenario(pair: Pair) -> None:
         order: list[str] = []
@@ -107,6 +108,7 @@ def test_other_calls_are_answered_while_long_messages_are_on_their_way() -> None
     play(scenario)
 
 
+@pytest.mark.slow
 def test_both_sides_of_a_connection_can_send_long_messages_at_once() -> None:
     async def scenario(pair: Pair) -> None:
         async def call(caller: SimulatedNode, server: SimulatedNode) -> None:
@@ -148,6 +150,7 @@ def test_the_arguments_of_a_long_call_can_be_read_again() -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["aioquic", *(["native"] if find_spec("rpcnet._net.quic._native") else [])])
 def test_buffers_stay_in_the_memory_where_they_arrived(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCNET_ENGINE", engine)

@@ -95,6 +95,7 @@ def test_the_first_middleware_is_outermost(side: str) -> None:
     simulate_with(scenario, side, Recorder("outer", log), Recorder("inner", log))
 
 
+@pytest.mark.slow
 @sides
 def test_a_middleware_is_active_until_its_stream_ends(side: str) -> None:
     recorder = Recorder()
@@ -160,6 +161,7 @@ def test_a_middleware_sees_the_arguments_by_name() -> None:
     simulate(scenario, middleware=[look])
 
 
+@pytest.mark.slow
 def test_metadata_added_by_client_middleware_reaches_the_server_middleware() -> None:
     found: list[dict[str, str]] = []
 
@@ -216,6 +218,7 @@ def test_a_middleware_can_read_the_deadline(side: str) -> None:
 # --- what it can do
 
 
+@pytest.mark.slow
 @sides
 def test_the_return_value_of_a_middleware_becomes_the_result(side: str) -> None:
     async def change(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
@@ -386,6 +389,7 @@ def test_the_block_of_a_stream_runs_inside_the_middleware() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_middleware_may_suppress_an_error_of_the_block() -> None:
     async def forgive(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
         with contextlib.suppress(rpcnet.NotFound):
@@ -466,6 +470,7 @@ def test_a_stream_with_middleware_can_be_entered_only_once() -> None:
 # --- what it costs, and what is refused
 
 
+@pytest.mark.slow
 def test_a_retried_call_runs_its_middleware_once() -> None:
     async def main(cluster: SimulatedCluster) -> None:
         recorder = Recorder()

@@ -45,6 +45,7 @@ async def slowly(numbers: range, seconds: float) -> AsyncIterator[int]:
 # --- order, and how many at once
 
 
+@pytest.mark.slow
 def test_calls_are_distributed_from_the_first_item_even_without_connections() -> None:
     async def scenario(shop: Shop) -> None:
         client = rpcnet.ClusterClient(shop.node, balancing=rpcnet.RoundRobin())
@@ -76,6 +77,7 @@ def test_results_can_be_returned_as_they_complete() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [True, False])
 def test_a_slow_reader_delays_new_calls(ordered: bool) -> None:
     async def scenario(shop: Shop) -> None:
@@ -96,6 +98,7 @@ def test_a_slow_reader_delays_new_calls(ordered: bool) -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_items_may_arrive_slowly_and_are_taken_one_by_one() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -109,6 +112,7 @@ def test_items_may_arrive_slowly_and_are_taken_one_by_one() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_cancelling_a_read_loses_no_result() -> None:
     async def scenario(shop: Shop) -> None:
         got: list[int] = []
@@ -125,6 +129,7 @@ def test_cancelling_a_read_loses_no_result() -> None:
 # --- errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ordered", "play"), [(True, simulate), (False, simulate_cold)], ids=["ordered", "cold"])
 def test_the_first_error_cancels_the_other_calls_and_is_raised_by_the_reader(
     ordered: bool, play: Callable[[Scenario], None]
@@ -287,6 +292,7 @@ def test_leaving_the_block_early_cancels_running_calls_and_closes_the_iterator()
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_deadline_around_the_block_applies_to_every_call_and_one_around_a_read_does_not() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -375,6 +381,7 @@ def test_a_non_idempotent_call_fails_with_its_node() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_call_started_while_its_connection_closes_ends_once_and_is_retried() -> None:
     async def scenario(shop: Shop) -> None:
         client, ended = shop.node.client, list[object]()
@@ -398,6 +405,7 @@ def test_a_call_started_while_its_connection_closes_ends_once_and_is_retried() -
 # --- whatever else a call may need
 
 
+@pytest.mark.slow
 def test_calls_larger_than_a_packet_work_too() -> None:
     async def scenario(shop: Shop) -> None:
         seen = []
@@ -460,6 +468,7 @@ def test_the_worker_of_each_result_is_known(is_warm: bool, options: dict[str, An
     (simulate if is_warm else simulate_cold)(scenario, workers=2)
 
 
+@pytest.mark.slow
 def test_scatter_works_on_a_connection_without_a_cluster() -> None:
     async def scenario(shop: Shop) -> None:
         async with (

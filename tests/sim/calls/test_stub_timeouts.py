@@ -56,6 +56,7 @@ def _both_ways(request, monkeypatch):
     monkeypatch.setattr(Caller, "_shares_timer", lambda _: "timer" in request.param)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_both_ways")
 def test_each_of_many_calls_ends_at_its_own_timeout():
     async def expire(connection, seconds):
@@ -92,6 +93,7 @@ def test_a_timeout_ends_a_call_through_a_paused_node():
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_both_ways")
 def test_a_timeout_ends_calls_of_every_shape_and_reaches_the_server():
     async def scenario(cluster):

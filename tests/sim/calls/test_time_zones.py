@@ -26,6 +26,7 @@ def test_zones_arrive_in_arguments_results_items_and_errors(engine: str, monkeyp
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, pytest.param(2 << 20, marks=pytest.mark.slow)])
 def test_zones_arrive_in_each_attempt_of_a_call(size: int) -> None:
     arrived = []

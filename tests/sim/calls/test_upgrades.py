@@ -179,6 +179,7 @@ def test_calls_by_name_find_a_compatible_worker() -> None:
     mixed(scenario)
 
 
+@pytest.mark.slow
 def test_if_no_version_is_compatible_the_error_lists_the_versions_of_all_workers() -> None:
     async def scenario(client: rpcnet.ClusterClient) -> None:
         stub = client.stub(New)

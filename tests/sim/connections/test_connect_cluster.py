@@ -180,6 +180,7 @@ def test_a_deadline_around_entering_does_not_end_the_subscription() -> None:
 # --- following
 
 
+@pytest.mark.slow
 def test_a_subscription_starts_with_the_current_members_and_continues_with_changes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -230,6 +231,7 @@ def test_waiting_for_nodes_and_workers_works_as_on_a_node() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_to_a_failed_node_end_when_its_failure_is_reported() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -340,6 +342,7 @@ def test_a_client_asks_its_sources_as_soon_as_no_node_answers(seconds: float) ->
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_follower_that_fell_behind_gets_the_complete_state_again() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

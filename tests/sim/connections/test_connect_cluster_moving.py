@@ -42,6 +42,7 @@ def test_if_the_followed_node_dies_another_is_followed_and_no_idempotent_call_is
     run(scenario)
 
 
+@pytest.mark.slow
 def test_if_the_followed_node_drains_another_is_followed_immediately() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -155,6 +156,7 @@ def test_a_call_continues_on_a_node_that_the_next_followed_node_does_not_know() 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_after_a_complete_outage_the_cluster_is_found_again_through_the_seeds() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -239,6 +241,7 @@ def test_an_unreachable_node_is_avoided_until_it_can_be_reached_again() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_wait_for_the_reconnection_of_the_only_suitable_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -262,6 +265,7 @@ def test_calls_wait_for_the_reconnection_of_the_only_suitable_node() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_refusing_node_is_not_dialled_for_every_call() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

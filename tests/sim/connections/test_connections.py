@@ -140,6 +140,7 @@ def test_statistics_count_the_calls_of_a_client() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_go_elsewhere_when_the_address_of_a_dead_node_was_reused() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -121,6 +121,7 @@ def test_without_a_ticket_idempotent_calls_of_a_client_leave_with_the_end_of_the
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_large_answer_may_overtake_the_hello_of_the_server() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, one, other = await two(cluster, WITHOUT_TICKETS)

@@ -320,6 +320,7 @@ def test_a_reverse_call_on_a_closing_connection_uses_another() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [2.0, 40.0])
 def test_an_outage_loses_calls_only_if_it_lasts(seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -404,6 +405,7 @@ def test_a_node_is_never_called_on_the_connection_of_an_impostor(name: str) -> N
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [("n0",), ("n1",), ("n0", "n1")])
 def test_nodes_without_support_for_reverse_calls_use_one_connection_each(
     old: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
@@ -431,6 +433,7 @@ def test_nodes_without_support_for_reverse_calls_use_one_connection_each(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_peer_that_offers_reverse_calls_without_streams_is_disconnected_and_the_node_dials() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -296,6 +296,7 @@ class EmbedderOfRows(Embedder):
         return list(self.output[: len(number)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [Embedder, EmbedderOfRows])
 def test_a_handler_may_reuse_its_array_while_results_of_the_last_batch_are_not_sent_yet(make):
     async def audit(_call, proceed):

@@ -159,6 +159,7 @@ async def test_a_call_waits_until_its_deadline_while_all_values_are_in_use(kind)
         assert (service.log, counts().waiting) == (["open a", "close a", "open b"], 0)
 
 
+@pytest.mark.slow
 @simulated
 async def test_queue_timeout_limits_the_wait_for_room_but_not_for_a_load():
     async with serving(models()(), queue_timeout=2) as (stub, _), trio.open_nursery() as nursery:

@@ -112,6 +112,7 @@ def test_only_the_writable_side_of_a_partition_runs_it(kind, caplog):
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_still_joining_does_not_run_it():
     service = Tidying()
 

@@ -13,6 +13,7 @@ from rpcnet.testing import SimulatedCluster, run
 pytestmark = pytest.mark.traced
 
 
+@pytest.mark.slow
 def test_a_query_ends_with_the_last_answer() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:
@@ -42,6 +43,7 @@ def test_all_answers_arrive_in_time_at_30_percent_loss() -> None:
     run(scenario, seed=5)
 
 
+@pytest.mark.slow
 def test_silent_and_unreached_nodes_are_named() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:
@@ -59,6 +61,7 @@ def test_silent_and_unreached_nodes_are_named() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_only_nodes_with_matching_tags_are_queried() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(4, tags=lambda name: {"zone": "eu" if name in ("n1", "n2") else "us"})
@@ -76,6 +79,7 @@ def test_only_nodes_with_matching_tags_are_queried() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", [64, 2])
 def test_concurrent_queries_each_get_their_own_answers(room: int) -> None:
     config = rpcnet.NodeConfig(gossip=rpcnet.GossipConfig(max_waiting_events=room))

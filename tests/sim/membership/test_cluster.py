@@ -45,6 +45,7 @@ def test_a_crash_is_detected_by_all_others_and_calls_go_elsewhere(seed: int) -> 
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_an_idempotent_call_to_a_crashed_node_is_retried_on_another() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -12,6 +12,7 @@ from rpcnet.testing import SimulatedCluster, run
 ALIVE, FAILED, LEFT = rpcnet.NodeState.ALIVE, rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT
 
 
+@pytest.mark.slow
 def test_a_node_with_the_name_of_a_live_member_is_rejected_without_side_effects() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -27,6 +28,7 @@ def test_a_node_with_the_name_of_a_live_member_is_rejected_without_side_effects(
     run(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_the_name_of_a_failed_node_can_be_used_at_another_address() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -88,6 +90,7 @@ def test_an_unresolvable_seed_does_no_harm_later() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_joining_in_the_background_keeps_trying() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(join="background")
@@ -144,6 +147,7 @@ def test_one_two_and_many_nodes_can_join_at_once() -> None:
         run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_node_with_another_secret_cannot_join_and_its_datagrams_are_ignored() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(2)
@@ -186,6 +190,7 @@ def test_a_permanent_rejection_ends_the_join_immediately() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_killed_node_rejoins_at_another_address_before_its_failure_is_detected() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -46,6 +46,7 @@ def test_large_tags_reach_all_nodes_when_they_are_set_changed_and_removed(seed: 
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_nodes_with_large_tags_see_the_tags_of_each_other() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3, tags=lambda name: {**LARGE, "who": name})
@@ -85,6 +86,7 @@ def test_a_new_node_gets_the_tags_of_a_node_that_has_just_died(seed: int) -> Non
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_node_that_was_paused_gets_only_the_last_of_many_changes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(4)

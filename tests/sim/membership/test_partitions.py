@@ -151,6 +151,7 @@ def test_individual_crashes_restarts_and_leaves_are_not_a_partition() -> None:
     run(scenario, seed=4)
 
 
+@pytest.mark.slow
 def test_if_two_nodes_are_separated_one_is_isolated_and_the_other_continues() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         low, high = sorted(await started(cluster, 2), key=lambda handle: handle.node.id)
@@ -183,6 +184,7 @@ def test_killed_processes_on_live_hosts_do_not_cost_the_quorum(count: int, victi
     run(scenario, seed=1)
 
 
+@pytest.mark.slow
 def test_a_replacement_with_the_same_name_restores_the_quorum_of_two_nodes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -54,6 +54,7 @@ def test_the_publisher_gets_its_own_event_before_publish_returns() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_new_node_gets_only_later_events() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:
@@ -69,6 +70,7 @@ def test_a_new_node_gets_only_later_events() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_restarted_node_can_publish_and_gets_events() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:

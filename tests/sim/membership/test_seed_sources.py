@@ -171,6 +171,7 @@ def test_a_blocked_source_delays_neither_the_others_nor_the_node() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_joining_in_the_background_queries_the_sources_until_it_succeeds() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         source = Registry([["10.9.9.1:7946"], OSError("down")])
@@ -260,6 +261,7 @@ def test_a_node_with_a_failed_source_does_not_start_a_cluster() -> None:
 # --- what an error says
 
 
+@pytest.mark.slow
 def test_the_join_error_names_every_source_and_address_with_its_result(tmp_path: Path) -> None:
     path = tmp_path / "seeds"
     path.write_text("10.9.9.3\n10.9.9.4:7946\n")
@@ -336,6 +338,7 @@ def test_an_address_that_rejected_the_node_permanently_is_not_tried_again() -> N
 # --- healing
 
 
+@pytest.mark.slow
 def test_an_isolated_node_rejoins_through_the_current_addresses_of_a_name() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (old,) = await cluster.start(1)

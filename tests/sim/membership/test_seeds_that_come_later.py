@@ -35,6 +35,7 @@ def command(cluster, *seeds):
     return node
 
 
+@pytest.mark.slow
 def test_callers_hear_that_a_node_is_starting_and_a_command_waits_for_it():
     async def scenario(cluster):
         security = cluster.security

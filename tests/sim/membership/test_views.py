@@ -57,6 +57,7 @@ def test_selectors_return_only_usable_nodes() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_worker_registry_counts_and_selects_workers_and_tracks_running_calls() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -121,6 +122,7 @@ def test_phi_grows_while_a_node_is_silent() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_statistics_of_a_client_stay_limited_while_nodes_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rpcnet._clients.cluster_caller._MAX_COUNTED_NODES", 2)
 

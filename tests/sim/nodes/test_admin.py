@@ -117,6 +117,7 @@ def test_every_changing_method_is_rejected_for_remote_callers() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_local_operator_can_change_the_node_and_the_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3)

@@ -72,6 +72,7 @@ def test_log_lines_about_a_call_identify_the_call(handler: logging.Handler, capl
     assert fields_of(outside) == ("", "", "", "")
 
 
+@pytest.mark.slow
 def test_slow_calls_are_logged_on_both_sides_with_separate_thresholds(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         caplog.clear()  # of an earlier run, where runs are made twice

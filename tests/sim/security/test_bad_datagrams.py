@@ -77,6 +77,7 @@ def simulate(attack: Callable[[Attacker, World], Awaitable[None]], monkeypatch: 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_garbage_of_any_kind_and_length_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     async def attack(attacker: Attacker, world: World) -> None:
         for first in range(256):
@@ -152,6 +153,7 @@ def test_garbage_sealed_with_the_right_secret_is_ignored(monkeypatch: pytest.Mon
     simulate(attack, monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", ["a/b:7946", "me@host:7946", "[zz]:7946", "::1:7946", "0.0.0.0:7946"])
 def test_a_member_record_with_an_unreachable_address_does_no_harm(
     address: str, monkeypatch: pytest.MonkeyPatch
@@ -183,6 +185,7 @@ def test_the_forged_leave_message_would_be_accepted_with_the_right_secret() -> N
     run(scenario)
 
 
+@pytest.mark.slow
 def test_first_packets_of_unfinished_connections_do_no_harm(monkeypatch: pytest.MonkeyPatch) -> None:
     async def attack(attacker: Attacker, world: World) -> None:
         first = next(data for data, _, to in attacker.sent if to == attacker.target and data[0] & 0xF0 == 0xC0)

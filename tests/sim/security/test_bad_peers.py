@@ -139,6 +139,7 @@ def test_a_peer_that_violates_the_protocol_is_disconnected_with_the_reason(
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_calls_that_overtake_hello_are_held_until_it_arrives_up_to_a_limit() -> None:
     async def scenario(world: World, peer: RawPeer) -> None:
         connection = await peer.dial(world.handles[1].address)
@@ -163,6 +164,7 @@ def test_calls_that_overtake_hello_are_held_until_it_arrives_up_to_a_limit() -> 
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_peer_without_a_common_version_is_told_both_ranges() -> None:
     async def scenario(world: World, peer: RawPeer) -> None:
         connection = await peer.dial(world.handles[1].address)
@@ -213,6 +215,7 @@ def answers_of(connection: Connection, stream_id: int) -> list[tuple[int, int, i
     return [(frame.kind, frame.call_id, frame.a) for frame in frames]
 
 
+@pytest.mark.slow
 def test_invalid_calls_are_rejected_individually() -> None:
     async def scenario(world: World, peer: RawPeer) -> None:
         connection = await peer.dial(world.handles[1].address)
@@ -251,6 +254,7 @@ def test_calls_above_the_limit_are_rejected_and_do_not_run() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_client_gets_no_member_records_and_cannot_send_any() -> None:
     async def scenario(world: World, peer: RawPeer) -> None:
         left = attrs.evolve(world.handles[0].node._running.record, state=rpcnet.NodeState.LEFT)
@@ -267,6 +271,7 @@ def test_a_client_gets_no_member_records_and_cannot_send_any() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_invalid_state_message_is_ignored() -> None:
     async def scenario(world: World, peer: RawPeer) -> None:
         connection = await peer.dial(world.handles[1].address)

@@ -357,6 +357,7 @@ def test_a_draining_server_finishes_its_calls_and_gets_no_new_ones() -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_server_that_drains_before_its_hello_is_disconnected() -> None:
     async def scenario(bar: Bar) -> None:
         bar.peer.on_frame = lambda c, s, f: c.send(s, encode_frame(FrameKind.GOAWAY, 0))

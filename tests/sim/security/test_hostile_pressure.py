@@ -175,6 +175,7 @@ def test_large_requests_above_the_announced_limit_are_rejected_and_other_clients
     play(scenario, rpc=SMALL)
 
 
+@pytest.mark.slow
 def test_stream_values_do_not_use_the_budget_of_large_requests() -> None:
     async def scenario(scene: Scene) -> None:
         connection = await scene.connect()

@@ -159,6 +159,7 @@ ABUSED: dict[str, tuple[Callable[[Connection], object], str]] = {
 }
 
 
+@pytest.mark.slow
 def test_a_stream_used_with_the_wrong_type_closes_the_connection() -> None:
     async def scenario(scene: Scene) -> None:
         for abuse, rule in ABUSED.values():
@@ -470,6 +471,7 @@ def test_invalid_metadata_is_rejected_for_each_call() -> None:
 # --- HELLO
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1 << 32, (1 << 64) - 1])
 def test_a_hello_with_extreme_limits_is_accepted_at_no_cost(number: int) -> None:
     async def scenario(scene: Scene) -> None:

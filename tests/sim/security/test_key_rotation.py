@@ -146,6 +146,7 @@ def test_keys_can_be_rotated_under_load_and_packet_loss() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_removed_key_opens_nothing() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(3)
@@ -255,6 +256,7 @@ def test_a_node_that_lost_its_key_through_a_forced_change_recovers_immediately()
     run(scenario)
 
 
+@pytest.mark.slow
 def test_concurrent_changes_by_two_operators_both_take_effect() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(5)

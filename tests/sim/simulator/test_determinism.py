@@ -174,6 +174,7 @@ def test_the_two_trio_names_that_make_scheduling_deterministic_exist() -> None:
     assert isinstance(scheduler._r, Random)
 
 
+@pytest.mark.slow
 def test_trio_orders_tasks_by_its_random_generator_when_told_to() -> None:
     """Fails when the names exist but mean something else: the order must follow from the seed, and change with it."""
     orders = []
@@ -200,6 +201,7 @@ def test_a_run_restores_the_scheduler_of_trio() -> None:
 # --- the harness itself
 
 
+@pytest.mark.slow
 def test_a_scenario_that_waits_forever_is_ended_with_an_explanation() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.start(2)

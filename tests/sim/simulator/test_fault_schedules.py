@@ -166,11 +166,13 @@ def test_the_same_schedule_gives_the_same_run() -> None:
     run(scenario, seed=5, check_determinism=True)
 
 
+@pytest.mark.slow
 def test_faults_occur_at_their_scheduled_times() -> None:
     trace = played(FaultSchedule(3, [Bounce(4.0, 1, 2.0), Pause(1.0, 1, 1.5)]))
     assert told(trace, "n1") == [(0.0, "is paused"), (1.5, "resumes"), (3.0, "crashes"), (5.0, "starts again")]
 
 
+@pytest.mark.slow
 def test_a_link_is_restored_when_the_last_overlapping_cut_ends() -> None:
     trace = played(FaultSchedule(3, [Block(1.0, 0, 1, 3.0), Block(2.0, 0, 1, 4.0), Partition(3.0, (1, 2), 1.0)]))
     assert told(trace, "network") == [
@@ -212,6 +214,7 @@ def test_a_process_started_during_the_pause_of_its_predecessor_runs() -> None:
     assert told(trace, "n0") == [(0.0, "is paused"), (1.0, "crashes"), (2.0, "starts again")]
 
 
+@pytest.mark.slow
 def test_faults_of_a_stopped_node_have_no_effect_and_are_reported() -> None:
     trace = played(FaultSchedule(3, [ProcessKilled(1.0, 1), Pause(2.0, 1, 1.0), Bounce(3.0, 1), Leave(4.0, 1)]))
     assert told(trace, "n1") == [
@@ -222,6 +225,7 @@ def test_faults_of_a_stopped_node_have_no_effect_and_are_reported() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_removed_host_stays_removed_despite_scheduled_starts() -> None:
     trace = played(FaultSchedule(3, [Bounce(1.0, 1, 3.0), HostGone(2.0, 1)]))
     assert "starts again" not in [what for _, what in told(trace, "n1")]
@@ -234,11 +238,13 @@ def test_a_node_that_stops_during_its_restart_does_not_end_the_run() -> None:
     assert [what for _, what in told(trace, "n0")][:4] == ["crashes", "starts again", "crashes", "starts again"]
 
 
+@pytest.mark.slow
 def test_a_node_that_starts_without_reachable_seeds_keeps_trying() -> None:
     trace = played(FaultSchedule(2, [Partition(1.0, (1, 1), 20.0), Bounce(2.0, 0, 1.0)]))
     assert "reaches no seed and ends" in [what for _, what in told(trace, "n0")]
 
 
+@pytest.mark.slow
 def test_nodes_that_all_restart_together_find_each_other() -> None:
     trace = played(FaultSchedule(3, [Bounce(1.0, number, 1.0) for number in range(3)]))
     assert [entry.what for entry in trace if entry.kind == "fault"] == ["crashes"] * 3 + ["starts again"] * 3

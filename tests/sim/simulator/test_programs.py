@@ -73,6 +73,7 @@ async def attempt(method: Any, *args: object) -> None:
         await method(*args)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_program", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_no_code_of_a_crashed_node_runs(is_program: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -205,6 +206,7 @@ def test_stop_sends_sigterm_to_a_program_that_asks_for_it() -> None:
     assert [entry.what for entry in run(scenario)] == ["leaves", "exits"]
 
 
+@pytest.mark.slow
 def test_the_client_of_a_program_is_on_its_host_and_in_the_trace() -> None:
     async def client() -> None:
         await trio.sleep(1)

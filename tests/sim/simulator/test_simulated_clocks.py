@@ -83,6 +83,7 @@ def test_the_local_time_is_continuous_when_its_drift_changes() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_clock_drift_affects_only_its_own_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         wrong, right = await cluster.start(2)
@@ -245,6 +246,7 @@ def test_a_run_can_start_at_a_given_time(starts_at: float) -> None:
     run(scenario, starts_at=starts_at)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("minutes", [-50, 50])
 def test_boot_ids_reflect_the_offset_of_the_wall_clock(minutes: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

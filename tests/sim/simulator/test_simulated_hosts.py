@@ -64,6 +64,7 @@ def test_a_lagging_node_answers_late() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "is_told"), [(3.0, True), (0.1, False)])
 def test_a_heavily_lagging_node_reports_that_it_is_degraded(seconds: float, is_told: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -334,6 +335,7 @@ def test_each_host_has_its_own_disk() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wipe", [False, True])
 def test_a_restarted_node_keeps_its_disk_unless_it_is_wiped(wipe: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -369,6 +371,7 @@ def test_a_node_with_a_full_disk_keeps_running_and_keeps_existing_files() -> Non
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_with_a_failing_disk_keeps_running() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await remembered(cluster)

@@ -26,6 +26,7 @@ async def pair(cluster: SimulatedCluster) -> tuple[World, SimulatedNode, Simulat
     return world, one, other
 
 
+@pytest.mark.slow
 def test_links_connect_all_pairs_of_hosts_and_are_named_after_nodes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3)
@@ -168,6 +169,7 @@ def settings(cluster: SimulatedCluster) -> dict[tuple[str, str], float]:
     return {(one.source, one.destination): one.settings.loss for one in cluster.links()}
 
 
+@pytest.mark.slow
 def test_network_functions_accept_one_node_several_or_all() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         a, b, c = await cluster.start(3)

@@ -88,6 +88,7 @@ def test_synchronous_service_methods_run_in_virtual_time_too() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_runs_with_synchronous_handlers_are_reproducible_and_depend_on_the_seed() -> None:
     times: dict[int, list[float]] = {}
 
@@ -145,6 +146,7 @@ def test_a_synchronous_handler_can_call_trio() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_the_number_of_concurrent_synchronous_handlers_is_limited() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=2))

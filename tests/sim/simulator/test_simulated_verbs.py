@@ -108,6 +108,7 @@ def test_a_run_ends_although_a_starting_node_is_paused() -> None:
     run(scenario, limit=60)
 
 
+@pytest.mark.slow
 def test_the_later_of_two_concurrent_restarts_wins() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node = await cluster.start(2)
@@ -133,6 +134,7 @@ def test_the_later_of_two_concurrent_restarts_wins() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_pausing_a_stopped_node_does_not_affect_its_next_start() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node = await cluster.start(2)
@@ -146,6 +148,7 @@ def test_pausing_a_stopped_node_does_not_affect_its_next_start() -> None:
     assert "is down, so it cannot be paused" in [entry.what for entry in run(scenario)]
 
 
+@pytest.mark.slow
 def test_every_fault_can_be_applied_twice() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         one, other = await cluster.start(2)
@@ -190,6 +193,7 @@ def test_a_task_run_on_a_leaving_node_ends_as_on_a_stopped_one() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_nodes_started_together_form_one_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with trio.open_nursery() as nursery:
@@ -207,6 +211,7 @@ def test_nodes_started_together_form_one_cluster() -> None:
 # --- on whom
 
 
+@pytest.mark.slow
 def test_a_set_of_nodes_is_used_in_node_order_and_an_iterator_is_read_once() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(4)
@@ -239,6 +244,7 @@ def test_hosts_without_a_node_are_named_by_address() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_disconnected_clients_show_only_the_links_they_used() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.start(2)
@@ -315,6 +321,7 @@ def test_after_the_run_its_functions_raise_and_recorded_data_stays_available() -
     assert {link.settings.loss for link in cluster.links()} == {0.0}
 
 
+@pytest.mark.slow
 def test_a_nested_run_is_rejected_and_the_outer_one_continues() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(2)
@@ -334,6 +341,7 @@ def test_a_nested_run_is_rejected_and_the_outer_one_continues() -> None:
     run(scenario, check_determinism=True)
 
 
+@pytest.mark.slow
 def test_a_node_can_crash_itself_and_the_scenario_continues() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3)

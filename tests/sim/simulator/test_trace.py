@@ -41,6 +41,7 @@ def whole() -> Trace:
 # --- the value
 
 
+@pytest.mark.slow
 def test_tracing_messages_does_not_change_the_other_entries(whole: Trace) -> None:
     plain = run(scenario, seed=5)
     assert plain == tuple(entry for entry in whole if entry.kind != "message")
@@ -248,6 +249,7 @@ def test_the_error_explains_how_to_repeat_the_run(request: pytest.FixtureRequest
     assert note == f"Seed 11. The same again: rpcnet.testing.run(failing, seed=11), in {request.node.nodeid}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["argument", "environment"])
 def test_the_trace_of_a_failed_run_is_saved_at_the_configured_path(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

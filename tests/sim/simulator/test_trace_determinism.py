@@ -69,6 +69,7 @@ def test_a_nondeterministic_scenario_is_reported_with_the_first_difference(
     assert first[found.place - 1] == found.common[-1]
 
 
+@pytest.mark.slow
 def test_messages_are_compared_too() -> None:
     """A call is nothing that nodes notice."""
     sleeps = iter([0.5, 0.25])

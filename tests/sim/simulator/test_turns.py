@@ -111,6 +111,7 @@ async def test_a_handler_can_wait_for_real_threads(simulated_cluster: SimulatedC
     assert await (await stub_of(simulated_cluster, Counter(body=body))).anything() == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connect", [sync.current_node, lambda: sync.connect_cluster(["10.0.0.1:7946"])])
 def test_a_plain_handler_makes_blocking_calls_in_virtual_time(connect: Any) -> None:
     def body() -> int:

@@ -73,6 +73,7 @@ def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
+@pytest.mark.slow
 def test_open_files_are_sent_in_blocks(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(CONTENT)
 

@@ -93,6 +93,7 @@ async def numbers(upto: int, pause: float = 0.0) -> AsyncIterator[int]:
         yield number
 
 
+@pytest.mark.slow
 def test_a_plain_generator_streams_its_values_one_after_another() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, node, _ = await started(cluster)
@@ -140,6 +141,7 @@ def test_a_deadline_ends_plain_functions_between_two_values() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_slow_reader_slows_a_plain_generator_down() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, node, _ = await started(cluster)
@@ -153,6 +155,7 @@ def test_a_slow_reader_slows_a_plain_generator_down() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_plain_function_reads_a_stream_in_any_form() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, node, _ = await started(cluster)

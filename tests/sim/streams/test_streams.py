@@ -223,6 +223,7 @@ def test_an_empty_stream_is_valid() -> None:
 # --- ends
 
 
+@pytest.mark.slow
 def test_an_error_during_a_stream_arrives_after_the_values_before_it() -> None:
     async def body(pair: Pair) -> None:
         seen: list[int] = []
@@ -380,6 +381,7 @@ def test_a_stream_ends_with_unavailable_when_its_server_dies() -> None:
     run(play, limit=600)
 
 
+@pytest.mark.slow
 def test_the_generator_is_closed_when_the_caller_dies() -> None:
     async def play(cluster: SimulatedCluster) -> None:
         flow = Flow()
@@ -404,6 +406,7 @@ def test_the_generator_is_closed_when_the_caller_dies() -> None:
 SMALL = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(stream_window_bytes=64 << 10))
 
 
+@pytest.mark.slow
 def test_a_slow_consumer_buffers_at_most_its_window_and_one_value() -> None:
     """Measured where the values wait to be read, for a producer that never stops."""
     most = 0
@@ -424,6 +427,7 @@ def test_a_slow_consumer_buffers_at_most_its_window_and_one_value() -> None:
     scenario(body, config=SMALL)
 
 
+@pytest.mark.slow
 def test_a_slow_handler_buffers_at_most_its_window_and_blocks_the_caller() -> None:
     async def body(pair: Pair) -> None:
         produced = 0
@@ -467,6 +471,7 @@ def test_a_value_above_the_limit_fails_at_the_sender_with_both_sizes() -> None:
 # --- who is called, and when again
 
 
+@pytest.mark.slow
 def test_an_unaccepted_stream_is_retried_elsewhere_and_consumes_no_request() -> None:
     async def play(cluster: SimulatedCluster) -> None:
         flows: dict[str, Flow] = {}
