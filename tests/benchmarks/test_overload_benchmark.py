@@ -33,7 +33,7 @@ def test_publishing_writes_the_plot_and_replaces_the_measured_part(
         overload.publish({(peer, "loop", load): point for peer in overload.PEERS for load in (1.0, 3.0)})
     after = page.read_text()
     assert after.count("| 97 % | 0 % | 250 ms | none |") == 2
-    assert "12 %" not in after
+    assert "12 %" not in after.partition(overload.BEGIN)[2].partition(overload.END)[0]
     assert after.partition(overload.BEGIN)[0] == before.partition(overload.BEGIN)[0]
     assert after.partition(overload.END)[2] == before.partition(overload.END)[2]
     assert (tmp_path / "plots" / "overload.svg").read_text().count("<polyline") == 2
