@@ -8,7 +8,7 @@ The rules of this file:
 * If the method has a key, a batch has only calls with the key of its leader. The oldest call leads, so none starves.
   The key is read from the arguments here, and not taken from the caller.
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
-  the latest of theirs, and the calls that its handler makes inherit that.
+  the latest of theirs, and the calls that its handler makes inherit that. Its span has links to theirs.
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
 * A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for
   ``queue_timeout``. As with threads, there is no default for that, because each batch ends at some time.
@@ -22,7 +22,7 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -38,10 +38,12 @@ from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import Kind, MethodDefinition
 from rpcnet._services.keys import key_text
 from rpcnet._util.context import served_call, serving_run
+from rpcnet._util.instruments import BatchTracer, served_span
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
-from .capture import Capture, Captured, Later
+from .capture import Capture, Captured, Failed, Later
+from .errors import note_failure
 from .handlers import Invoke
 from .shedding import overloaded
 
@@ -54,7 +56,7 @@ Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments where the handler belongs, and returns its result."""
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, repr=False)  # an error report about one call must not show the arguments of others
 class _Member:
     """A call that waits for a batch, or is in one."""
 
@@ -64,6 +66,7 @@ class _Member:
     arrived: float
     deadline: float
     key: Hashable
+    traced: tuple[BatchTracer, object] | None = attrs.field(factory=served_span.get)
     woken: trio.Event = attrs.field(factory=trio.Event)
     """Set when it has a result, or is to lead."""
     batch: _Batch | None = None
@@ -93,6 +96,14 @@ class _Batch:
     def columns(self) -> list[list[object]]:
         """Return the list of values for each parameter."""
         return [list(column) for column in zip(*(member.arguments for member in self.members), strict=True)]
+
+    def span(self, method: str) -> AbstractContextManager[object]:
+        """Return the block that traces it, if its calls are traced."""
+        traced = [member.traced for member in self.members if member.traced is not None]
+        if not traced:
+            return nullcontext()
+        tracers, spans = zip(*traced, strict=True)
+        return cast(BatchTracer, tracers[0])(method, len(self.members), spans)
 
 
 class Batcher:
@@ -168,6 +179,8 @@ class Batcher:
         if member.outcome is None:
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
+        if isinstance(member.outcome, Failed):
+            note_failure()
         return member.outcome
 
     async def _wait_for_turn(self, member: _Member) -> None:
@@ -269,14 +282,15 @@ class Batcher:
 
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
         try:
-            with self._around():
+            with batch.span(self._method.full_name), self._around():
                 return _captured(batch, self._rows(self._function(*batch.columns()), batch))
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return _captured(batch, [error] * len(batch.members))
 
     async def _await(self, batch: _Batch) -> list[Captured[Any]]:
         try:
-            return _captured(batch, self._rows(await self._function(*batch.columns()), batch))
+            with batch.span(self._method.full_name):
+                return _captured(batch, self._rows(await self._function(*batch.columns()), batch))
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return _captured(batch, [error] * len(batch.members))
 

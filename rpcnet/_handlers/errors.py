@@ -14,8 +14,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextvars import copy_context
 
 from rpcnet._core.codec.method_codec import MethodCodec
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.context import served_call
 from rpcnet._util.middleware import sole_error
 from rpcnet.errors import (
     ApplicationError,
@@ -30,6 +33,13 @@ from rpcnet.errors import (
 )
 
 from .asyncio.hints import HINT, lacks_asyncio
+
+
+def note_failure() -> None:
+    """Keep the context in which the served call first fails, because its error is logged after middleware has ended."""
+    call = served_call.get()
+    if isinstance(call, IncomingCall) and call.failed_in is None:
+        call.failed_in = copy_context()
 
 
 def is_or_has(error: BaseException, kinds: type[BaseException] | tuple[type[BaseException], ...]) -> bool:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import attrs
 
+from rpcnet._util.instruments import auto_instrumentation_path
 from rpcnet._util.processors import usable_processors
 
 _MAIN = "rpcnet._assembly.run_worker"
@@ -70,6 +71,8 @@ class Launcher:
         if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
             options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that
+        if (instrumenting := auto_instrumentation_path()) is not None:  # older versions remove it from the variable
+            environment["PYTHONPATH"] = os.pathsep.join(filter(None, (instrumenting, environment.get("PYTHONPATH"))))
         directory, path = None, [str(entry) for entry in sys.path]
         if self._link is not None:
             directory = Path(os.path.realpath(self._link[0]))

@@ -30,6 +30,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from functools import partial
 from typing import Protocol
 
@@ -141,6 +142,8 @@ class IncomingCall:
     """Its cancelled stream to a worker process, whose handler may go on after the answer."""
     final_error: StatusError | None = None
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
+    failed_in: Context | None = None
+    """The context variables at its first error, until it ends."""
     may_have_run: bool = False
     """Whether its arguments have been decoded for the handler, or passed on to a worker process."""
     context: object = None

@@ -1,0 +1,58 @@
+"""Add :class:`Tracing` to every node, server and client of a process.
+
+The rules of this file:
+
+* A call gets one span at each end. A list of middleware that has a ``Tracing`` gets no other.
+* The span of a server is created where the handler runs, so that the handler's spans are its children.
+* Calls of built-in services get no spans: they are polls and endless streams that the application did not make.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from opentelemetry import trace
+from opentelemetry.trace import TracerProvider
+
+import rpcnet
+from rpcnet._services.definitions import BUILTIN_PREFIX
+from rpcnet._util.instruments import Layers, auto_instrumentation_path, instruments
+from rpcnet._util.middleware import Middleware
+
+from ._tracing import Tracing
+
+
+class RpcNetInstrumentor:
+    """Traces all calls of a process. ``opentelemetry-instrument`` loads it under the name ``rpcnet``."""
+
+    # Not a BaseInstrumentor, because Tracing needs only OpenTelemetry's API.
+
+    def instrument(self, *, tracer_provider: TracerProvider | None = None, **options: object) -> None:
+        """Trace the nodes, servers and clients that are created from now on.
+
+        Args:
+            tracer_provider: receives the spans; None for the global provider.
+            options: what a distribution of OpenTelemetry passes to all instrumentors; not used.
+        """
+        instruments.middleware = _AutomaticTracing(tracer_provider).added_to
+        if auto_instrumentation_path() is not None:  # then worker processes are instrumented too
+            instruments.forwarding_middleware = _without_global_tracing
+
+    def uninstrument(self, **options: object) -> None:
+        """Do not trace the nodes, servers and clients that are created from now on."""
+        instruments.middleware = instruments.forwarding_middleware = tuple
+
+
+class _AutomaticTracing(Tracing):
+    def added_to(self, middleware: Sequence[Middleware[Any]]) -> Layers:
+        is_traced = any(isinstance(each, Tracing) for each in middleware)
+        return tuple(middleware) if is_traced else (self, *middleware)
+
+    def _around(self, call: rpcnet.Call) -> Iterator[None] | None:
+        return None if call.method.startswith(BUILTIN_PREFIX) else super()._around(call)
+
+
+def _without_global_tracing(middleware: Sequence[Middleware[Any]]) -> Layers:
+    shared = (None, trace.get_tracer_provider())
+    return tuple(each for each in middleware if not (type(each) is Tracing and each._provider in shared))  # noqa: SLF001 - a part of the same package
