@@ -32,7 +32,7 @@ from rpcnet._core.calls.batch_meter import BatchMeter, BatchStatistics
 from rpcnet._core.calls.bodies import Affinity
 from rpcnet._net.environment import clean_context
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._services.around import Around
+from rpcnet._services.around import AroundCalls
 from rpcnet._services.batched import Batching, split_results
 from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import Kind, MethodDefinition
@@ -42,7 +42,7 @@ from rpcnet._util.instruments import BatchTracer, served_span
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 
-from .capture import Capture, Captured, Failed, Later
+from .capture import Capture, Captured, Failed, Later, captured_inside
 from .errors import note_failure
 from .handlers import Invoke
 from .shedding import overloaded
@@ -115,7 +115,7 @@ class Batcher:
         function: the handler, which takes a list for each parameter.
         place: runs it in a thread or in asyncio; None for Trio.
         queue_timeout: seconds that a call may wait for its batch; None for no limit.
-        around: surrounds each batch of a plain ``def``, in its thread.
+        around: surrounds each batch in its thread or task.
     """
 
     def __init__(
@@ -126,13 +126,13 @@ class Batcher:
         place: Place | None,
         queue_timeout: float | None,
         *,
-        around: Around | None = None,
+        around: AroundCalls,
     ) -> None:
         self._method = method
         self._parameters = with_own_defaults(batching.for_one, method)
         self._timeout = math.inf if queue_timeout is None else queue_timeout
         self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
-        self._function, self._place, self._around = function, place, around or nullcontext
+        self._function, self._place, self._around = function, place, around
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         self._leader: _Member | None = None
@@ -282,15 +282,22 @@ class Batcher:
 
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
         try:
-            with batch.span(self._method.full_name), self._around():
-                return _captured(batch, self._rows(self._function(*batch.columns()), batch))
+            with batch.span(self._method.full_name), (self._around.in_thread or nullcontext)():
+                rows = self._rows(self._function(*batch.columns()), batch)
+                return _captured(batch, rows, may_block=self._around.in_thread is not None)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return _captured(batch, [error] * len(batch.members))
 
     async def _await(self, batch: _Batch) -> list[Captured[Any]]:
+        async def run() -> list[Captured[Any]]:
+            return _captured(batch, self._rows(await self._function(*batch.columns()), batch))
+
+        span = batch.span(self._method.full_name)
+        if self._around.in_task:
+            return await captured_inside(self._around.in_task, run, [member.capture for member in batch.members], span)
         try:
-            with batch.span(self._method.full_name):
-                return _captured(batch, self._rows(await self._function(*batch.columns()), batch))
+            with span:
+                return await run()
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return _captured(batch, [error] * len(batch.members))
 
@@ -307,13 +314,13 @@ def _exact(key: object) -> Hashable:
     return type(key), key_text(key)
 
 
-def _captured(batch: _Batch, rows: list[object]) -> list[Captured[Any]]:
+def _captured(batch: _Batch, rows: list[object], *, may_block: bool = False) -> list[Captured[Any]]:
     """Capture the result or the exception of each call, and empty the list of them."""
     rows.reverse()
     return [
         member.capture.error(cast("Exception", rows.pop()))
         if isinstance(rows[-1], Exception)
-        else member.capture.result(member.call, [rows.pop()])
+        else member.capture.result(member.call, [rows.pop()], may_block)
         for member in batch.members
     ]
 

@@ -1,59 +1,94 @@
-"""``@rpcnet.around_calls``: code of a service that runs before and after each plain ``def`` handler, in its thread."""
+"""``@rpcnet.around_calls``: code of a service that runs before and after each handler, in its thread or task."""
 
 from __future__ import annotations
 
 import inspect
 import types
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from functools import partial
 from typing import Any, TypeVar
 
-from rpcnet.errors import ConfigError
+import attrs
+
+from rpcnet.errors import CallCancelled, ConfigError
 
 from .definitions import Kind, ServiceDefinition
 
-F = TypeVar("F", bound=Callable[[Any], Iterator[None] | AbstractContextManager[Any]])
+_Block = Iterator[None] | AsyncIterator[None] | AbstractContextManager[Any] | AbstractAsyncContextManager[Any]
+F = TypeVar("F", bound=Callable[[Any], _Block])
+T = TypeVar("T")
 Around = Callable[[], AbstractContextManager[object]]
-"""Returns the block for one call."""
+"""Returns the block for one call of a plain ``def``."""
+AsyncAround = Sequence[Callable[[], AbstractAsyncContextManager[object]]]
+"""Each returns a block for one call of an ``async def``; the outermost first."""
 _MARK = "__rpcnet_around_calls__"
 
 
-def around_calls(method: F) -> F:
-    """Mark a method of a service that runs around each call of its plain ``def`` methods, in the thread of that call.
+@attrs.frozen
+class AroundCalls:
+    """What surrounds the handlers of a service object."""
 
-    It is a generator that yields once, as for ``contextlib.contextmanager``, or returns a context manager. It surrounds
-    a whole stream, and a whole batch. An exception of the handler is raised at the ``yield``; it can be replaced, but
+    in_thread: Around | None = None
+    in_task: AsyncAround = ()
+
+
+def around_calls(method: F) -> F:
+    """Mark a method of a service that runs around each call, in the thread or task of the handler.
+
+    It is a generator that yields once, as for ``contextlib.contextmanager``. An ``async def`` surrounds the service's
+    async handlers. A plain ``def`` surrounds its plain ones, and may also return a context manager. It surrounds a
+    whole stream, and a whole batch. An exception of the handler is raised at the ``yield``; it can be replaced, but
     not suppressed. Several such methods nest in the order of their definition, those of base classes outermost.
 
     Raises:
-        ConfigError: the method is async, or has other parameters than ``self``.
+        ConfigError: the method is async but does not yield, or has other parameters than ``self``.
     """
-    written = inspect.unwrap(method)
-    if not inspect.isfunction(method) or inspect.iscoroutinefunction(written) or inspect.isasyncgenfunction(written):
-        raise ConfigError("@around_calls is for a plain def, because it runs in a thread; async code uses middleware")
+    if not inspect.isfunction(method):
+        raise ConfigError(f"around_calls: {method!r} is not a method written with def")
+    if inspect.iscoroutinefunction(inspect.unwrap(method)):
+        raise ConfigError(f"{method.__qualname__}: an async def with @around_calls must yield once")
     if len(inspect.signature(method).parameters) != 1:
         raise ConfigError(f"{method.__qualname__}: a method with @around_calls takes only self")
     setattr(method, _MARK, True)
     return method
 
 
-def around_of(service: object, definition: ServiceDefinition) -> Around | None:
-    """Return what surrounds the plain methods of a service object; None if nothing does.
+def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
+    """Return what surrounds the handlers of a service object.
 
     Raises:
-        ConfigError: the service has no such methods.
+        ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
     """
     bases = reversed(type(service).__mro__)
     marked = (name for base in bases for name, member in vars(base).items() if _is_marked(member))
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
-    if not methods:
-        return None
-    if all(method.kind is not Kind.THREAD for method in (*definition.methods.values(), *definition.periodic.values())):
+    plain = [each for each in methods if not _is_async(each)]
+    handlers = (*definition.methods.values(), *definition.periodic.values())
+    if methods and not {*map(_is_async, methods)} & {handler.kind is not Kind.THREAD for handler in handlers}:
+        has, needs = ("plain def", "an async def") if plain else ("async def", "a plain def")
         raise ConfigError(
-            f"{definition.name}: @around_calls only surrounds plain def methods; use middleware for others"
+            f"{definition.name}: @around_calls only surrounds {has} methods here, and there are none; "
+            f"write {methods[0].__name__} as {needs} that yields"
         )
-    return partial(_nested, [contextmanager(each) if inspect.isgeneratorfunction(each) else each for each in methods])
+    blocks: list[Around] = [contextmanager(each) if inspect.isgeneratorfunction(each) else each for each in plain]
+    in_task = [partial(_async_block, each) for each in methods if _is_async(each)]
+    return AroundCalls(partial(_nested, blocks) if blocks else None, in_task)
+
+
+def _is_async(method: types.MethodType) -> bool:
+    return inspect.isasyncgenfunction(method) or inspect.isasyncgenfunction(inspect.unwrap(method))
+
+
+def _async_block(method: types.MethodType) -> AbstractAsyncContextManager[object]:
+    made = method()
+    return made if isinstance(made, AbstractAsyncContextManager) else asynccontextmanager(lambda: made)()
 
 
 def _is_marked(member: object) -> bool:
@@ -74,5 +109,23 @@ def _nested(blocks: list[Around]) -> Iterator[None]:
                 raise
         if raised:  # it was suppressed, but there is no result
             raise raised[0]
+    finally:
+        raised.clear()  # its traceback refers to this frame
+
+
+async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) -> T:
+    """Await a function inside blocks, none of which can suppress its error."""
+    if not blocks:
+        return await function()
+    raised: list[Exception] = []
+    try:
+        async with blocks[0]():
+            try:
+                return await run_inside(blocks[1:], function)
+            except Exception as error:
+                raised.append(error)
+                raise
+        # A cancellation must not be raised again outside of the scope that has caught it.
+        raise raised[0] if raised else CallCancelled("a method with @around_calls has cancelled the handler")
     finally:
         raised.clear()  # its traceback refers to this frame

@@ -3,6 +3,7 @@
 The annotations are evaluated when a method is defined, so this file must not import ``annotations`` from the future.
 """
 
+import asyncio
 import contextlib
 import dataclasses
 import functools
@@ -38,10 +39,13 @@ class Handler:
 HANDLERS = {
     "trio": Handler("trio"),
     "asyncio": Handler("asyncio"),
+    "trio_around": Handler("trio", has_around=True),
+    "asyncio_around": Handler("asyncio", has_around=True),
     "def": Handler("thread"),
     "def_around": Handler("thread", has_around=True),
     "batched_trio": Handler("trio", is_batched=True),
     "batched_asyncio": Handler("asyncio", is_batched=True),
+    "batched_asyncio_around": Handler("asyncio", is_batched=True, has_around=True),
     "batched_def": Handler("thread", is_batched=True),
     "batched_def_around": Handler("thread", is_batched=True, has_around=True),
 }
@@ -246,6 +250,28 @@ def _around(self):
             shared().note("violation", text="the code around a call has changed its thread")
 
 
+async def _around_in_trio(self):
+    with trio.CancelScope() as scope:  # fails if it is left in another task
+        try:
+            yield
+        finally:
+            scope.shield = True
+            await trio.sleep(0.001)  # like a commit, during which the handler's objects change
+
+
+async def _around_in_asyncio(self):
+    task = id(asyncio.current_task())  # the task itself would form a cycle with its error
+    try:
+        yield
+    finally:
+        if id(asyncio.current_task()) != task:
+            shared().note("violation", text="the code around a call has changed its task")
+        await asyncio.sleep(0.001)
+
+
+_AROUND = {"thread": _around, "trio": _around_in_trio, "asyncio": _around_in_asyncio}
+
+
 def service_name(handler_name, value_name):
     return f"{handler_name}_with_{value_name}"
 
@@ -265,5 +291,5 @@ def service_class(name, allow=None, key=None, *, holds_values=False):
     if holds_values:
         members["held"] = loader(runtime)
     if handler.has_around:
-        members["around"] = rpcnet.around_calls(_around)
+        members["around"] = rpcnet.around_calls(_AROUND[handler.runtime])
     return rpcnet.service(name=name, asyncio=handler.runtime == "asyncio")(type(name, (), members))

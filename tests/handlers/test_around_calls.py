@@ -132,15 +132,14 @@ async def test_it_ends_after_a_stream_that_its_caller_has_left_and_leaves_async_
 
 
 def test_a_method_that_would_never_run_is_rejected():
-    async def in_task(self):
-        yield
+    async def in_task(self): ...
 
     @rpcnet.service
     class OnlyAsync(Base):
         @rpcnet.rpc
         async def work(self) -> None: ...
 
-    with pytest.raises(rpcnet.ConfigError, match="is for a plain def"):
+    with pytest.raises(rpcnet.ConfigError, match="must yield once"):
         rpcnet.around_calls(in_task)
     with pytest.raises(rpcnet.ConfigError, match="takes only self"):
         rpcnet.around_calls(Base.note)
