@@ -55,6 +55,8 @@ settings.register_profile(  # the time for a draw depends on the machine, and on
 settings.register_profile("explore", deadline=None)  # make test ARGS=--hypothesis-profile=explore draws new ones
 settings.load_profile("suite")
 
+YOUNG_OBJECTS = 20_000
+"""Between two garbage collections. With Python's default, they take a tenth of the time."""
 SHORT_SEEDS = 1
 USUAL_SEEDS = 2
 SHORT_EXAMPLES = 10
@@ -131,10 +133,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             draw_fewer_examples(getattr(item, "obj", None))
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Hide the collected tests from the garbage collector: each full collection would go through all of them."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(YOUNG_OBJECTS)
+        gc.enable()
 
 
 def leave_out(config: pytest.Config, items: list[pytest.Item], is_left_out: Callable[[pytest.Item], bool]) -> None:

@@ -1,6 +1,7 @@
 """Chooses the cases: few that have every pair of values between them, and a random sample."""
 
 import itertools
+from collections import defaultdict
 from random import Random
 
 from .table import Case, exists
@@ -9,20 +10,18 @@ _COSTS = {("place", "worker"): 0.5}
 """Where it makes no difference, the pairs avoid a value that takes long to start."""
 
 
-def pairs_of(values):
-    """Return the pairs in a choice of values by dimension."""
-    return set(itertools.combinations(sorted(values.items()), 2))
-
-
 def covering_all_pairs(dimensions, given=()):
     """Return the given cases, and as many more as it takes. Each starts from a missing pair, and is filled greedily."""
     rng, cases = Random(0), list(given)
     by_size = sorted(dimensions, key=lambda name: -len(dimensions[name]))
-    covered = set().union(*(pairs_of(case._asdict()) for case in cases))
+    partners = defaultdict(set)
+
+    def cover(values):
+        for item in values.items():
+            partners[item].update(values.items())
 
     def gain(values, item):
-        new = sum((min(item, other), max(item, other)) not in covered for other in values.items())
-        return new - _COSTS.get(item, 0) + rng.random() / 4
+        return len(values.items() - partners[item]) - _COSTS.get(item, 0) + rng.random() / 4
 
     def completed(values):
         if not exists(values):
@@ -33,18 +32,23 @@ def covering_all_pairs(dimensions, given=()):
         best_first = sorted(dimensions[name], key=lambda value: -gain(values, (name, value)))
         return next(filter(None, (completed(values | {name: value}) for value in best_first)), None)
 
+    for case in cases:
+        cover(case._asdict())
     for names in itertools.combinations(by_size, 2):
         for pair in itertools.product(*(dimensions[name] for name in names)):
             start = dict(zip(names, pair, strict=True))
-            if not pairs_of(start) <= covered and _can_be_completed(start, dimensions):
+            first, second = start.items()
+            if second not in partners[first] and _can_be_completed(start, dimensions):
                 values = completed(start)
-                covered |= pairs_of(values)
+                cover(values)
                 cases.append(Case(**values))
     return cases
 
 
 def _can_be_completed(values, dimensions):
-    return all(any(exists({name: value} | values) for value in dimensions[name]) for name in dimensions)
+    return exists(values) and all(
+        any(exists({name: value} | values) for value in dimensions[name]) for name in dimensions
+    )
 
 
 def sample(dimensions, seed, size):

@@ -15,6 +15,12 @@ from types import SimpleNamespace
 
 VARIABLE = "COMBINATIONS_LEDGER"
 POLL_INTERVAL = 0.005
+MAX_POLL_INTERVAL = 0.05
+
+
+def pause(since, interval=POLL_INTERVAL):
+    """Sleep between two polls, the longer the more time has passed: polling takes CPU time from what it waits for."""
+    time.sleep(max(interval, min((time.monotonic() - since) / 8, MAX_POLL_INTERVAL)))
 
 
 class Ledger:
@@ -43,7 +49,7 @@ class Ledger:
 
     def follow(self, event, **fields):
         """Yield the entries that have these fields, and wait for more, forever."""
-        seen = 0
+        seen, since = 0, time.monotonic()
         while True:
             with self._lock:
                 self._read()
@@ -51,11 +57,15 @@ class Ledger:
                 new = list(itertools.islice(reversed(entries.values()), len(entries) - seen))
             seen += len(new)
             yield from (each for each in reversed(new) if fields.items() <= vars(each).items())
-            time.sleep(POLL_INTERVAL)
+            if new:
+                since = time.monotonic()
+            pause(since)
 
     def _read(self):
         """Read the new lines. If Ctrl-C interrupts this, reading a line again does no harm."""
         size = os.fstat(self._file).st_size - self._read_bytes
+        if not size:
+            return
         for line in os.pread(self._file, size, self._read_bytes).split(b"\n")[:-1]:
             entry = SimpleNamespace(at=self._read_bytes, **json.loads(line))
             self._index[entry.event, None][entry.at] = self._index[entry.event, entry.group][entry.at] = entry

@@ -9,7 +9,7 @@ import signal
 import time
 from pathlib import Path
 
-from .ledger import POLL_INTERVAL, Ledger
+from .ledger import POLL_INTERVAL, Ledger, pause
 
 PATIENCE = float(os.environ.get("COMBINATIONS_PATIENCE", "90"))
 """Seconds after which the test stops waiting for something that must happen."""
@@ -162,8 +162,8 @@ def is_running(pid):
 
 
 def _wait(what, condition, interval=POLL_INTERVAL):
-    deadline = time.monotonic() + PATIENCE
+    since = time.monotonic()
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
-        time.sleep(interval)
+        assert time.monotonic() < since + PATIENCE, f"waited in vain until {what}"
+        pause(since, interval)
     return result
