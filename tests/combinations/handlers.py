@@ -57,6 +57,7 @@ class Inner:
 
     @rpcnet.rpc(allow="role=server")
     async def find(self, call: int) -> int:
+        shared().note("nested", call // 1000, call=call, metadata=dict(rpcnet.current_call().metadata))
         raise rpcnet.NotFound(f"there is no {call}")
 
 

@@ -138,6 +138,7 @@ class PoolSupervisor:
         self._ended_metrics: Sequence[Family] = ()
         self._wants_reload = self._is_closing = False
         self._logged_failure = ""
+        self._working_arguments = settings._arguments  # noqa: SLF001 - a pool and its supervisor are one component
 
     def statistics(self) -> list[ProcessStatistics]:
         """Return the state of each process, and of each slot that has none."""
@@ -152,6 +153,10 @@ class PoolSupervisor:
                 if process.index == slot.index
             ] or [down]
         return found
+
+    def running_processes(self) -> list[WorkerProcess]:
+        """Return the processes that take calls, and are not stalled."""
+        return [each for each in self._processes if _state_of(each) == "ready"]
 
     def waiting_calls(self) -> Counter[str]:
         """Return by service how many calls wait for a process or inside one."""
@@ -427,13 +432,16 @@ class PoolSupervisor:
                     await self._until(lambda: self._wants_reload)
 
     async def _replace_all(self) -> None:
+        arguments = self.settings._arguments  # noqa: SLF001 - as above
         for slot in self._slots:
             has_worked = await self._replace(slot)
             if self._wants_reload:
                 return
             if not has_worked:
+                self.settings._arguments = self._working_arguments  # noqa: SLF001 - or no crashed process could restart
                 log.error("the reload of %s has stopped; the remaining processes keep running", self.settings.app)
                 return
+        self._working_arguments = arguments
         log.info("the worker processes of %s were reloaded", self.settings.app)
 
     async def _replace(self, slot: _Slot) -> bool:
