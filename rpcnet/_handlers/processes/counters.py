@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -15,6 +16,9 @@ Batches = Mapping[str, BatchStatistics]
 """By method."""
 Loaded = Mapping[str, LoadedStatistics]
 """By method."""
+ClientCounts = Mapping[str, Any]
+"""The fields of ``ClientStatistics`` as plain data; empty for a process without a client."""
+_CLIENT_TOTALS = ("calls", "retries", "failures", "hedges", "hedges_won", "ejections", "shed", "cold")
 
 
 def read_batches(reported: Mapping[str, Mapping[str, Any]]) -> Batches:
@@ -58,3 +62,20 @@ def total_loaded(running: Iterable[Loaded], ended: Iterable[Loaded]) -> Loaded:
         before = attrs.astuple(found.get(name, LoadedStatistics()))
         found[name] = LoadedStatistics(*map(operator.add, before, attrs.astuple(statistics)))
     return found
+
+
+def total_client(running: Iterable[ClientCounts], ended: Iterable[ClientCounts]) -> ClientCounts:
+    """Return the sum of the statistics of clients; of processes that have ended, only the cumulative counters count."""
+    running = list(filter(None, running))
+    every = [*running, *filter(None, ended)]
+    per_node: dict[str, Counter[str]] = {}
+    for part in running:
+        for node_id, attempts in part["per_node"].items():
+            per_node.setdefault(node_id, Counter()).update(attempts)
+    return {
+        **{name: sum(part[name] for part in every) for name in _CLIENT_TOTALS},
+        **{name: sum(part[name] for part in running) for name in ("waiting", "warm")},
+        "per_node": per_node,
+        "ejected": tuple(dict.fromkeys(node_id for part in running for node_id in part["ejected"])),
+        "waiting_calls": dict(sum((Counter(part["waiting_calls"]) for part in running), Counter[str]())),
+    }

@@ -1,0 +1,83 @@
+"""The socket on which a node asks a worker process about its calls: one line of JSON each way.
+
+The rules of this file:
+
+* A thread of the worker process answers, because the most interesting call is one that blocks the event loop. The
+  thread sleeps in ``recv`` until it is asked.
+* A worker process that holds the GIL cannot answer. It gets no further request until it has, so nothing accumulates.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+
+import trio
+
+log = logging.getLogger("rpcnet.node")
+_READ_BYTES = 64 << 10
+
+
+class Inspector:
+    """The node's end."""
+
+    def __init__(self) -> None:
+        self._socket: trio.socket.SocketType
+        self._lock = trio.Lock()
+        self._unsent = b""
+        self._is_pending = False
+
+    def open(self, stack: ExitStack) -> socket.socket:
+        """Open the socket until the stack is closed, and return the end for the worker process."""
+        ours, theirs = socket.socketpair()
+        self._socket = stack.enter_context(trio.socket.from_stdlib_socket(ours))
+        return theirs
+
+    async def ask(self, *arguments: object) -> Any:
+        """Return the response of the worker process; None if it has ended. A checkpoint, and safe to cancel."""
+        async with self._lock:
+            try:
+                await self._exchange()  # what is left of a cancelled request
+                self._unsent, self._is_pending = _line(arguments), True
+                return json.loads(await self._exchange())
+            except (OSError, trio.ClosedResourceError):
+                return None
+
+    async def _exchange(self) -> bytes:
+        while self._unsent:
+            self._unsent = self._unsent[await self._socket.send(self._unsent) :]
+        parts = []
+        while self._is_pending:
+            if not (part := await self._socket.recv(_READ_BYTES)):
+                raise ConnectionResetError
+            parts.append(part)
+            self._is_pending = not part.endswith(b"\n")
+        return b"".join(parts)
+
+
+def answer_in_thread(descriptor: int, answer: Callable[..., object]) -> None:
+    """Start the thread that passes the arguments of each request to a function, and sends its result."""
+
+    def respond(request: bytes) -> bytes:
+        try:
+            return _line(answer(*json.loads(request)))
+        except Exception:
+            log.exception("the calls of this worker process could not be inspected")
+            return _line(None)
+
+    def serve() -> None:
+        with suppress(OSError), socket.socket(fileno=descriptor) as sock, sock.makefile("rb") as requests:
+            sock.settimeout(None)  # the application may have set a default
+            for request in requests:
+                sock.sendall(respond(request))
+
+    threading.Thread(target=serve, name="rpcnet inspection", daemon=True).start()
+
+
+def _line(value: object) -> bytes:
+    return json.dumps(value).encode() + b"\n"
