@@ -10,13 +10,10 @@ import trio
 from rpcnet._core.builtin_contracts import Reflection, ServiceSummary
 from rpcnet._core.schemas.contracts import contract_of
 from rpcnet._json.styles import Style
-from rpcnet._types.annotations import parts
+from rpcnet._services.sizes import is_small
 from rpcnet._util.threads import run_in_thread
 from rpcnet.errors import NotFound
 from rpcnet.service import ServiceDefinition, rpc
-
-_FEW_TYPES = 50
-"""A service with at most so many types in its methods is described about as quickly as a thread is started."""
 
 
 class ReflectionService(Reflection):
@@ -47,7 +44,7 @@ class ReflectionService(Reflection):
             raise NotFound(f"{name!r} is not served here; available: {', '.join(sorted(self._definitions))}")
         contract = contract_of(definition)
         compute = contract.describe if method is None else lambda: dict(contract.descriptions[method])
-        if name not in contract.reflected and _is_small(definition):
+        if name not in contract.reflected and is_small(definition):
             contract.reflected[name] = compute()
         return await self._once(contract.reflected, name, compute)
 
@@ -58,7 +55,10 @@ class ReflectionService(Reflection):
             raise NotFound(f"{name!r} is not served here in the style {style!r:.40}")
         from rpcnet._json.describing import describe_json  # noqa: PLC0415 - most programs have no gateway
 
-        described = contract_of(definition).json_descriptions
+        contract = contract_of(definition)
+        described = contract.json_descriptions
+        if style not in described and contract.fetch_json_description is not None:
+            return await contract.fetch_json_description(style)
         return await self._once(described, style, lambda: describe_json(definition, Style(style)))
 
     async def _once(
@@ -70,11 +70,3 @@ class ReflectionService(Reflection):
                 if key not in known:
                     await run_in_thread(lambda: known.setdefault(key, compute()))
         return known[key]
-
-
-def _is_small(definition: ServiceDefinition) -> bool:
-    count = 0
-    for method in definition.methods.values():
-        annotations = (method.result, method.requests, *method.raises, *(one.annotation for one in method.parameters))
-        count += len({part for annotation in annotations for part in parts(annotation)})
-    return count <= _FEW_TYPES

@@ -25,7 +25,7 @@ import json
 import keyword
 import re
 import types
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -132,6 +132,8 @@ class Contract:
     """The warnings about other versions that have been logged."""
     json_descriptions: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """The descriptions of its JSON by style, as far as they are known."""
+    fetch_json_description: Callable[[str], Awaitable[dict[str, Any]]] | None = attrs.field(default=None, init=False)
+    """Returns that of another style, if only worker processes have the classes."""
     reflected: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """The descriptions that peers have asked for, by the name of the service or method."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)

@@ -14,6 +14,7 @@ from rpcnet._json.describing import describe_json
 from rpcnet._json.styles import Style
 from rpcnet._services.definitions import Schedule
 from rpcnet._services.periodic import periodic_definition
+from rpcnet._services.sizes import is_small
 from rpcnet._types.annotations import Forwarded
 from rpcnet.selectors import Selector
 from rpcnet.service import ServiceDefinition, definition_of
@@ -22,10 +23,11 @@ Described = Mapping[str, Any]
 """The description of a service, of its JSON and its periodic methods, and each method's hash and who may call it."""
 
 
-def describe(definition: ServiceDefinition) -> Described:
-    """Describe a service that this worker process runs."""
+def describe(definition: ServiceDefinition, *, node_fetches_json: bool = False) -> Described:
+    """Describe a service that this worker process runs. A node that started before an upgrade cannot fetch its JSON."""
     allow = {name: str(method.allow) for name, method in definition.methods.items() if method.allow is not None}
-    json = {style.value: describe_json(definition, style) for style in Style}
+    styles = [] if node_fetches_json and not is_small(definition) else list(Style)
+    json = {style.value: describe_json(definition, style) for style in styles}
     return {
         **describe_service(definition),
         "hashes": dict(contract_of(definition).hashes),
@@ -62,8 +64,10 @@ def definition_from(described: Described) -> ServiceDefinition:
 
 def use_descriptions(definition: ServiceDefinition, described: Described) -> None:
     """Describe a service as a worker process does. A reload can change docstrings, aliases and constraints."""
+    fetch = contract_of(definition).fetch_json_description
     use_description(definition, described["methods"])
-    contract_of(definition).json_descriptions.update(described.get("json", {}))
+    contract = contract_of(definition)
+    contract.json_descriptions, contract.fetch_json_description = dict(described.get("json", {})), fetch
 
 
 def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[str]:
