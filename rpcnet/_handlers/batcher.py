@@ -152,6 +152,10 @@ class Batcher:
             return None
         return batch.members[0].call
 
+    def waiting_calls(self) -> list[IncomingCall]:
+        """Return the calls that wait for a batch."""
+        return [member.call for member in self._waiting]
+
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that runs a call as part of a batch."""
         return functools.partial(self._invoke, capture)

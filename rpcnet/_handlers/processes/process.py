@@ -1,5 +1,12 @@
 """One worker process as its node sees it: its life, and its calls in progress.
 
+Only a process changes its own state. The supervisor decides when, and calls a transition::
+
+    STARTING --become_ready()--> READY --retire()--> STOPPING --it exits--> ENDED
+
+While it starts, it first enters its services (``note_entered``). From then on ``request_stop`` lets it leave them;
+before that, it is killed. It can exit or be killed in any state. A stall is independent of the state.
+
 The rules of this file:
 
 * A worker process is spawned, in a session of its own. So Ctrl-C only reaches the node, which drains first, and the
@@ -14,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import logging
 import math
 import os
 import signal
@@ -36,13 +44,16 @@ from rpcnet.errors import ProtocolError, RpcNetError, Unavailable
 
 from .app_metrics import Family
 from .claims import ClaimIssuer
-from .counters import Batches, Loaded, read_batches
+from .counters import Batches, ClientCounts, Loaded, read_batches
 from .described import Described
+from .inspection import Inspector
 from .launching import Launch
 from .logs import log_received
 from .process_socket import CallHeader, Message, ProcessSocket, message_of
 
+log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
+_WARNING_INTERVAL = 60.0
 _EXIT_TIMEOUT = 5.0
 """Seconds for which a worker process may live on after it has closed its socket without being asked to."""
 
@@ -82,8 +93,10 @@ class WorkerProcess:
         self._progress = (0, False)
         """At the last check: how many calls it had started, and whether others waited."""
         self._metrics_arrived: trio.Event | None = None
-        self._service_of: dict[int, str] = {}
+        self._origins: dict[int, tuple[str, IncomingCall]] = {}
+        """The service and the incoming call, by id."""
         self._waiting_inside: Mapping[str, int] = {}
+        self.inspector = Inspector()
         self.state = State.STARTING
         self.calls: dict[int, CallStream] = {}
         """The calls that it has not answered, by id."""
@@ -93,7 +106,7 @@ class WorkerProcess:
         """The calls that run a batch for others, as last reported."""
         self.has_entered = False
         """Whether it has entered its services."""
-        self.services: Sequence[Described] = ()
+        self._services: Sequence[Described] = ()
         """As it has described them, until it is ready."""
         self.ready_since: float | None = None
         self.not_ready: frozenset[str] = frozenset()
@@ -104,11 +117,9 @@ class WorkerProcess:
         """Whether the stall is so long that it does not count as ready."""
         self.has_given_back = False
         """Whether its waiting calls went back to their callers during this stall."""
-        self.warned_at = -math.inf
-        """When the log last reported a stall."""
-        self.last_call = 0
-        """The pool's count of calls when it got its last one."""
+        self._warned_at = -math.inf
         self.batches: Batches = {}
+        self.client: ClientCounts = {}
         self.loaded: Loaded = {}
         """As last reported."""
         self.metrics: Sequence[Family] = ()
@@ -118,7 +129,7 @@ class WorkerProcess:
         self.is_superseded = False
         """Whether its start was given up for a newer reload."""
         self.kill_at = math.inf
-        self.was_told_to_stop = False
+        self._was_told_to_stop = False
         self.failure = ""
         """Why it could not start, or why it has ended."""
         self.is_misconfigured = False
@@ -134,9 +145,71 @@ class WorkerProcess:
         return None if self._process is None else self._process.pid
 
     @property
-    def has_exited_normally(self) -> bool:
-        """Whether it has exited with code 0."""
-        return self._process is not None and self._process.returncode == 0
+    def has_stopped_on_request(self) -> bool:
+        """Whether it was told to stop, and has exited with code 0."""
+        return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
+
+    # --- transitions
+
+    def note_entered(self, services: Sequence[Described]) -> None:
+        """Record that it has entered its services."""
+        self.has_entered, self._services = True, services
+
+    def become_ready(self) -> Sequence[Described]:
+        """Let a starting process take calls, and return its services."""
+        self.state, self.ready_since = State.READY, trio.current_time()
+        services, self._services = self._services, ()
+        return services
+
+    def note_health(self, not_ready: Sequence[str]) -> None:
+        """Record the services that its application has marked as not ready."""
+        self.not_ready = frozenset(not_ready)
+
+    def note_failure(self, reason: str, *, is_misconfigured: bool) -> None:
+        """Record why it cannot serve."""
+        self.failure, self.is_misconfigured = reason, is_misconfigured
+
+    def reject(self, reason: str) -> None:
+        """Stop a starting process whose services do not fit the node. Its start counts as failed when it has exited."""
+        self.note_failure(reason, is_misconfigured=True)
+        self._tell_to_stop()
+
+    def supersede(self) -> None:
+        """Kill a starting process, which does not count as a failed start."""
+        self.is_superseded = True
+        self.kill("was given up for a newer reload")
+
+    def request_successor(self) -> bool:
+        """Mark a ready process for replacement; return whether that is new."""
+        is_new = self.state is State.READY and not self.needs_successor
+        self.needs_successor |= is_new
+        return is_new
+
+    def retire(self) -> bool:
+        """Let a ready process drain; return whether it was ready."""
+        if self.state is not State.READY:
+            return False
+        self.state = State.STOPPING
+        self.tell(Message.DRAIN)
+        return True
+
+    def request_stop(self) -> bool:
+        """Tell it once to leave its services and exit, or kill it if it has none; return whether it was told now."""
+        if not self.has_entered:
+            self.kill("was not needed any more")
+        elif not self._was_told_to_stop:
+            self.state = State.STOPPING
+            self._tell_to_stop()
+            return True
+        return False
+
+    def _tell_to_stop(self) -> None:
+        self._was_told_to_stop = True
+        self.tell(Message.STOP)
+
+    def limit_life(self, seconds: float) -> None:
+        """Set :attr:`kill_at` to some seconds from now, unless it is earlier."""
+        self.kill_at = min(self.kill_at, trio.current_time() + seconds)
 
     # --- its life
 
@@ -185,6 +258,7 @@ class WorkerProcess:
             self._socket, self._claims = sockets[0], ClaimIssuer()
             stack.callback(self._claims.close)
             descriptors.append(self._claims.pipe)
+            descriptors.append(inherited.enter_context(self.inspector.open(stack)).fileno())
             command = [*launch.command, *map(str, descriptors)]
             self._process = await spawn(
                 command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
@@ -197,7 +271,7 @@ class WorkerProcess:
         except ProtocolError as error:
             self.kill(f"wrote something else to its socket: {error}")
         await trio.sleep(_EXIT_TIMEOUT)
-        if not self.was_told_to_stop:
+        if not self._was_told_to_stop:
             self.kill("closed its socket")
 
     def tell(self, message: Message, argument: object = None) -> None:
@@ -224,6 +298,7 @@ class WorkerProcess:
         for stream in self.calls.values():
             stream.fail(Unavailable(f"{self} {cause}"))
         self.calls.clear()
+        self._origins.clear()
         self.cancelled.clear()
 
     async def fetch_metrics(self) -> None:
@@ -265,7 +340,7 @@ class WorkerProcess:
             key, self._last_keyed = call.affinity[0] << 16 | call.affinity[1], self._claims.issued
         self._socket.send(CALL_WITH_METADATA, call_id, number, key, call.body, prefix=header(claim).encode())
         stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
-        self._service_of[call_id] = service
+        self._origins[call_id] = service, call
         return stream
 
     def cancel(self, stream: CallStream) -> None:
@@ -292,17 +367,34 @@ class WorkerProcess:
         """Return by service how many calls it has not started, or has last reported as waiting."""
         if not self.calls:
             return Counter()
-        unclaimed = islice(reversed(self._service_of.values()), self._claims.unclaimed)
-        return Counter(unclaimed) + Counter(self._waiting_inside)
+        unclaimed = islice(reversed(self._origins.values()), self._claims.unclaimed)
+        return Counter(service for service, _ in unclaimed) + Counter(self._waiting_inside)
 
-    def check_progress(self, now: float) -> None:
-        """Note a stall if a call that waited at the last check is still the next one."""
+    def forwarded(self) -> list[tuple[IncomingCall, int, bool]]:
+        """Return each call that it has not answered, with its id there and whether it has started."""
+        n_started = len(self.calls) - self._claims.unclaimed if self.calls else 0
+        return [(call, call_id, at < n_started) for at, (call_id, (_, call)) in enumerate(self._origins.items())]
+
+    def check_progress(self, now: float, frozen_after: float) -> float:
+        """Note a stall if a call that waited at the last check is still the next one; return its seconds so far."""
         unclaimed = self._claims.unclaimed
         before, self._progress = self._progress, (self._claims.issued - unclaimed - self._n_taken_back, unclaimed > 0)
         if self._progress[0] != before[0]:
             self.stalled_since = None
         elif unclaimed and before[1] and self.stalled_since is None:
             self.stalled_since = now
+        seconds = 0.0 if self.stalled_since is None else now - self.stalled_since
+        self.is_frozen = seconds >= frozen_after
+        self.has_given_back &= self.is_frozen
+        if self.is_frozen and self.calls and now >= self._warned_at + _WARNING_INTERVAL:
+            self._warned_at = now
+            log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", self)
+        return seconds
+
+    def give_back(self) -> None:
+        """Return the waiting calls of a frozen process to their callers."""
+        self.has_given_back = True
+        self.take_back(lambda: Unavailable(f"{self} is blocked, and no other is ready", never_ran=True))
 
     @property
     def has_started_calls(self) -> bool:
@@ -318,7 +410,7 @@ class WorkerProcess:
 
     def _forget(self, call_id: int) -> CallStream | None:
         self.cancelled.pop(call_id, None)
-        self._service_of.pop(call_id, None)
+        self._origins.pop(call_id, None)
         return self.calls.pop(call_id, None)
 
     def _take(self, frames: list[Frame]) -> None:
@@ -353,8 +445,14 @@ class WorkerProcess:
             self._on_message(self, message, argument)
 
     def _take_counters(
-        self, waiting: Mapping[str, int], batches: Mapping[str, Any], owners: Sequence[int], loaded: Mapping[str, Any]
+        self,
+        waiting: Mapping[str, int],
+        batches: Mapping[str, Any],
+        owners: Sequence[int],
+        loaded: Mapping[str, Any],
+        client: ClientCounts | None = None,
     ) -> None:
+        self.client = client or {}
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
         for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch
             if self.cancelled.pop(call_id, None) is not None:

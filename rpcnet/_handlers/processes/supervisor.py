@@ -29,7 +29,6 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from functools import partial
 from random import Random
 from typing import Any
 
@@ -48,7 +47,7 @@ from rpcnet.service import ServiceDefinition
 
 from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
-from .counters import Batches, Loaded, total, total_loaded, without_waiting
+from .counters import Batches, ClientCounts, Loaded, total, total_client, total_loaded, without_waiting
 from .described import Described, changes, use_descriptions
 from .launching import Launcher
 from .logs import log_levels
@@ -62,7 +61,6 @@ _LONG_STALL = 1.0
 """Seconds after which calls leave a stalled process even for one that has a backlog of its own."""
 _GIVE_BACK_AFTER = 2.0
 """Seconds after which they leave the node; by then, callers have heard that it is not ready."""
-_WARNING_INTERVAL = 60.0
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 10.0
 _STABLE_AFTER = 10.0
 _MAX_FAILED_STARTS = 5
@@ -132,9 +130,12 @@ class PoolSupervisor:
         self._node: Mapping[str, object] | None = None
         self._changes, self._idle = ParkingLot(), ParkingLot()
         self._calls = 0
+        self._last_call: dict[WorkerProcess, int] = {}
+        """The count of calls when each process got its last one."""
         self._waiting = Counter[str]()
         self._ended_batches: Batches = {}
         self._ended_loaded: Loaded = {}
+        self._ended_client: ClientCounts = {}
         self._ended_metrics: Sequence[Family] = ()
         self._wants_reload = self._is_closing = False
         self._logged_failure = ""
@@ -154,6 +155,11 @@ class PoolSupervisor:
             ] or [down]
         return found
 
+    @property
+    def processes(self) -> Sequence[WorkerProcess]:
+        """The processes that have not ended."""
+        return self._processes
+
     def running_processes(self) -> list[WorkerProcess]:
         """Return the processes that take calls, and are not stalled."""
         return [each for each in self._processes if _state_of(each) == "ready"]
@@ -169,6 +175,10 @@ class PoolSupervisor:
     def loaded(self) -> Loaded:
         """Return the statistics of loaded values, including those of earlier processes."""
         return total_loaded([process.loaded for process in self._processes], [self._ended_loaded])
+
+    def client(self) -> ClientCounts:
+        """Return the counters of the calls that handlers have made, including those of earlier processes."""
+        return total_client([process.client for process in self._processes], [self._ended_client])
 
     async def fetch_metrics(self) -> None:
         """Update :meth:`metrics`, as far as the processes answer in time. A checkpoint."""
@@ -229,7 +239,7 @@ class PoolSupervisor:
         Args:
             node: the argument of ``Message.NODE_RUNS``.
         """
-        self._node = node = {**node, "moves_keys": len(self._slots) > 1}
+        self._node = node = {**node, "moves_keys": len(self._slots) > 1, "counts_clients": True}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
@@ -243,23 +253,17 @@ class PoolSupervisor:
         await self._until(lambda: not any(process.has_entered for process in self._processes))
 
     def _stop(self, process: WorkerProcess) -> None:
-        if not process.has_entered:
-            process.kill("was not needed any more")
-        elif not process.was_told_to_stop:
-            process.state, process.was_told_to_stop = State.STOPPING, True
-            process.tell(Message.STOP)
+        if process.request_stop():
             self._limit(process)
 
     def _limit(self, process: WorkerProcess) -> None:
         """Give a stopping process at most ``drain_timeout`` from now."""
-        process.kill_at = min(process.kill_at, trio.current_time() + self.config.drain_timeout)
+        process.limit_life(self.config.drain_timeout)
         self._idle.unpark()
 
     def _retire(self, process: WorkerProcess) -> None:
         """Give a process no more calls, and stop it when it has none."""
-        if process.state is State.READY:
-            process.state = State.STOPPING
-            process.tell(Message.DRAIN)
+        if process.retire():
             self._idle.unpark()
             self._note_change()
 
@@ -349,12 +353,14 @@ class PoolSupervisor:
             await process.run(launch, settings, reap)
         finally:
             self._processes.remove(process)
+            self._last_call.pop(process, None)
             self._room_since.pop(process, None)
             self._ended_batches = total([self._ended_batches, without_waiting(process.batches)])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
+            self._ended_client = total_client([], [self._ended_client, process.client])
             self._ended_metrics = merged([(None, self._ended_metrics), (None, process.metrics)])
             self._note_change()
-        if process.ready_since is not None and not (process.was_told_to_stop and process.has_exited_normally):
+        if process.ready_since is not None and not process.has_stopped_on_request:
             self._logged_failure = ""
             log.error("%s %s", process, process.failure)
 
@@ -362,13 +368,14 @@ class PoolSupervisor:
         if process.failure:
             return
         if message is Message.FAILED:
-            process.is_misconfigured, process.failure = argument
+            is_misconfigured, reason = argument
+            process.note_failure(reason, is_misconfigured=is_misconfigured)
             self._limit(process)  # a thread of the application may keep it from exiting
             self._retire(process)
         elif message is Message.ENTERED:
             self._check_services(process, argument)
         elif message is Message.HEALTH:
-            process.not_ready = frozenset(argument)
+            process.note_health(argument)
         elif message is Message.WORN_OUT:
             self._ask_for_successor(process, *argument)
         elif message is Message.ROOM:
@@ -377,19 +384,15 @@ class PoolSupervisor:
         elif message is Message.THRASHING:
             self._move_key(process, *argument)
         elif process.state is State.STARTING:
-            process.state, process.ready_since = State.READY, trio.current_time()
-            for definition, described in zip(self.definitions, process.services, strict=False):
+            for definition, described in zip(self.definitions, process.become_ready(), strict=False):
                 use_descriptions(definition, described)
-            process.services = ()
         self._note_change()
 
     def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
         self._services = self._services or services
-        process.has_entered, process.services = True, services
+        process.note_entered(services)
         if changed := changes(self._services, services):
-            process.failure = f"has another contract for {', '.join(changed)}; only a restart of the node changes that"
-            process.is_misconfigured = process.was_told_to_stop = True
-            process.tell(Message.STOP)
+            process.reject(f"has another contract for {', '.join(changed)}; only a restart of the node changes that")
             self._limit(process)
         elif self._node is not None:
             process.tell(Message.NODE_RUNS, self._node)
@@ -401,14 +404,12 @@ class PoolSupervisor:
         self._wants_reload, self._logged_failure = True, ""
         for process in self._processes:  # a successor has older code, and its start may hang
             if not process.has_entered and self._slots[process.index].is_serving:
-                process.is_superseded = True
-                process.kill("was given up for a newer reload")
+                process.supersede()
         self._changes.unpark_all()
 
     def _ask_for_successor(self, process: WorkerProcess, reason: str, is_warning: bool) -> None:  # noqa: FBT001
-        if process.state is State.READY and not process.needs_successor:
+        if process.request_successor():
             log.log(logging.WARNING if is_warning else logging.INFO, "%s is replaced, because %s", process, reason)
-            process.needs_successor = True
             self._changes.unpark_all()
 
     def _slot_to_renew(self) -> _Slot | None:
@@ -502,7 +503,7 @@ class PoolSupervisor:
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         self._calls += 1
-        process.last_call = self._calls
+        self._last_call[process] = self._calls
         if self._idle:
             self._idle.unpark()
         return process
@@ -527,7 +528,7 @@ class PoolSupervisor:
                 each.stalled_since is not None,
                 service in each.not_ready,
                 len(each.calls),
-                each.last_call,
+                self._last_call.get(each, 0),
             ),
             default=None,
         )
@@ -551,16 +552,12 @@ class PoolSupervisor:
                 await self._idle.park()
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
-        process.check_progress(now)
-        seconds = 0.0 if process.stalled_since is None else now - process.stalled_since
-        if process.is_frozen != (seconds >= _LONG_STALL):
-            process.is_frozen, process.has_given_back = not process.is_frozen, False
+        was_frozen = process.is_frozen
+        seconds = process.check_progress(now, _LONG_STALL)
+        if process.is_frozen != was_frozen:
             self._note_change()
         if process.stalled_since is None:
             return
-        if process.is_frozen and process.calls and now >= process.warned_at + _WARNING_INTERVAL:
-            process.warned_at = now
-            log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", process)
         if not process.is_frozen and process.has_keyed_backlog:
             return
         others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
@@ -573,8 +570,7 @@ class PoolSupervisor:
 
     def _give_back(self, process: WorkerProcess) -> None:
         if all(map(self._is_ready_elsewhere, process.waiting_calls())):
-            process.has_given_back = True
-            process.take_back(partial(Unavailable, f"{process} is blocked, and no other is ready", never_ran=True))
+            process.give_back()
 
     def _end_frozen(self, process: WorkerProcess) -> None:
         reason = f"it has started no call for {self.settings.kill_after:g} s"

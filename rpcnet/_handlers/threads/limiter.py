@@ -124,6 +124,10 @@ class ThreadLimiter:
         """Return the method number of each call that waits for a thread."""
         return [use.number for use in self._waiting]
 
+    def waiting_identities(self) -> set[int]:
+        """Return the ``id()`` of each call that waits for a thread."""
+        return {use.call_identity for use in self._waiting}
+
     def methods_since(self, at: float) -> list[str]:
         """Return the sorted names of the methods that have had a thread at some moment since a time."""
         ended = {method for method, end in self._last_ended.items() if end >= at}
