@@ -79,7 +79,7 @@ class Question:
     ] = None
     timeout: Annotated[
         float | None,
-        typer.Option("--timeout", metavar="SECONDS", help="Give up after this many seconds.", show_default="none"),
+        typer.Option("--timeout", metavar="SECONDS", help="The timeout, in seconds.", show_default="none"),
     ] = None
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including errors.")] = False
     ca: AuthorityOption = None

@@ -38,7 +38,7 @@ def bench(
         int, typer.Option("--concurrency", min=1, max=10_000, help="The number of concurrent calls.")
     ] = 32,
 ) -> None:
-    """Call a method repeatedly, and show calls per second and latencies.
+    """Call a method repeatedly, and show its throughput and latency.
 
     This process is part of the measurement: one process makes a few thousand calls per second. The exit code is 1 if a
     call failed; errors are counted.

@@ -35,13 +35,13 @@ from ._lines import printable, to_line
 
 __all__ = ["cert"]
 
-cert: typer.Typer = typer.Typer(no_args_is_help=True, help="Create certificates without an authority of your own.")
+cert: typer.Typer = typer.Typer(no_args_is_help=True, help="Create a certificate authority and mTLS certificates.")
 
 _DAY = 86400.0
 _SKEW = 3600.0
 
 DirectoryOption = Annotated[
-    Path, typer.Option("--dir", metavar="DIR", help="The directory of the authority.", file_okay=False)
+    Path, typer.Option("--dir", metavar="DIR", help="The directory of the CA.", file_okay=False)
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
@@ -54,7 +54,7 @@ def init(
     days: Annotated[int, typer.Option("--days", min=1, max=36500, help="How long it is valid.")] = 3650,
     as_json: JsonOption = False,
 ) -> None:
-    """Create an authority for a cluster, and its first gossip key.
+    """Create a certificate authority (CA) for a cluster, and its first gossip key.
 
     Keep DIR/ca.key private: its owner can impersonate any node. Nodes need DIR/ca.pem and DIR/gossip.keys.
     """

@@ -17,11 +17,11 @@ __all__ = ["event"]
 def event(
     question: Question,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the event.", show_default=False)],
-    payload: Annotated[str, typer.Argument(metavar="TEXT", help="Its content, up to about 500 bytes.")] = "",
+    payload: Annotated[str, typer.Argument(metavar="TEXT", help="Its payload, up to about 500 bytes.")] = "",
 ) -> None:
-    """Send a small event to every node of the cluster; applications receive it as a UserEvent.
+    """Broadcast a small event to every node of the cluster; applications receive it as a UserEvent.
 
-    It spreads by gossip, without confirmation. 'rpcnet monitor' shows it.
+    It spreads by gossip, without acknowledgement. 'rpcnet monitor' shows it.
     """
 
     async def ask(stub_of: StubMaker) -> None:

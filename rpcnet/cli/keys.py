@@ -17,7 +17,7 @@ __all__ = ["keys"]
 
 keys: typer.Typer = typer.Typer(
     no_args_is_help=True,
-    help="Change the keys of gossip on all nodes: 'install' a new one, 'use' it, 'remove' the old one.",
+    help="Rotate the gossip key on all nodes: 'install' a new one, 'use' it, 'remove' the old one.",
 )
 
 KeyArgument = Annotated[

@@ -23,7 +23,7 @@ def leave(
     *,
     wait: Annotated[bool, typer.Option(help="Wait until it has left.")] = True,
 ) -> None:
-    """Make a node finish its calls, say goodbye and leave the cluster.
+    """Shut a node down gracefully: it finishes its calls, and leaves the cluster.
 
     It applies to the local node, or to the one given by --node. A process of 'rpcnet run' or 'rpcnet agent' then ends
     with code 0. By default, only callers on the node's own machine may do this.

@@ -21,7 +21,7 @@ def monitor(
     question: Question,
     *,
     count: Annotated[
-        int | None, typer.Option("--count", min=1, help="End after so many.", show_default="no end")
+        int | None, typer.Option("--count", min=1, help="Exit after this many events.", show_default="no end")
     ] = None,
 ) -> None:
     """Print the events of the cluster, one per line, until Ctrl-C.

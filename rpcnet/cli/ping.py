@@ -29,11 +29,11 @@ def ping(
         str | None, typer.Argument(metavar="NODE", help="HOST:PORT, or a name; the same as --node.", show_default=False)
     ] = None,
     *,
-    count: Annotated[int, typer.Option("--count", min=1, help="How many times to ask.")] = 1,
+    count: Annotated[int, typer.Option("--count", min=1, help="The number of checks.")] = 1,
     ready: Annotated[bool, typer.Option("--ready", help="Also fail if the node is not ready for calls.")] = False,
     service: Annotated[str, typer.Option("--service", help="Check one of its services.")] = "",
 ) -> None:
-    """Check whether a node is healthy; for people and for the health checks of containers.
+    """Check whether a node is healthy, by hand or as a liveness or readiness probe.
 
     Exit code 0 if it is healthy, 1 if it reports that it is not (with --ready: that it should not get calls), and 78 if
     it does not answer. The time is one round trip.

@@ -17,8 +17,8 @@ __all__ = ["query"]
 @asking
 def query(
     question: Question,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the question.", show_default=False)],
-    payload: Annotated[str, typer.Argument(metavar="TEXT", help="Its content, up to about 500 bytes.")] = "",
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the query.", show_default=False)],
+    payload: Annotated[str, typer.Argument(metavar="TEXT", help="Its payload, up to about 500 bytes.")] = "",
     *,
     where: Annotated[
         str, typer.Option("--where", metavar="SELECTOR", help="Ask only nodes whose tags match, as in 'role=worker'.")
@@ -26,14 +26,14 @@ def query(
     wait: Annotated[
         float | None,
         typer.Option(
-            "--wait", metavar="SECONDS", show_default="grows with the cluster", help="How long to collect answers."
+            "--wait", metavar="SECONDS", show_default="grows with the cluster", help="How long to collect responses."
         ),
     ] = None,
 ) -> None:
-    """Ask every node a question, and print the answers of their applications, one per line.
+    """Query every node, and print the responses of their applications, one per line.
 
-    Nodes that received the question but did not answer, and nodes that it did not reach, are listed on standard error.
-    With --json, the output is one object, with answers in base64.
+    Nodes that received the query but did not respond, and nodes that it did not reach, are listed on standard error.
+    With --json, the output is one object, with responses in base64.
     """
 
     async def ask(stub_of: StubMaker) -> None:

@@ -35,7 +35,7 @@ def top(
     *,
     interval: Annotated[float, typer.Option("--interval", min=0.1, help="Seconds between two updates.")] = 1.0,
     count: Annotated[
-        int | None, typer.Option("--count", min=1, help="End after so many.", show_default="never")
+        int | None, typer.Option("--count", min=1, help="Exit after this many updates.", show_default="never")
     ] = None,
 ) -> None:
     """Watch the cluster: live members, load and recent events. Press q to quit.
