@@ -2,7 +2,7 @@
 # docs/_site/hooks.py adds what is not written down here: the pages of the API, and the documents outside of docs/ that
 # pages link to. The pages before "Reference" are the guides.
 site_name: rpcnet
-site_description: Serve Python classes on a cluster, and call them with types, deadlines and failover.
+site_description: A structured-concurrency cluster framework on Trio, for asyncio and synchronous code too.
 docs_dir: docs
 site_dir: .site
 use_directory_urls: false  # so that the built site can be read without a server, too

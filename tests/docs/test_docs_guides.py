@@ -24,6 +24,6 @@ def test_the_index_lists_every_guide() -> None:
     assert set(GUIDES) - set(linked) <= {"index.md"}
 
 
-def test_the_guides_have_at_most_25000_words() -> None:
+def test_the_guides_have_fewer_than_22000_words() -> None:
     words = {guide: len((DOCS / guide).read_text(encoding="utf-8").split()) for guide in GUIDES}
-    assert sum(words.values()) <= 25_000, f"move rare cases to docs/reference/: {words}"
+    assert sum(words.values()) < 22_000, f"move rare cases to docs/reference/: {words}"
