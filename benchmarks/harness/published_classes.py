@@ -13,7 +13,7 @@ from typing import Any
 import pydantic
 from typing_extensions import is_typeddict
 
-from rpcnet._types.pydantic_classes import with_lists
+from rpcnet._types.iterables import with_lists
 
 MODULES = {
     "openai": ["openai.types", "openai.types.chat", "openai.types.responses"],

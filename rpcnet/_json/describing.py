@@ -38,13 +38,13 @@ from rpcnet._types.annotations import (
     union_members,
     union_tags,
 )
+from rpcnet._types.core_schemas import CoreSchema
 from rpcnet._types.models import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
 from .keywords import constrained, notes_of
 from .layouts import JsonField, Layout, layout_of, may_hide, own_doc
 from .libraries import (
-    CoreSchema,
     comes_from,
     customising_adapter,
     input_names,

@@ -13,7 +13,7 @@ import dataclasses
 import functools
 import importlib
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Annotated, Any
 
 import attrs
@@ -22,9 +22,9 @@ from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
 from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, Form, fields_of, parts, written_hints
 from rpcnet._types.arrays import is_array
 from rpcnet._types.constraints import is_field_info
+from rpcnet._types.core_schemas import CoreSchema, is_foreign_hook, schema_parts
 from rpcnet._types.custom_types import custom_type_of
 from rpcnet._types.models import read_model
-from rpcnet._types.pydantic_classes import schema_parts
 
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
@@ -175,7 +175,7 @@ def _is_beyond_pydantic(part: Annotation) -> bool:
 def customising_adapter(written: Any) -> Any | None:
     """Return the adapter for an annotation that is customised outside the fields of classes; otherwise None."""
     hooks = (getattr(piece, "__get_pydantic_core_schema__", None) for piece in _pieces(written, []))
-    has_hook = any(_is_foreign(hook) for hook in hooks if hook is not None)
+    has_hook = any(is_foreign_hook(hook) for hook in hooks if hook is not None)
     names = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
     if not has_hook and not any(base.__name__ in names for one in _pieces(written, []) for base in type(one).__mro__):
         return None
@@ -232,101 +232,3 @@ def unknown_value(value: Any) -> Any:
     if isinstance(value, memoryview):
         return bytes(value)
     raise TypeError(f"pydantic has no JSON for {type(value).__name__}")
-
-
-def _is_foreign(function: Any) -> bool:
-    function = getattr(function, "func", function)
-    module = getattr(function, "__module__", None) or ""
-    return not module.startswith("pydantic.") or function.__name__ == "get_secret_value"
-
-
-class CoreSchema:
-    """The schema from which pydantic builds its serializer."""
-
-    def __init__(self, schema: Mapping[str, Any]) -> None:
-        self._root = schema
-        self._named = {part["ref"]: part for part in _all_parts(schema) if "ref" in part}
-
-    def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
-        """Return the fields of a class by name, its computed fields, and its settings; None if it is customised."""
-        part, config = self._root, dict[str, Any]()
-        while True:
-            config = part.get("config", config)
-            if self._has_serializer(part):
-                return None
-            if part["type"] in ("model-fields", "typed-dict"):
-                return part["fields"], part.get("computed_fields", []), config
-            if part["type"] == "dataclass-args":
-                return {one["name"]: one for one in part["fields"]}, part.get("computed_fields", []), config
-            if part.get("root_model"):
-                return {"root": part}, [], config
-            if part["type"] == "definition-ref":
-                part = self._named[part["schema_ref"]]
-            elif "schema" in part:
-                part = part["schema"]
-            else:
-                return None
-
-    def is_customised(self, schema: Any, config: Mapping[str, Any], seen: set[str] | None = None) -> bool:
-        """Return whether a part is customised. pydantic's own classes are not entered: they answer for themselves."""
-        seen = set() if seen is None else seen
-        if isinstance(schema, (list, tuple)):
-            return any(self.is_customised(inner, config, seen) for inner in schema)
-        if not isinstance(schema, dict):
-            return False
-        kind = schema.get("type")
-        if not isinstance(kind, str):  # fields or choices, by name
-            return self.is_customised(list(schema.values()), config, seen)
-        if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
-            return True
-        if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
-            return True
-        if kind in ("model", "dataclass") and hasattr(schema["cls"], "__pydantic_serializer__"):
-            return False
-        if kind == "definition-ref" and schema["schema_ref"] not in seen:
-            seen.add(schema["schema_ref"])
-            return self.is_customised(self._named[schema["schema_ref"]], config, seen)
-        return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
-
-    def may_hide(self, schema: Mapping[str, Any]) -> bool:
-        """Return whether a part has a secret, an excluded field or a serializer of the application, at any depth."""
-        waiting, seen = [schema], set[str]()
-        while waiting:
-            for part in _all_parts(waiting.pop()):
-                is_secret = "secret" in getattr(part.get("serialization", {}).get("function"), "__name__", "")
-                is_excluded = part.get("serialization_exclude") or part.get("serialization_exclude_if")
-                if is_secret or is_excluded or self._has_serializer(part):
-                    return True
-                if part["type"] == "definition-ref" and part["schema_ref"] not in seen:
-                    seen.add(part["schema_ref"])
-                    waiting.append(self._named[part["schema_ref"]])
-        return False
-
-    def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
-        serializer = schema.get("serialization")
-        return serializer is not None and ("function" not in serializer or _is_foreign(serializer["function"]))
-
-
-_TEMPORAL = {
-    **dict.fromkeys(("datetime", "date", "time"), ("ser_json_temporal",)),
-    "timedelta": ("ser_json_temporal", "ser_json_timedelta"),
-}
-"""The settings of a model that change the JSON of each type."""
-_NO_SCHEMAS = ("metadata", "default", "config", "definitions", "expected", "members", "function")
-
-
-def _is_own_serializer(schema: Mapping[str, Any]) -> bool:
-    """Return whether the serializer of a model is its ``model_serializer``, rather than one of the place it is in."""
-    own = schema["cls"].__pydantic_decorators__.model_serializers.values()
-    return any(one.func is schema["serialization"].get("function") for one in own)
-
-
-def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
-    if isinstance(schema, dict):
-        is_schema = isinstance(schema.get("type"), str)
-        if is_schema:
-            yield schema
-        schema = [inner for key, inner in schema.items() if not is_schema or key not in ("metadata", "default")]
-    if isinstance(schema, (list, tuple)):
-        for inner in schema:
-            yield from _all_parts(inner)

@@ -12,14 +12,16 @@ from __future__ import annotations
 import collections
 import functools
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._types.annotations import Annotation, Form, describe, parts, root_of, union_tags
+from rpcnet._types.core_schemas import containers_in, schema_parts
+from rpcnet._types.iterables import with_lists
 from rpcnet._types.models import explain, is_root_model
-from rpcnet._types.pydantic_classes import schema_parts, with_lists
+from rpcnet._types.union_work import with_work_limit
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
@@ -35,8 +37,9 @@ class PydanticReader:
     """
 
     def __init__(self, annotation: Any, adapter: Any) -> None:
-        self._described, self._adapter = describe(annotation), adapter
-        self._is_lazy = any(part["type"] == "generator" for part in schema_parts(adapter.core_schema))
+        self._described, self._validator = describe(annotation), _validator(adapter)
+        kinds = {part["type"] for part in schema_parts(adapter.core_schema)}
+        self._is_lazy, self._parses_text = "generator" in kinds, "json" in kinds
         found = list(parts(annotation))
         unions = (part for part in found if part.form is Form.UNION)
         self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
@@ -44,10 +47,10 @@ class PydanticReader:
         self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
         classes = (part for part in found if part.form is Form.CLASS and not is_root_model(part.type))
         self._aliases = {pair for part in classes for pair in _aliases_in(self._layout(part))}
-        self._adapters: dict[Any, Any] = {}
+        self._of_member = functools.cache(lambda member: _validator(adapter_of(member)))
         omit = pydantic().OnErrorOmit
         self._hashed = [
-            (part.form, adapter_of(types.GenericAlias(list, omit[part.arguments[0]])))
+            (part.form, _validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
             for part in found
             if part.form in (Form.SET, Form.DICT) and describe(part.arguments[0]).type not in (str, bytes)
             if (part.form, describe(part.arguments[0]).form) != (Form.DICT, Form.ANY)  # keys stay text
@@ -62,11 +65,11 @@ class PydanticReader:
         try:
             if self._hashed:
                 self._check_hashes(data)
-            if self._aliases and any(_given_twice(one, self._aliases) for one in _containers(data)):
+            if self._aliases and any(_given_twice(one, self._aliases) for one in containers_in(data)):
                 self._check_aliases(data, self._described)
-            if self._names and any(map(self._is_named, _containers(data))):
+            if self._names and any(map(self._is_named, containers_in(data))):
                 data = self._with_members(data, self._described)
-            made = _validate(self._adapter, data)
+            made = _validate(self._validator, data)
             return with_lists(made) if self._is_lazy else made
         except Mismatch:
             raise
@@ -78,12 +81,12 @@ class PydanticReader:
 
     def _check_hashes(self, data: Any) -> None:
         """Check every long container: validators and aliases may move it to any place."""
-        for container in _containers(data):
+        for container in containers_in(data, also_in_text=self._parses_text):
             if len(container) > MAX_COLLISIONS:
                 distinct = list({repr(one): one for one in container}.values())
-                for form, adapter in self._hashed:
+                for form, validator in self._hashed:
                     _check_collisions(
-                        [hash(one) for one in _validate(adapter, distinct) if type(one) not in _HOLDING], form
+                        [hash(one) for one in _validate(validator, distinct) if type(one) not in _HOLDING], form
                     )
 
     def _check_aliases(self, data: Any, described: Annotation) -> None:
@@ -142,9 +145,7 @@ class PydanticReader:
         if member is None:
             containers = [one for one in map(describe, union.arguments) if one.form in _HOLDING[type(data)]]
             return self._with_members(data, containers[0]) if len(containers) == 1 else data
-        if member not in self._adapters:
-            self._adapters[member] = adapter_of(member)
-        return _validate(self._adapters[member], self._with_members(data[1], describe(member)))
+        return _validate(self._of_member(member), self._with_members(data[1], describe(member)))
 
 
 _HOLDING: dict[type, tuple[Form, ...]] = {
@@ -169,9 +170,13 @@ def _by_tag(union: Annotation) -> dict[str, Any]:
     return {tag: member for member, tag in union_tags(union.arguments).items()}
 
 
-def _validate(adapter: Any, data: Any) -> Any:
+def _validator(adapter: Any) -> Callable[..., Any]:
+    return with_work_limit(adapter.validator.validate_python, list(schema_parts(adapter.core_schema)))
+
+
+def _validate(validator: Callable[..., Any], data: Any) -> Any:
     try:
-        return adapter.validator.validate_python(data, by_alias=True, by_name=True)
+        return validator(data, by_alias=True, by_name=True)
     except ValueError as error:
         place, problem = explain(error)
         raise Mismatch(problem, place) from None
@@ -181,10 +186,3 @@ def _check_collisions(hashes: list[int], form: Form) -> None:
     if max(collections.Counter(map(hex, hashes)).values(), default=0) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     (check_elements if form is Form.SET else check_keys)(hashes)
-
-
-def _containers(data: Any) -> Iterator[Any]:
-    waiting = [data] if type(data) in (list, dict) else []
-    while waiting:
-        yield (found := waiting.pop())
-        waiting += [one for one in (found.values() if type(found) is dict else found) if type(one) in (list, dict)]

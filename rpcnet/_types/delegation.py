@@ -15,6 +15,7 @@ import collections.abc
 import enum
 import functools
 import importlib
+import math
 import types
 import typing
 from collections.abc import Callable, Mapping
@@ -23,8 +24,12 @@ from typing import Annotated, Any
 import attrs
 
 from .aliases import QUALIFIERS, is_alias, without_alias
+from .arrays import is_array
+from .core_schemas import containers_in, schema_parts
 from .fields import Delegate, Field, Model
-from .pydantic_classes import class_parts, schema_parts
+from .iterables import has_raw_iterator, is_raw_iterator
+from .pydantic_classes import class_parts
+from .union_work import with_work_limit
 
 OPAQUE = object()
 MAX_HASHED = 1000
@@ -127,11 +132,15 @@ def delegated(cls: Any, field: Field) -> Field:
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # such a class only validates by alias
     by_class = _has_field_serializer(cls, name)
     is_inside = by_class and not getattr(cls, "__pydantic_root_model__", False)
+    kinds = {part["type"] for part in found}
+    may_be_endless = has_raw_iterator if "generator" in kinds else is_raw_iterator
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
+        if may_be_endless(value := getattr(owner, name)):
+            raise ValueError("it has a generator; assign a list")
         serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
         data = serializer.to_python(
-            owner if by_class else getattr(owner, name),
+            owner if by_class else value,
             mode="json",
             include={name} if is_inside else None,
             by_alias=by_alias and not by_class,
@@ -144,9 +153,8 @@ def delegated(cls: Any, field: Field) -> Field:
     def parse(data: Any) -> Any:
         return adapter.validator.validate_json(to_json(data), by_name=True)
 
-    return attrs.evolve(
-        field, annotation=Any, delegate=Delegate(dump, parse, any(map(_hashes, found))), declared=field.annotation
-    )
+    delegate = Delegate(dump, with_work_limit(parse, found), any(map(_hashes, found)), "json" in kinds)
+    return attrs.evolve(field, annotation=Any, delegate=delegate, declared=field.annotation)
 
 
 def has_costly_extra(cls: Any) -> bool:
@@ -191,7 +199,7 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
 
 def _build(build: Callable[[dict[str, Any]], Any], delegates: Mapping[str, Delegate], found: dict[str, Any]) -> Any:
     for name, delegate in delegates.items():
-        if delegate.hashes and name in found and _is_long(found[name]):
+        if delegate.hashes and name in found and _is_long(found[name], also_in_text=delegate.parses_text):
             raise ValueError(
                 f"its field {name!r} has sets or keys, so its containers are limited to {MAX_HASHED} elements"
             )
@@ -205,7 +213,9 @@ def _build(build: Callable[[dict[str, Any]], Any], delegates: Mapping[str, Deleg
     return build(found | parsed)
 
 
-def _is_long(data: Any) -> bool:
-    if type(data) not in (list, dict):
-        return False
-    return len(data) > MAX_HASHED or any(map(_is_long, data.values() if type(data) is dict else data))
+def _is_long(data: Any, *, also_in_text: bool) -> bool:
+    for container in containers_in([data], also_in_text=also_in_text):
+        inner = container.values() if type(container) is dict else container
+        if len(container) > MAX_HASHED or any(is_array(one) and math.prod(one.shape) > MAX_HASHED for one in inner):
+            return True
+    return False

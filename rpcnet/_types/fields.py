@@ -54,6 +54,8 @@ class Delegate:
     """Returns the value for JSON data, without the validators of the class."""
     hashes: bool
     """Whether pydantic may build sets or keys from numbers."""
+    parses_text: bool
+    """Whether it has a ``Json[...]``, whose text may hold further containers."""
 
 
 @attrs.frozen(eq=False)

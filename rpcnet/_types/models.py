@@ -27,7 +27,7 @@ import attrs
 
 from .delegation import with_delegates
 from .fields import EXTRA_KEY, Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
-from .pydantic_classes import field_adapters, read_pydantic_dataclass, read_pydantic_model
+from .pydantic_classes import aliases_of, field_adapters, read_pydantic_dataclass, read_pydantic_model, reject_repeated
 
 _PYDANTIC_TYPES: Mapping[str, Any] = {
     "EmailStr": str,
@@ -141,15 +141,33 @@ def _typed_dict(cls: Any) -> Model:
 
     def open_content(value: dict[str, Any]) -> dict[str, Any]:
         others = {key: inner for key, inner in value.items() if key not in fields}
+        reject_repeated(aliases, others)
         return value | {EXTRA_KEY: others} if others else value
 
     def open_build(found: dict[str, Any]) -> dict[str, Any]:
-        found.update(found.pop(EXTRA_KEY, ()))
+        reject_repeated(aliases, others := found.pop(EXTRA_KEY, {}))
+        found.update(others)
         return found
 
     if (extra := _extra_items(cls)) is not None:
+        aliases = _aliases_of_keys(cls, full)
         return Model(fields, open_build, open_content, extra=extra)
     return Model(fields, lambda found: found, content)
+
+
+def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
+    """Return the aliases that pydantic gives to the keys of a typed dict."""
+    pieces = list(hints.values())
+    for piece in pieces:
+        pieces += typing.get_args(piece)
+    found = aliases_of(piece for piece in pieces if type(piece).__name__ == "FieldInfo")
+    generate = getattr(cls, "__pydantic_config__", {}).get("alias_generator")
+    if generate is None:
+        return found
+    generated = (
+        one for name in hints for one in ([generate(name)] if callable(generate) else generate.generate_aliases(name))
+    )
+    return found.union(one for one in generated if isinstance(one, str))
 
 
 def _extra_items(cls: Any) -> Any:

@@ -14,14 +14,11 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
-import dataclasses
 import functools
 import importlib
-import math
-import operator
 import sys
 import typing
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from types import SimpleNamespace, UnionType
 from typing import Any
@@ -30,17 +27,15 @@ import attrs
 
 from rpcnet._util.introspection import own_annotations, signature_of
 
+from .core_schemas import CoreSchema, schema_parts
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
+from .iterables import with_limited_lists, with_lists
+from .union_work import with_work_limit
 
 _Adapter = Callable[[Any], Any]
 """Converts the value of a field; returns other values as they are."""
 _Fields = dict[str, Any]
 _EMPTY = (list, dict, set)
-_LIST_REMEDY = "assign a list, or use a stream"
-MAX_ITERATED_BYTES = 128 << 20
-"""The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
-_LEAST_BYTES = 128
-"""Smaller values count as this much, which limits the time too."""
 
 
 def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
@@ -93,6 +88,17 @@ def _alias_keys(info: Any) -> list[Any]:
     return [getattr(alias, "path", [alias])[0] for alias in aliases]
 
 
+def aliases_of(infos: Iterable[Any]) -> frozenset[str]:
+    """Return the other keys that some of pydantic's fields have in requests and responses."""
+    return frozenset(key for info in infos for key in (info.serialization_alias, *_alias_keys(info)) if key)
+
+
+def reject_repeated(aliases: frozenset[str], extra: _Fields) -> None:
+    """Raise ``ValueError`` if an extra field has one of these aliases: JSON would show what its field hides."""
+    if taken := [alias for alias in aliases.intersection(extra) if extra[alias] is not None]:
+        raise ValueError(f"its extra field {min(taken)!r} is the alias of a field, and would not be hidden; remove it")
+
+
 def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ()) -> Model:
     """Return how to use a pydantic dataclass.
 
@@ -119,7 +125,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
             if (argument := fields[name].argument) is not None and not is_default(found[name], fields[name].default)
         }
         made = new()
-        cls.__pydantic_validator__.validate_python(arguments((), given), self_instance=made, **by_name)
+        validator_of(cls)(arguments((), given), self_instance=made, **by_name)
         for name, value in found.items():
             if fields[name].argument is None and not (has_code and hasattr(made, name)):
                 object.__setattr__(made, name, value)
@@ -177,6 +183,15 @@ class _Models:
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
         self._members = _adapters(infos, _member) if cls.model_config.get("use_enum_values") else {}
         self._paths = _input_paths(cls) if cls.__pydantic_custom_init__ and not self._is_root else {}
+
+    @functools.cached_property
+    def _validate(self) -> Callable[..., Any]:
+        return validator_of(self._cls)
+
+    @functools.cached_property
+    def _hidden_aliases(self) -> frozenset[str]:
+        found = CoreSchema(self._cls.__pydantic_core_schema__).hidden_aliases()
+        return aliases_of(self._cls.model_fields.values()) if found is None else found
 
     def content(self, value: Any) -> _Fields:
         """Return the fields that are sent, and the names of those among them that were never set."""
@@ -238,7 +253,7 @@ class _Models:
             given = _by_alias(given, self._paths)
         if self._is_open and EXTRA_KEY in found:
             given = self._with_extra(given)
-        made = self._cls.__pydantic_validator__.validate_python(given, by_name=True, by_alias=self._by_alias)
+        made = self._validate(given, by_name=True, by_alias=self._by_alias)
         return with_lists(made) if self._is_lazy else made
 
     def _with_extra(self, found: _Fields) -> _Fields:
@@ -248,6 +263,7 @@ class _Models:
         missing = (alias for alias, name in self._names_by_alias.items() if name not in found)
         if taken := self._aliases.union(missing).intersection(extra):
             raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
+        reject_repeated(self._hidden_aliases, extra)
         return given
 
 
@@ -292,55 +308,6 @@ def has_iterators(cls: Any) -> bool:
     return hasattr(cls, "__pydantic_core_schema__") and any(part["type"] == "generator" for part in class_parts(cls))
 
 
-def with_lists(value: Any) -> Any:
-    """Replace pydantic's iterators inside a value by lists, which validates their items, and return the value."""
-    return _Lister(math.inf).listed(value, "", is_item=False)
-
-
-def with_limited_lists(value: Any) -> Any:
-    """Do the same for an object of the application, whose size no message has limited."""
-    return _Lister(MAX_ITERATED_BYTES).listed(value, "", is_item=False)
-
-
-@attrs.define
-class _Lister:
-    """Reads the iterators inside one value."""
-
-    bytes_left: float
-
-    def listed(self, value: Any, name: str, *, is_item: bool) -> Any:
-        """Return a part of the field ``name`` without iterators; ``is_item`` says whether it came out of one."""
-        if is_item:
-            self.bytes_left -= max(sys.getsizeof(value), _LEAST_BYTES)
-            if self.bytes_left < 0:
-                raise ValueError(f"an Iterable in {name!r:.40} is too long; {_LIST_REMEDY}")
-        if type(value) in (int, float, str, bytes):
-            return value
-        if type(value).__name__ == "ValidatorIterator":
-            if value.index:  # perhaps for a copy, up to the limit
-                raise ValueError(f"an Iterable in {name!r:.40} has already been read, or is too long; {_LIST_REMEDY}")
-            return [self.listed(item, name, is_item=True) for item in value]
-        if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
-            items = [self.listed(item, name, is_item=is_item) for item in value]
-            return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
-        self._replace_inside(value, name, is_item=is_item)
-        return value
-
-    def _replace_inside(self, value: Any, name: str, *, is_item: bool) -> None:
-        if isinstance(value, (list, dict, collections.deque)):
-            for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
-                if (listed := self.listed(inner, name or str(step), is_item=is_item)) is not inner:
-                    value[step] = listed
-        elif hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type):
-            for fields in (vars(value), value.__pydantic_extra__):
-                self._replace_inside(fields, name, is_item=is_item)
-        elif dataclasses.is_dataclass(type(value)):
-            for field in dataclasses.fields(value):
-                inner = getattr(value, field.name) if field.init else None
-                if (listed := self.listed(inner, name or field.name, is_item=is_item)) is not inner:
-                    object.__setattr__(value, field.name, listed)
-
-
 # --- code of the application in a schema
 
 
@@ -348,6 +315,12 @@ class _Lister:
 def class_parts(cls: Any) -> Sequence[Mapping[str, Any]]:
     """Return the :func:`schema_parts` of a class."""
     return list(schema_parts(cls.__pydantic_core_schema__))
+
+
+@functools.lru_cache(maxsize=1024)
+def validator_of(cls: Any) -> Callable[..., Any]:
+    """Return the ``validate_python`` of a class, with a limit on its work."""
+    return with_work_limit(cls.__pydantic_validator__.validate_python, class_parts(cls))
 
 
 def _has_code(cls: Any) -> bool:
@@ -361,25 +334,6 @@ def _has_code(cls: Any) -> bool:
 def _reject_imports(cls: Any) -> None:
     if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in class_parts(cls)):
         raise Unsupported("it has an ImportString, with which a peer could import any module")
-
-
-def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
-    """Yield a core schema and all schemas inside it that take part in validation."""
-    waiting, seen = [schema], set[int]()
-    while waiting:
-        part = waiting.pop()
-        if isinstance(part, (list, tuple)):
-            waiting += part
-        elif isinstance(part, dict) and id(part) not in seen:
-            seen.add(id(part))
-            if isinstance(part.get("type"), str):  # and no dict of fields, which may have any names
-                yield part
-                waiting += [inner for key, inner in part.items() if key not in _NOT_VALIDATING]
-            else:
-                waiting += part.values()
-
-
-_NOT_VALIDATING = ("type", "serialization", "metadata", "default", "computed_fields")
 
 
 def _is_foreign(function: Any) -> bool:

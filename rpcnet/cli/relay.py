@@ -41,18 +41,19 @@ class _Options:
     seeds: Annotated[
         list[str] | None,
         typer.Option(
-            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A node; repeatable."
+            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A seed node; repeatable."
         ),
     ] = None
-    max_clients: Annotated[int, typer.Option(metavar="N", min=1, help="How many tunnels may be open.")] = 256
+    max_clients: Annotated[int, typer.Option(metavar="N", min=1, help="The maximum number of tunnels.")] = 256
     max_unauthenticated: Annotated[
-        int, typer.Option(metavar="N", min=1, help="How many connections may be open before their proof.")
+        int, typer.Option(metavar="N", min=1, help="The maximum number of unauthenticated connections.")
     ] = 256
     max_bytes_per_second: Annotated[
-        int, typer.Option(metavar="N", min=1 << 16, help="The traffic of one client, in both directions together.")
+        int,
+        typer.Option(metavar="N", min=1 << 16, help="The bandwidth limit of a client, in both directions together."),
     ] = 256 << 20
     handshake_timeout: Annotated[
-        int, typer.Option(metavar="SECONDS", min=1, help="The time in which a client must prove its credentials.")
+        int, typer.Option(metavar="SECONDS", min=1, help="The time within which a client must authenticate.")
     ] = 5
     metrics: Annotated[
         str | None,

@@ -29,8 +29,9 @@ from rpcnet._types.annotations import COLLECTIONS, LEAF_TYPES, PLAIN_TYPES, clas
 from rpcnet._types.arrays import is_array, pack_array
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
 from rpcnet._types.fields import EXTRA_KEY, Unsupported, empty_object
+from rpcnet._types.iterables import with_limited_lists
 from rpcnet._types.models import is_model
-from rpcnet._types.pydantic_classes import has_iterators, with_limited_lists
+from rpcnet._types.pydantic_classes import has_iterators
 from rpcnet._types.rows import ROW_STATE, empty_row, is_related_rows, is_row_class, row_problem
 
 IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
@@ -134,7 +135,7 @@ def layout_of(cls: type) -> Layout | None:
     new = empty_object(cls)
 
     def new_with_lists(value: Any) -> Any:
-        with contextlib.suppress(ValueError):  # the codec reports it
+        with contextlib.suppress(Exception):  # the codec reports it
             with_limited_lists(value)  # the copy must not use up the iterators of the original
         return new()
 

@@ -46,7 +46,7 @@ from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
 from rpcnet._types.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
-from rpcnet._types.pydantic_classes import has_iterators
+from rpcnet._types.pydantic_classes import has_iterators, validator_of
 from rpcnet._types.time_zones import key_of, read_zoned
 from rpcnet._types.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of
@@ -178,7 +178,7 @@ class Planner:
         if validation is Validation.CODE:
             return None
         if model.knows_unset:
-            validate = functools.partial(cls.__pydantic_validator__.validate_python, by_name=True, by_alias=False)
+            validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
             direct = _direct(cls, model) if validation is Validation.TYPES else None
             return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
         can_read = _has_plain_attributes(cls, model.fields)

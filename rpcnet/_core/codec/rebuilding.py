@@ -24,6 +24,7 @@ from typing import Any
 
 from rpcnet._types.delegation import inferred_json, is_partly_typed
 from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Model
+from rpcnet._types.iterables import has_raw_iterator
 
 from .copies import COPIER, IMMUTABLE, MISSING, Copier, restored
 from .scalars import Mismatch
@@ -80,6 +81,8 @@ class Rebuilder:
     def coerced(self, name: str, content: dict[str, Any]) -> Any:
         """Return another form of a field from which validation gives an equal value; otherwise ``MISSING``."""
         with contextlib.suppress(Exception):  # code of the application
+            if has_raw_iterator(content):
+                return MISSING
             is_json = is_partly_typed(self._model.fields[name].annotation)
             given = content | {name: inferred_json(content[name])} if is_json else content
             made = self._content(self.make(self._copied(given, {})))[name]

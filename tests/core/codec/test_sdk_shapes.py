@@ -321,7 +321,7 @@ def test_an_endless_iterable_is_refused(annotation, item, prepare):
 
 
 def test_the_limit_on_iterables_does_not_apply_to_an_assigned_list(monkeypatch):
-    monkeypatch.setattr("rpcnet._types.pydantic_classes.MAX_ITERATED_BYTES", 1000)
+    monkeypatch.setattr("rpcnet._types.iterables.MAX_ITERATED_BYTES", 1000)
     cls = pydantic.dataclasses.dataclass(dataclasses.make_dataclass("Lazy", [("it", Iterable[int])]))
     with pytest.raises(InvalidArgument, match="Iterable in 'it' is too long"):
         sent(value := cls(range(100)))

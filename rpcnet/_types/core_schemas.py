@@ -1,0 +1,167 @@
+"""Reads the core schemas from which pydantic builds its validators and serializers."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+
+def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield a core schema and all schemas inside it that take part in validation."""
+    waiting, seen = [schema], set[int]()
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, (list, tuple)):
+            waiting += part
+        elif isinstance(part, dict) and id(part) not in seen:
+            seen.add(id(part))
+            if isinstance(part.get("type"), str):  # and no dict of fields, which may have any names
+                yield part
+                waiting += [inner for key, inner in part.items() if key not in _NOT_VALIDATING]
+            else:
+                waiting += part.values()
+
+
+_NOT_VALIDATING = ("type", "serialization", "metadata", "default", "computed_fields")
+
+
+def input_paths(name: str, field: Mapping[str, Any]) -> list[list[Any]]:
+    """Return the paths at which pydantic looks for a field."""
+    alias = field.get("validation_alias") or field.get("alias") or name
+    paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+    return paths if [name] in paths else [*paths, [name]]
+
+
+def parsed_text(value: Any) -> Any:
+    """Return the data that a ``Json[...]`` would read from a value; None if the value is not JSON text."""
+    if not isinstance(value, (str, bytes, bytearray)):
+        return None
+    try:
+        return importlib.import_module("pydantic_core").from_json(value)
+    except (ValueError, TypeError):
+        return None
+
+
+def containers_in(data: Any, *, also_in_text: bool = False) -> Iterator[Any]:
+    """Yield the lists and dicts in plain data, and optionally those in its JSON texts."""
+    kinds = (list, dict, str, bytes) if also_in_text else (list, dict)
+    waiting = [data]
+    while waiting:
+        found = waiting.pop()
+        if type(found) in (list, dict):
+            yield found
+            waiting += [one for one in (found.values() if type(found) is dict else found) if type(one) in kinds]
+            if also_in_text and type(found) is dict:
+                waiting += found
+        elif also_in_text and (parsed := parsed_text(found)) is not None:
+            waiting.append(parsed)
+
+
+def is_foreign_hook(function: Any) -> bool:
+    function = getattr(function, "func", function)
+    module = getattr(function, "__module__", None) or ""
+    return not module.startswith("pydantic.") or function.__name__ == "get_secret_value"
+
+
+class CoreSchema:
+    """The schema from which pydantic builds its serializer."""
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        self._root = schema
+        self._named = {part["ref"]: part for part in _all_parts(schema) if "ref" in part}
+
+    def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
+        """Return the fields of a class by name, its computed fields, and its settings; None if it is customised."""
+        part, config = self._root, dict[str, Any]()
+        while True:
+            config = part.get("config", config)
+            if self._has_serializer(part):
+                return None
+            if part["type"] in ("model-fields", "typed-dict"):
+                return part["fields"], part.get("computed_fields", []), config
+            if part["type"] == "dataclass-args":
+                return {one["name"]: one for one in part["fields"]}, part.get("computed_fields", []), config
+            if part.get("root_model"):
+                return {"root": part}, [], config
+            if part["type"] == "definition-ref":
+                part = self._named[part["schema_ref"]]
+            elif "schema" in part:
+                part = part["schema"]
+            else:
+                return None
+
+    def is_customised(self, schema: Any, config: Mapping[str, Any], seen: set[str] | None = None) -> bool:
+        """Return whether a part is customised. pydantic's own classes are not entered: they answer for themselves."""
+        seen = set() if seen is None else seen
+        if isinstance(schema, (list, tuple)):
+            return any(self.is_customised(inner, config, seen) for inner in schema)
+        if not isinstance(schema, dict):
+            return False
+        kind = schema.get("type")
+        if not isinstance(kind, str):  # fields or choices, by name
+            return self.is_customised(list(schema.values()), config, seen)
+        if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
+            return True
+        if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
+            return True
+        if kind in ("model", "dataclass") and hasattr(schema["cls"], "__pydantic_serializer__"):
+            return False
+        if kind == "definition-ref" and schema["schema_ref"] not in seen:
+            seen.add(schema["schema_ref"])
+            return self.is_customised(self._named[schema["schema_ref"]], config, seen)
+        return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
+
+    def may_hide(self, schema: Mapping[str, Any]) -> bool:
+        """Return whether a part has a secret, an excluded field or a serializer of the application, at any depth."""
+        waiting, seen = [schema], set[str]()
+        while waiting:
+            for part in _all_parts(waiting.pop()):
+                is_secret = "secret" in getattr(part.get("serialization", {}).get("function"), "__name__", "")
+                is_excluded = part.get("serialization_exclude") or part.get("serialization_exclude_if")
+                if is_secret or is_excluded or self._has_serializer(part):
+                    return True
+                if part["type"] == "definition-ref" and part["schema_ref"] not in seen:
+                    seen.add(part["schema_ref"])
+                    waiting.append(self._named[part["schema_ref"]])
+        return False
+
+    def hidden_aliases(self) -> frozenset[str] | None:
+        """Return the keys in JSON of the fields of a class that may hide something; None if it is customised."""
+        if (found := self.fields()) is None:
+            return None
+        return frozenset(
+            key
+            for name, field in found[0].items()
+            if ("validation_alias" in field or "serialization_alias" in field) and self.may_hide(field)
+            for key in (field.get("serialization_alias", name), *(path[0] for path in input_paths(name, field)))
+        )
+
+    def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
+        serializer = schema.get("serialization")
+        return serializer is not None and ("function" not in serializer or is_foreign_hook(serializer["function"]))
+
+
+_TEMPORAL = {
+    **dict.fromkeys(("datetime", "date", "time"), ("ser_json_temporal",)),
+    "timedelta": ("ser_json_temporal", "ser_json_timedelta"),
+}
+"""The settings of a model that change the JSON of each type."""
+_NO_SCHEMAS = ("metadata", "default", "config", "definitions", "expected", "members", "function")
+
+
+def _is_own_serializer(schema: Mapping[str, Any]) -> bool:
+    """Return whether the serializer of a model is its ``model_serializer``, rather than one of the place it is in."""
+    own = schema["cls"].__pydantic_decorators__.model_serializers.values()
+    return any(one.func is schema["serialization"].get("function") for one in own)
+
+
+def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+    if isinstance(schema, dict):
+        is_schema = isinstance(schema.get("type"), str)
+        if is_schema:
+            yield schema
+        schema = [inner for key, inner in schema.items() if not is_schema or key not in ("metadata", "default")]
+    if isinstance(schema, (list, tuple)):
+        for inner in schema:
+            yield from _all_parts(inner)

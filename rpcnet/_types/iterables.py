@@ -1,0 +1,131 @@
+"""Iterators inside pydantic's objects, which can be read once and may be endless."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import math
+import operator
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+import attrs
+
+_LIST_REMEDY = "assign a list, or use a stream"
+MAX_ITERATED_BYTES = 128 << 20
+"""The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
+_LEAST_BYTES = 128
+"""Smaller values count as this much, which limits the time too."""
+_SCALARS = frozenset((int, float, str, bytes, bool, complex, type(None)))
+
+
+def is_raw_iterator(value: Any) -> bool:
+    """Return whether a value is a generator that was assigned without validation; pydantic would read all of it."""
+    return hasattr(value, "__next__") and type(value).__module__ in ("builtins", "itertools")
+
+
+def has_raw_iterator(value: Any) -> bool:
+    """Return whether a value has such a generator at any depth."""
+    return is_raw_iterator(value) or any(has_raw_iterator(one) for one in _inside(value) if type(one) not in _SCALARS)
+
+
+def _inside(value: Any) -> Iterable[Any]:
+    """Return the elements of a container, or the fields of an object."""
+    cls = type(value)
+    if isinstance(value, (list, tuple, set, frozenset, collections.deque)):
+        return value
+    if isinstance(value, dict):
+        return (*value, *value.values())
+    names = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "__dataclass_fields__", None)
+    names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
+    stored = getattr(value, "__dict__", None)  # reading a deprecated field would warn
+    return [stored.get(name) if stored else getattr(value, name, None) for name in names]
+
+
+def _bytes_of(value: Any) -> int:
+    return sys.getsizeof(value) + (0 if type(value) in _SCALARS else sum(map(_bytes_of, _inside(value))))
+
+
+class _Unreadable:
+    """Replaces an iterator that has failed, which would look empty or shorter to the next reader."""
+
+    def __init__(self, problem: str) -> None:
+        self.problem = problem
+
+
+def with_lists(value: Any) -> Any:
+    """Replace pydantic's iterators inside a value by lists, which validates their items, and return the value."""
+    return _Lister(math.inf).whole(value)
+
+
+def with_limited_lists(value: Any) -> Any:
+    """Do the same for an object of the application, whose size no message has limited."""
+    return _Lister(MAX_ITERATED_BYTES).whole(value)
+
+
+@attrs.define
+class _Lister:
+    """Reads the iterators inside one value."""
+
+    bytes_left: float
+    _errors: list[Exception] = attrs.field(factory=list, init=False)
+
+    def whole(self, value: Any) -> Any:
+        """Return a value without iterators, or raise the first error of one."""
+        listed = self.listed(value, "", is_item=False)
+        if self._errors:
+            raise self._errors.pop()
+        return listed
+
+    def _read(self, iterator: Any, name: str, *, is_item: bool) -> Any:
+        if self._errors:
+            return iterator
+        if iterator.index:
+            raise ValueError(f"an Iterable in {name!r:.40} has already been read; {_LIST_REMEDY}")
+        try:
+            return [self.listed(item, name, is_item=True) for item in iterator]
+        except Exception as error:
+            if is_item:
+                raise
+            self._errors.append(error)
+            problem = "is too long" if self.bytes_left < 0 else f"has raised {type(error).__name__}"
+            return _Unreadable(f"an Iterable in {name!r:.40} {problem}; {_LIST_REMEDY}")
+
+    def listed(self, value: Any, name: str, *, is_item: bool) -> Any:
+        """Return a part of the field ``name`` without iterators; ``is_item`` says whether it came out of one."""
+        if is_item:
+            self.bytes_left -= max(sys.getsizeof(value), _LEAST_BYTES)
+            if self.bytes_left < 0:
+                raise ValueError(f"an Iterable in {name!r:.40} is too long; {_LIST_REMEDY}")
+        if type(value) in _SCALARS:
+            return value
+        if type(value).__name__ == "ValidatorIterator":
+            return self._read(value, name, is_item=is_item)
+        if type(value) is _Unreadable:
+            raise ValueError(value.problem)
+        if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
+            items = [self.listed(item, name, is_item=is_item) for item in value]
+            return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
+        self._replace_inside(value, name, is_item=is_item)
+        return value
+
+    def _replace_inside(self, value: Any, name: str, *, is_item: bool) -> None:
+        if isinstance(value, (list, dict, collections.deque)):
+            for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
+                if (listed := self.listed(inner, name or str(step), is_item=is_item)) is not inner:
+                    value[step] = listed
+            if is_item and isinstance(value, dict):
+                self.bytes_left -= sum(
+                    size for size in map(_bytes_of, value) if size > _LEAST_BYTES
+                )  # others are shared
+        elif hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type):
+            for fields in (vars(value), value.__pydantic_extra__):
+                self._replace_inside(fields, name, is_item=is_item)
+        elif dataclasses.is_dataclass(type(value)):
+            for field in dataclasses.fields(value):
+                inner = getattr(value, field.name, None) if field.init else None
+                if (listed := self.listed(inner, name or field.name, is_item=is_item)) is not inner:
+                    object.__setattr__(value, field.name, listed)
+        elif is_item:
+            self.bytes_left -= sum(map(_bytes_of, _inside(value)))
