@@ -93,6 +93,7 @@ INSPECTING_FILES = {
     "rpcnet/_core/codec/ownership.py": "finds the owners of a buffer",
     "rpcnet/_handlers/value_collector.py": "saves the garbage collection for a value without cycles",
     "rpcnet/_util/tracebacks.py": "frees the variables behind an error",
+    "rpcnet/_handlers/call_stacks.py": "shows where calls wait",
     TRIO_INTERNALS: "finds the waits of Trio and trio-asyncio",
     # These choose behaviour, and released programs rely on it. Do not add to them.
     "rpcnet/_services/plain_lifetime.py": "whether the node enters a service, without `enter=`",

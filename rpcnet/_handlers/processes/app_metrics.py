@@ -54,9 +54,14 @@ Part = tuple[Mapping[str, str] | None, Iterable[Family]]
 
 
 class AppMetrics:
-    """Reads the metrics of this process in a thread, because a collector may block."""
+    """Reads the metrics of this process in a thread, because a collector may block.
 
-    def __init__(self) -> None:
+    Args:
+        client_middleware: that of the process; if it has a ``ClientCalls``, its metrics are included.
+    """
+
+    def __init__(self, client_middleware: Iterable[object] = ()) -> None:
+        self._client_middleware = client_middleware
         self._one_thread = trio.CapacityLimiter(1)
 
     async def collect(self) -> list[Any] | None:
@@ -66,7 +71,7 @@ class AppMetrics:
             return None
         try:
             with trio.fail_after(COLLECT_TIMEOUT):
-                return await trio.to_thread.run_sync(
+                return client_metrics(self._client_middleware) + await trio.to_thread.run_sync(
                     lambda: list(registry.collect()), abandon_on_cancel=True, limiter=self._one_thread
                 )
         except trio.TooSlowError:
@@ -74,6 +79,11 @@ class AppMetrics:
         except Exception:
             log.exception("the application's metrics could not be collected")
         return None
+
+
+def client_metrics(middleware: Iterable[Any]) -> list[Any]:
+    """Return the metrics of the first ``ClientCalls`` in a list, without importing the extension that defines it."""
+    return next((each._prometheus_metrics() for each in middleware if hasattr(each, "_prometheus_metrics")), [])  # noqa: SLF001
 
 
 def merged(parts: Iterable[Part]) -> list[Family]:

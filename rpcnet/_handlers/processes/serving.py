@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from threading import get_ident
 from typing import Any, cast
@@ -22,6 +23,7 @@ import trio
 from rpcnet._core.calls.bodies import encode_error, split_metadata
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
+from rpcnet._handlers.call_listing import LocalCalls
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
@@ -35,11 +37,15 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, StatusError, Unavailable
 
 from .claims import ClaimHolder
+from .counters import ClientCounts
+from .inspection import answer_in_thread
 from .placement import movable_slots
 from .process_socket import CallHeader, Message, ProcessSocket, message_of
 from .wear import Wear
 
 _REPORT_INTERVAL = 0.25
+_CLIENT_INTERVAL = 2.0
+"""Seconds between two checks of the client's counters without incoming calls; background tasks make calls too."""
 
 
 class ForwardedSession:
@@ -148,9 +154,20 @@ class ProcessServer:
         self._queue = CallQueue()
         self._calls: dict[int, IncomingCall] = {}
         self._idle = trio.lowlevel.ParkingLot()
+        self._count_client: Callable[[], ClientCounts] = dict
+        self._client: ClientCounts | None = None
+        """As last reported; None for a node of an earlier version, which does not expect them."""
 
-    async def run(self) -> None:
-        """Serve until the node closes the socket, or until cancelled; then end the handlers."""
+    async def run(self, inspection: int | None = None, count_client: Callable[[], ClientCounts] = dict) -> None:
+        """Serve until the node closes the socket, or until cancelled; then end the handlers.
+
+        Args:
+            inspection: the descriptor of the socket of ``inspection.py``; a node of an earlier version passes none.
+            count_client: returns the counters of the calls that this process makes.
+        """
+        self._count_client = count_client
+        if inspection is not None:
+            answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
         self._wear.check_start()
         async with trio.open_nursery() as nursery:
             pump = _SocketPump(self._socket, self._take_all)
@@ -158,10 +175,26 @@ class ProcessServer:
             try:
                 nursery.start_soon(self._socket.keep_sending)
                 nursery.start_soon(self._report_counters)
+                nursery.start_soon(self._watch_client)
                 await pump.run(dispatcher.on_calls)
             finally:
                 with trio.CancelScope(shield=True):
                     await dispatcher.end()
+                self._send_counters()
+
+    def _inspect(self, local: LocalCalls, asked: list[tuple[int, str]], stacks: bool) -> list[object]:  # noqa: FBT001
+        """Give calls the ids that the node shows, and return the details of each, or None. Runs in a thread."""
+        calls = {}
+        for number, log_id in asked:
+            if (call := self._calls.get(number)) is not None:
+                calls[number], call.log_id = call, log_id
+        details = dict(zip(calls, local.details(calls.values(), stacks=stacks), strict=True))
+        return [details.get(number) for number, _ in asked]
+
+    async def _watch_client(self) -> None:
+        while True:
+            await trio.sleep(_CLIENT_INTERVAL)
+            if self._idle and self._client not in (None, self._count_client()):
                 self._send_counters()
 
     async def _report_counters(self) -> None:
@@ -182,7 +215,11 @@ class ProcessServer:
         owners = [call.call_id for batcher in batchers.values() if (call := batcher.owner) is not None]
         waiting = self._table.waiting_calls(())  # the node counts the queue
         loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
-        self._socket.tell(Message.COUNTERS, (waiting, batches, owners, loaded))
+        counters: list[object] = [waiting, batches, owners, loaded]
+        if self._client is not None:
+            self._client = self._count_client()
+            counters.append(self._client)
+        self._socket.tell(Message.COUNTERS, counters)
         if self._table.loaded.on_thrashing is not None:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
@@ -226,6 +263,8 @@ class ProcessServer:
             _take_for_stream(cast("CallStream", call.stream), frame)
 
     def _take_message(self, message: Message, argument: Any) -> None:
+        if message is Message.NODE_RUNS and argument.get("counts_clients"):
+            self._client = {}
         if message is Message.NODE_RUNS and argument.get("moves_keys") and self._table.loaded:
             self._table.loaded.on_thrashing = self._report_thrashing
             self._send_counters()

@@ -1,0 +1,192 @@
+"""Lists the running and waiting calls of a node and of its worker processes, for ``rpcnet calls``.
+
+The rules of this file:
+
+* A call does no work for this. The list is computed on request, from the queues that exist anyway.
+* The node knows every call. A worker process only adds what its calls wait for, so they are listed even if it hangs.
+* A call gets its id when it is first listed. If it fails later, it is logged under that id.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import os
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
+from threading import get_ident
+from typing import TYPE_CHECKING
+
+import attrs
+import trio
+
+from rpcnet._net.environment import current_environment
+from rpcnet._net.rpc.server_session import IncomingCall
+
+from .call_stacks import StackFinder
+from .handler_table import HandlerTable
+from .handlers import Handler
+
+if TYPE_CHECKING:
+    from .processes.process import WorkerProcess
+
+MAX_CALLS = 1000
+MAX_STACK_BYTES = 1 << 20
+"""Of all stacks in one response; the oldest calls get theirs first."""
+PROCESS_TIMEOUT = 2.0
+"""Seconds for which the node waits for its worker processes."""
+_Detail = tuple[str, list[list[str]]]
+"""The state and the stacks of a call."""
+
+
+@attrs.frozen
+class CallReport:
+    """A call that has reached a node and has not ended."""
+
+    method: str
+    """``"service.method"``."""
+    caller: str
+    """The name of the calling node or client."""
+    state: str
+    """``"running"``, ``"queued"``, ``"waiting for thread"``, ``"waiting for batch"``, ``"waiting for process"``,
+    ``"cancelled"`` if its handler has not stopped yet, or ``"unresponsive"`` if its worker process does not respond."""
+    age: float
+    """Seconds since it arrived."""
+    time_left: float | None
+    """Seconds until its deadline, negative after it; None without a deadline."""
+    pid: int
+    """The process that has it: the node or a worker process."""
+    worker: int | None
+    """The index of that worker process in its pool; None for the node."""
+    call_id: str
+    """Identifies it in later listings, and in the log if it fails."""
+    stacks: list[list[str]]
+    """On request, where each of its tasks and threads is: ``"file:line in function"``, the outermost frame first."""
+
+
+@attrs.frozen
+class CallListing:
+    """The oldest calls of a node."""
+
+    calls: list[CallReport]
+    """The oldest first."""
+    total: int
+    """The number of matching calls, including those above the limit."""
+
+
+class LocalCalls:
+    """The calls of this process. It is created in the event loop, and can then be used from any thread.
+
+    Args:
+        table: the methods that are served.
+        queued: the calls that have not been started.
+    """
+
+    def __init__(self, table: HandlerTable, queued: Collection[IncomingCall]) -> None:
+        self._table, self._queued = table, queued
+        self._root, self._thread = trio.lowlevel.current_root_task(), get_ident()
+
+    def details(self, calls: Iterable[IncomingCall], *, stacks: bool) -> list[_Detail]:
+        """Return the state of each call and, on request, its stacks."""
+        table = self._table
+        states = dict.fromkeys(map(id, tuple(self._queued)), "queued")
+        states |= dict.fromkeys(table.threads.waiting_identities(), "waiting for thread")
+        for batcher in table.batchers.values():
+            states |= dict.fromkeys(map(id, batcher.waiting_calls()), "waiting for batch")
+        suspended = {running.call: running for running in tuple(table.suspended)}
+        finder = StackFinder(self._root, self._thread) if stacks and self._root else None
+        details, room = [], MAX_STACK_BYTES
+        for call in calls:
+            has_stacks = room > 0 and id(call) not in states
+            found = finder.stacks_of(call, suspended.get(call)) if finder and has_stacks else []
+            room -= _size(found)
+            details.append((states.get(id(call), "running"), found))
+        return details
+
+
+async def list_calls(
+    table: HandlerTable,
+    queued: Collection[IncomingCall],
+    processes: Sequence[WorkerProcess],
+    *,
+    older_than: float,
+    limit: int,
+    stacks: bool,
+) -> CallListing:
+    """Return the oldest calls of a node, without those of built-in services. A checkpoint."""
+    now = trio.current_time()
+    matching = [each for each in _arrivals(table, queued, now) if now - each[0] >= older_than]
+    oldest = heapq.nsmallest(limit, matching, key=lambda each: each[0])
+    details = LocalCalls(table, queued).details([call for _, call, _ in oldest], stacks=stacks)
+    reports: dict[IncomingCall, CallReport] = {}
+    for (arrived_at, call, handler), (state, found) in zip(oldest, details, strict=True):
+        call.log_id = call.log_id or current_environment().token_bytes(6).hex()
+        reports[call] = CallReport(
+            method=handler.definition.full_name,
+            caller=call.session.peer_name or "",
+            state="waiting for process" if handler.is_forwarded and call.may_have_run else state,
+            age=now - arrived_at,
+            time_left=None if call.deadline == math.inf else call.deadline - now,
+            pid=os.getpid(),
+            worker=None,
+            call_id=call.log_id,
+            stacks=found,
+        )
+    async with trio.open_nursery() as nursery:
+        for process in processes:
+            nursery.start_soon(partial(_ask, process, _assign(process, reports), reports, stacks=stacks))
+    return CallListing(list(_finished(reports)), len(matching) - (len(oldest) - len(reports)))
+
+
+def _arrivals(
+    table: HandlerTable, queued: Iterable[IncomingCall], now: float
+) -> Iterable[tuple[float, IncomingCall, Handler]]:
+    """Yield each call of the application with the earliest time that is known of it."""
+    begun = {each.call: (each.suspended_at or now) - each.first_step_seconds for each in table.suspended}
+    for call in (*begun, *(each for each in queued if not each.is_cancelled)):
+        handler = table.get(call.number)
+        if handler is not None and not handler.is_builtin:
+            times = (call.arrived_at, call.waits_since, begun.get(call), now)
+            yield min(each for each in times if each is not None), call, handler
+
+
+def _assign(process: WorkerProcess, reports: dict[IncomingCall, CallReport]) -> dict[int, IncomingCall]:
+    """Note which calls a worker process has, as if it did not respond; return them by their ids there."""
+    calls = {}
+    for call, number, is_started in process.forwarded():
+        if call in reports:
+            calls[number], state = call, "unresponsive" if is_started else "waiting for process"
+            reports[call] = attrs.evolve(
+                reports[call], state=state, pid=process.pid or 0, worker=process.index, stacks=[]
+            )
+    return calls
+
+
+async def _ask(
+    process: WorkerProcess, calls: Mapping[int, IncomingCall], reports: dict[IncomingCall, CallReport], *, stacks: bool
+) -> None:
+    """Update the reports with what a worker process knows about its calls."""
+    if not calls:
+        return
+    details = None
+    with trio.move_on_after(PROCESS_TIMEOUT):
+        details = await process.inspector.ask([(number, call.log_id) for number, call in calls.items()], stacks)
+    for call, detail in zip(calls.values(), details or (), strict=False):
+        if detail is not None:
+            reports[call] = attrs.evolve(reports[call], state=detail[0], stacks=detail[1])
+        elif reports[call].state == "unresponsive":  # it was started, so it has ended meanwhile
+            del reports[call]
+
+
+def _finished(reports: Mapping[IncomingCall, CallReport]) -> Iterable[CallReport]:
+    """Mark the cancelled calls, and drop the stacks above the limit."""
+    room = MAX_STACK_BYTES
+    for call, report in reports.items():
+        room -= _size(report.stacks)
+        is_cancelled = report.state == "running" and (call.is_cancelled or (report.time_left or 0) < 0)
+        state = "cancelled" if is_cancelled else report.state
+        yield attrs.evolve(report, state=state, stacks=report.stacks if room >= 0 else [])
+
+
+def _size(stacks: Iterable[Iterable[str]]) -> int:
+    return sum(len(line.encode()) for stack in stacks for line in stack)

@@ -1,0 +1,190 @@
+"""Finds where the handler of a call waits: in Trio, in asyncio, in a thread, or while it blocks the event loop.
+
+The rules of this file:
+
+* Nothing is recorded in advance. Trio tasks and threads belong to the call that their context serves. Python 3.11 hides
+  the context of an asyncio task, so those are found by following what a coroutine awaits.
+* A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
+* This may run in a thread beside the event loop. It changes nothing, and copies each collection in one step.
+* Before Python 3.13, ``f_locals`` leaves a copy of the variables in its frame. So it is only read from frames that end
+  with one call, and coroutines are searched with ``gc.get_referents``.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextvars import Context
+from threading import get_ident
+from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, GeneratorType
+from typing import Any
+
+from trio.lowlevel import Task
+
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._util.context import served_call
+
+from .running import RunningCall, drive
+
+MAX_STACKS = 8
+"""Of one call: one for each of its tasks and threads, without duplicates."""
+MAX_FRAMES = 64
+_MAX_LINE = 300
+_MAX_VISITED = 200
+"""The number of tasks and futures that are followed for one call."""
+_PLUMBING = frozenset({"rpcnet", "trio", "trio_asyncio", "asyncio", "outcome", "threading", "concurrent", "contextlib"})
+_ATTRIBUTES: dict[type, tuple[str, str]] = {
+    CoroutineType: ("cr_frame", "cr_await"),
+    GeneratorType: ("gi_frame", "gi_yieldfrom"),
+    AsyncGeneratorType: ("ag_frame", "ag_await"),
+}
+_Frames = Sequence[FrameType]
+"""The outermost first."""
+
+
+class StackFinder:
+    """The tasks and threads of this process at one moment.
+
+    Args:
+        root: the root task of the run of Trio.
+        loop_thread: the thread of that run.
+    """
+
+    def __init__(self, root: Task, loop_thread: int) -> None:
+        self._parts = defaultdict[object, list[Any]](list)
+        """Coroutines and the frames of threads, by the call or the ``concurrent.futures.Future`` that they work for."""
+        self._in_loop: _Frames = ()
+        threads = sys._current_frames()  # noqa: SLF001 - documented
+        del threads[get_ident()]  # this frame would refer to itself
+        for thread, innermost in threads.items():
+            frames = tuple(_callers(innermost))[::-1]
+            self._add_thread(frames)
+            if thread == loop_thread:
+                self._in_loop = frames
+        tasks = [root]
+        for task in tasks:
+            tasks += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
+            for call in _served_in(task.context):
+                self._parts[call].append(task.coro)
+
+    def _add_thread(self, frames: _Frames) -> None:
+        for index, frame in enumerate(frames):
+            if owners := _owners_of(frame):
+                for owner in owners:
+                    self._parts[owner].append(frames[index:])
+                return
+
+    def stacks_of(self, call: IncomingCall, running: RunningCall | None) -> list[list[str]]:
+        """Return the stacks of a call that have code of the application or, if none has, one inside rpcnet."""
+        found: list[_Frames] = []
+        left, seen = deque([running and running.coroutine, *self._parts.get(call, ())]), dict[int, object]()
+        while left and len(seen) < _MAX_VISITED:
+            part: Any = left.popleft()
+            if part is None or id(part) in seen:
+                continue
+            seen[id(part)] = part
+            if type(part) is tuple:
+                found.append(part)
+            elif _is_future(part):
+                left += [*self._parts.get(part, ()), *_behind(part)]
+            else:
+                found.append(self._follow(part, left))
+        shown = list(filter(None, map(_without_plumbing, found))) or list(filter(None, found))[:1]
+        return [list(lines) for lines in dict.fromkeys(map(_lines, shown))][:MAX_STACKS]
+
+    def _follow(self, awaited: Any, futures: deque[Any]) -> _Frames:
+        """Return the frames of a coroutine and of those that it awaits, and add the futures that it waits for."""
+        frames: list[FrameType] = []
+        while awaited is not None:
+            held = [gc.get_referents(one) if type(one) is CellType else [one] for one in gc.get_referents(awaited)]
+            variables = [value for values in held for value in values]
+            if type(awaited) not in _ATTRIBUTES:  # the iterator of a future, or a step of an async generator
+                futures += filter(_is_future, [awaited, *variables])
+                awaited = next((each for each in variables if type(each) in _ATTRIBUTES), None)
+                continue
+            frame, awaited = (getattr(awaited, name) for name in _ATTRIBUTES[type(awaited)])
+            if frame is None or frame in frames:
+                break
+            if frame in self._in_loop:  # it is running
+                return [*frames, *self._in_loop[self._in_loop.index(frame) :]]
+            frames.append(frame)
+            futures += _tasks_among(variables, is_waiting=_package_of(frame) == "asyncio")
+            if frame.f_code is drive.__code__:
+                awaited = next((each.coroutine for each in variables if type(each) is RunningCall), None)
+        return frames
+
+
+def _callers(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _owners_of(frame: FrameType) -> Sequence[object]:
+    """Return the calls or the future for which a thread works, if that work begins in this frame."""
+    match _package_of(frame), frame.f_code.co_qualname:
+        case "rpcnet", "RunningCall.take_first_step":
+            return [frame.f_locals.get("call")]
+        case "outcome", "capture":  # of `context.run`, in the thread of a plain def
+            return _served_in(getattr(frame.f_locals.get("sync_fn"), "__self__", None))
+        case "trio", name if name.endswith(".worker_fn"):
+            return _served_in(frame.f_locals.get("context"))
+        case "concurrent", "_WorkItem.run":
+            return [getattr(frame.f_locals.get("self"), "future", None)]
+    return ()
+
+
+def _served_in(context: object) -> Sequence[IncomingCall]:
+    """Return the call that a context serves, or the calls of its batch."""
+    served = context.get(served_call) if isinstance(context, Context) else None
+    return [served] if isinstance(served, IncomingCall) else [one.call for one in getattr(served, "members", ())]
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    """Check a type without importing its module, and without asking a lazy proxy for its ``__class__``."""
+    return issubclass(type(value), getattr(sys.modules.get(module), name, ()))
+
+
+def _is_future(value: object) -> bool:
+    return _is_instance(value, "asyncio", "Future") or _is_instance(value, "concurrent.futures", "Future")
+
+
+def _behind(future: Any) -> Iterator[object]:
+    """Yield the coroutine of a task, the children of ``gather``, or the source of ``shield`` and ``wrap_future``."""
+    if _is_instance(future, "asyncio", "Task"):
+        yield future.get_coro()
+        return
+    yield from getattr(future, "_children", ())[:_MAX_VISITED]
+    for callback, _ in tuple(getattr(future, "_callbacks", None) or ()):
+        yield from filter(_is_future, gc.get_referents(*getattr(callback, "__closure__", None) or ()))
+
+
+def _tasks_among(variables: Iterable[Any], *, is_waiting: bool) -> Iterator[object]:
+    """Yield the asyncio tasks that a frame owns and, for a function such as ``wait_for``, those that it waits for."""
+    for value in variables:
+        if _is_instance(value, "rpcnet._asyncio.host", "_HostedTask"):
+            yield value._task  # noqa: SLF001 - only read
+        elif _is_instance(value, "asyncio", "TaskGroup"):
+            yield from tuple(getattr(value, "_tasks", ()))[:_MAX_VISITED]
+        elif is_waiting:
+            yield from filter(_is_future, tuple(value)[:_MAX_VISITED] if type(value) is set else [value])
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _without_plumbing(frames: _Frames) -> _Frames:
+    """Return the frames of the application and its libraries, and the function that the last of them has called."""
+    kept = [index for index, frame in enumerate(frames) if _package_of(frame) not in _PLUMBING]
+    return [*(frames[index] for index in kept), *frames[kept[-1] + 1 :][:1]] if kept else ()
+
+
+def _lines(frames: _Frames) -> tuple[str, ...]:
+    if len(frames) > MAX_FRAMES:
+        half = MAX_FRAMES // 2
+        return (*_lines(frames[:half]), f"... {len(frames) - MAX_FRAMES} more frames", *_lines(frames[-half:]))
+    lines = (f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_qualname}" for frame in frames)
+    return tuple(line.encode(errors="backslashreplace").decode()[-_MAX_LINE:] for line in lines)
