@@ -153,8 +153,8 @@ class Batcher:
         return batch.members[0].call
 
     def waiting_calls(self) -> list[IncomingCall]:
-        """Return the calls that wait for a batch."""
-        return [member.call for member in self._waiting]
+        """Return the calls that wait for a batch; safe in any thread."""
+        return [member.call for member in tuple(self._waiting)]
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that runs a call as part of a batch."""

@@ -125,8 +125,8 @@ class ThreadLimiter:
         return [use.number for use in self._waiting]
 
     def waiting_identities(self) -> set[int]:
-        """Return the ``id()`` of each call that waits for a thread."""
-        return {use.call_identity for use in self._waiting}
+        """Return the ``id()`` of each call that waits for a thread; safe in any thread."""
+        return {use.call_identity for use in tuple(self._waiting)}
 
     def methods_since(self, at: float) -> list[str]:
         """Return the sorted names of the methods that have had a thread at some moment since a time."""
