@@ -35,12 +35,22 @@ finish_background() {
     done
 }
 
+# require PROGRAM...: fail if one is missing, so that tests which would be skipped without it do not count as passed.
+require() {
+    local program
+    for program in "$@"; do
+        command -v "$program" >/dev/null || { echo "$program is missing"; return 1; }
+    done
+}
+
 finish() {
     local status=$?
     finish_background
-    echo
-    cat "$records/summary"
-    printf '=== %3d:%02d  in total\n' $((SECONDS / 60)) $((SECONDS % 60))
+    if [ -s "$records/summary" ]; then
+        echo
+        cat "$records/summary"
+        printf '=== %3d:%02d  in total\n' $((SECONDS / 60)) $((SECONDS % 60))
+    fi
     if grep -q '  FAILED  ' "$records/summary"; then status=1; fi
     rm -r "$records"
     exit $status
