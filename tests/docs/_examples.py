@@ -46,6 +46,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
+
 from _forked import Forked, plain_commands
 
 __all__ = ["Example", "Player", "Section", "read_sections", "tables_of"]

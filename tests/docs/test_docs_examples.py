@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 from _examples import ROOT, Player, Section, read_sections
-from _forked import plain_commands
 
+from _forked import plain_commands
 from _machine import has_curl
 from rpcnet._simulator.net.memory import STARTS_AT
 from rpcnet.testing import SimulatedCluster, run

@@ -39,10 +39,16 @@ def needs_module(name):
 
 @contextmanager
 def started(*arguments: str, prelude: str = "", **streams) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """Run a command, and yield it with its first line."""
+    """Run a command, and yield it with its first line. A fork starts sooner, but has imported its modules already."""
     command = [sys.executable, "-c", f"{prelude}\nfrom rpcnet.__main__ import main; main()", *arguments]
     here = Path(__file__).parent
-    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=here, env=ENVIRONMENT, text=True, **streams) as process:
+    if prelude or streams or sys.platform == "win32":
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=here, env=ENVIRONMENT, text=True, **streams)
+    else:
+        from _forked import Forked  # noqa: PLC0415 - Windows has no fork server
+
+        process = Forked(["rpcnet", *arguments], here, ENVIRONMENT)
+    with process:
         try:
             yield process, process.stdout.readline()
         finally:

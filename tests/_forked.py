@@ -17,6 +17,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Self
 
 import rpcnet.cli
 
@@ -25,7 +26,7 @@ __all__ = ["Forked", "plain_commands"]
 _PLAIN = re.compile(r"(rpcnet|python \w+\.py)( [^|&;<>$`\\]+)?")
 _context = multiprocessing.get_context("forkserver")
 _COMMANDS = Path(rpcnet.cli.__file__).parent.glob("[a-z]*.py")
-_LIBRARIES = ("rpcnet._assembly.node", "rpcnet.ext.asyncio", "rpcnet.ext.sync")
+_LIBRARIES = ("rpcnet._assembly.node", "rpcnet.ext.asyncio", "rpcnet.ext.sync", "rpcnet.ext.gateway._server")
 _context.set_forkserver_preload([*_LIBRARIES, *(f"rpcnet.cli.{path.stem}" for path in _COMMANDS)])
 
 
@@ -74,7 +75,16 @@ class Forked:
         self._process.start()
         writer.close()
         self.stdout = os.fdopen(os.dup(reader.fileno()), encoding="utf-8")
+        self.pid = self._process.pid
         reader.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Kill it if it still runs, and leave its errors to the test's report."""
+        self.kill()
+        sys.stderr.write(self.communicate()[1])
 
     @property
     def returncode(self) -> int | None:
@@ -85,6 +95,16 @@ class Forked:
         """Send it a signal, if it runs."""
         if self._process.is_alive() and self._process.pid is not None:
             os.kill(self._process.pid, number)
+
+    def terminate(self) -> None:
+        """Ask it to end."""
+        self._process.terminate()
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Return its exit code when it has ended."""
+        self._process.join(timeout)
+        assert self.returncode is not None, "the command has not ended"
+        return self.returncode
 
     def kill(self) -> None:
         """End it at once."""
