@@ -13,12 +13,14 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._handlers.capture import Capture, Captured, Encoding
+from rpcnet._handlers.errors import note_failure
 from rpcnet._handlers.handlers import Invoke, Offload
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
@@ -65,6 +67,7 @@ def in_thread(
     """
     method: MethodDefinition = codec.definition
     index, called = method.requests_index, _calling(capture, around)
+    noting = None if around is None else partial(_noting_failure, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         use = await threads.acquire(call, method.full_name, is_stream=method.shape is not Shape.UNARY)
@@ -92,9 +95,19 @@ def in_thread(
             failures.append(capture.error(error))
 
         try:
-            await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error, around=around)
+            await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error, around=noting)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return failures.pop() if failures else capture.error(error)
         return capture.result(call, [None])
 
     return invoke
+
+
+@contextmanager
+def _noting_failure(around: Around) -> Iterator[None]:
+    with around():
+        try:
+            yield
+        except Exception:
+            note_failure()  # with the variables that the block has set
+            raise
