@@ -23,8 +23,8 @@ GRACE_SECONDS = 15.0
 """Seconds that a program has to end after SIGTERM; a node drains for up to ten."""
 RESTART_SECONDS = 1.0
 """Seconds before a program is restarted."""
-_READY = re.compile(r" serves at |^ready: ")
-"""What marks a line that ends with the address: the examples print the first, ``rpcnet run`` the second."""
+_READY = re.compile(r"(?: serves at |^ready: ).*|^http\S+(?= offers )")
+"""Text that ends with the address, as the examples, ``rpcnet run`` and ``rpcnet gateway`` print it."""
 _DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
 
 
@@ -40,6 +40,8 @@ class Program:
     """The module and its arguments."""
     is_restarted: bool
     """Whether to restart the program when it ends."""
+    under: tuple[str, ...] = ()
+    """A command that runs Python."""
     process: subprocess.Popen[bytes] = attrs.field(init=False)
     """The current or last process."""
     address: str = ""
@@ -56,7 +58,7 @@ class Program:
         # trio.lowlevel.open_process starts processes from a thread, and they would die with that thread instead of with
         # us.
         self.process = subprocess.Popen(  # noqa: S603 - a module of the examples
-            [*_DIES_WITH_US, sys.executable, "-m", *self.command],
+            [*_DIES_WITH_US, *self.under, sys.executable, "-m", *self.command],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             env={**os.environ, "PYTHONUNBUFFERED": "1"},
@@ -77,8 +79,8 @@ class Program:
 
     def _hear(self, line: str) -> None:
         self.say(line)
-        if _READY.search(line):
-            self.address = line.rpartition(" ")[2]
+        if found := _READY.search(line):
+            self.address = found[0].rpartition(" ")[2]
             self.ready.set()
 
     def say(self, line: str) -> None:
@@ -93,7 +95,9 @@ class Launcher:
         self._nursery = nursery
         self._programs: list[Program] = []
 
-    async def serve(self, module: str, *arguments: str, is_restarted: bool = False) -> Program:
+    async def serve(
+        self, module: str, *arguments: str, is_restarted: bool = False, under: tuple[str, ...] = ()
+    ) -> Program:
         """Start ``python -m module arguments`` and return when it serves.
 
         It says so by printing "NAME serves at ADDRESS", or "ready: ..." as ``rpcnet run`` does.
@@ -102,11 +106,12 @@ class Launcher:
             module: the module to run.
             arguments: its arguments.
             is_restarted: whether to restart it a second after it ends, as process managers do.
+            under: a command that runs Python, such as ``opentelemetry-instrument``.
 
         Raises:
             EndedEarly: it ended before it served.
         """
-        program = Program((module, *arguments), is_restarted)
+        program = Program((module, *arguments), is_restarted, under)
         self._begin(program)
         await program.ready.wait()
         if not program.address:

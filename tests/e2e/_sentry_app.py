@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import json
+import logging
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -28,8 +29,9 @@ sentry_sdk.init = functools.partial(
     attach_stacktrace=True,
     auto_enabling_integrations=False,  # they import every library that is installed
 )
-PAGE = (Path(__file__).parents[2] / "docs/reference/observability.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/observability.md").read_text("utf-8")
 exec(PAGE.partition("## Sentry")[2].split("```")[1].removeprefix("py"))
+sentry_sdk.get_global_scope().set_tag("service", "shop")
 sentry_sdk.set_tag("shift", "early")
 
 
@@ -70,7 +72,34 @@ class Shop:
             pass
 
     @rpcnet.rpc
+    async def nested(self, user: str) -> None:
+        await rpcnet.current_node().stub(Shop).plain(user)
+
+    @rpcnet.rpc
+    def captured(self, user: str) -> None:
+        try:
+            visit(user)
+        except KeyError:
+            sentry_sdk.capture_exception()
+            raise
+
+    @rpcnet.rpc
+    def unlogged(self, user: str) -> None:
+        logging.getLogger("rpcnet.rpc").disabled = True
+        visit(user)
+
+    @rpcnet.rpc
+    def missing(self) -> None:
+        raise rpcnet.NotFound("there is no cart")
+
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=2, max_wait=60)
+    def pair(self, item: list[str]) -> list[int]:
+        raise KeyError("cart")
+
+    @rpcnet.rpc
     def take_events(self) -> str:
+        logging.getLogger("rpcnet.rpc").disabled = False
         text = json.dumps(EVENTS, default=repr)
         EVENTS.clear()
         return text

@@ -2,6 +2,7 @@
 
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -57,8 +58,35 @@ def test_a_call_has_scopes_of_its_own(cluster, place, method):
 
 @pytest.mark.parametrize("method", HANDLERS)
 def test_a_failure_is_reported_once_with_the_user_of_its_call(cluster, method):
-    with pytest.raises(rpcnet.Internal):
+    with pytest.raises(rpcnet.Internal) as raised:
         cluster.call(method, "mallory")
-    _, failure = json.loads(cluster.call("Shop.take_events"))
+    visit, failure = json.loads(cluster.call("Shop.take_events"))
     assert failure["exception"]["values"][-1]["type"] == "KeyError"
     assert (failure["user"], failure["extra"]["method"]) == ({"id": "mallory"}, method)
+    assert failure["exception"]["values"][-1]["mechanism"].items() >= {"type": "rpcnet", "handled": False}.items()
+    assert (failure["transaction"], failure["tags"]["rpcnet.call_id"]) == (method, raised.value.call_id)
+    assert visit["transaction"] == method
+
+
+def failures(cluster):
+    return [event for event in json.loads(cluster.call("Shop.take_events")) if "exception" in event]
+
+
+@pytest.mark.parametrize("how", ["nested", "captured", "unlogged"])
+def test_a_failure_is_reported_once_whatever_the_application_does(cluster, how):
+    with pytest.raises(rpcnet.Internal):
+        cluster.call(f"Shop.{how}", "mallory")
+    assert [event["user"] for event in failures(cluster)] == [{"id": "mallory"}]
+
+
+def test_a_status_is_not_reported(cluster):
+    with pytest.raises(rpcnet.NotFound):
+        cluster.call("Shop.missing")
+    assert failures(cluster) == []
+
+
+def test_each_call_of_a_failed_batch_is_reported(cluster):
+    with ThreadPoolExecutor(2) as threads:
+        calls = [threads.submit(cluster.call, "Shop.pair", item) for item in ("tea", "milk")]
+    reported = [event["tags"]["rpcnet.call_id"] for event in failures(cluster)]
+    assert sorted(reported) == sorted(call.exception().call_id for call in calls)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 
 import pytest
 import trio
@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 import rpcnet
-from rpcnet.ext.opentelemetry import Tracing
+from rpcnet.ext.opentelemetry import RpcNetInstrumentor, Tracing
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.quick
@@ -288,3 +288,51 @@ def test_without_a_provider_calls_work_and_no_context_is_sent() -> None:
 
     run(scenario)
     assert metadata == [{}]
+
+
+@rpcnet.service(name="model")
+class Model:
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=2, max_wait=60)
+    async def guess(self, word: list[str]) -> list[str]:
+        return [await rpcnet.current_node().stub(Back).one(word[0])] * len(word)
+
+
+@pytest.mark.parametrize(("word", "status"), [("tea", StatusCode.UNSET), ("fail", StatusCode.ERROR)])
+async def test_a_batch_has_a_span_with_links_and_no_baggage(simulated_cluster, seen: Seen, word, status) -> None:
+    async def call(tenant: str) -> None:
+        context.attach(baggage.set_baggage("tenant", tenant))
+        with suppress(rpcnet.Internal):
+            await node.stub(Model).guess(word)
+
+    layers = {"middleware": [seen.tracing], "client_middleware": [seen.tracing]}
+    node = rpcnet.Node("a", services=[Model(), Back(seen.provider)], security=simulated_cluster.security, **layers)
+    async with node, trio.open_nursery() as nursery:
+        nursery.start_soon(call, "first")
+        nursery.start_soon(call, "second")
+    batch, calls = seen.one(SpanKind.INTERNAL, "model/guess batch"), seen.of(SpanKind.SERVER, "model/guess")
+    assert (batch.parent, batch.status.status_code, *said(batch, "rpcnet.batch.size")) == (None, status, 2)
+    assert {link.context.span_id for link in batch.links} == set(map(id_of, calls))
+    assert [link.context.span_id for each in calls for link in each.links] == [id_of(batch)] * 2
+    assert parent_of(seen.one(SpanKind.CLIENT, "back/one")) == id_of(batch)
+    if word == "tea":
+        assert said(seen.one(SpanKind.INTERNAL, "say"), "tenant") == (None,)
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+async def test_the_instrumentor_traces_each_call_once_until_it_is_removed(simulated_cluster, seen: Seen, is_explicit):
+    layers = {"middleware": [seen.tracing], "client_middleware": [seen.tracing]} if is_explicit else {}
+
+    async def call(name: str, **layers) -> None:
+        async with rpcnet.Node(
+            name, services=[Back(seen.provider)], security=simulated_cluster.security, **layers
+        ) as node:
+            await node.stub(Back).one("tea")
+
+    RpcNetInstrumentor().instrument(tracer_provider=seen.provider, skip_dep_check=True)
+    try:
+        await call("traced", **layers)
+    finally:
+        RpcNetInstrumentor().uninstrument()
+    await call("untraced")
+    assert parent_of(seen.one(SpanKind.SERVER, "back/one")) == id_of(seen.one(SpanKind.CLIENT, "back/one"))

@@ -26,7 +26,7 @@ ONE_BUILD = {
 """Installs from the sources share the compiled dependencies, and do not optimise. Only `make wheels` does."""
 WITHOUT_RUST = {"PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("cargo", path=each))}
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
-NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "interop", "media", "embeddings", "chat-model"}
+NOT_FOR_USERS = {"dev", "bench", "fuzz", "docs", "release", "interop", "media", "embeddings", "chat-model", "shop"}
 """The extras for work on rpcnet, and for its examples."""
 EXTRAS = {
     "cli": "from rpcnet.cli.app import app",

@@ -1,0 +1,77 @@
+"""Error reporting with sentry-sdk 2 or 3: ``sentry_sdk.init(integrations=[RpcNetIntegration()])``."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+import sentry_sdk
+from sentry_sdk.integrations import Integration
+from sentry_sdk.integrations import logging as sentry_logging
+from sentry_sdk.scope import add_global_event_processor
+
+from rpcnet._util.context import call_maker, served_call
+from rpcnet._util.instruments import instruments
+from rpcnet._util.logs import LOGGERS
+
+if TYPE_CHECKING:
+    from sentry_sdk._types import Event, Hint
+
+__all__ = ["RpcNetIntegration"]
+
+_REPORTED = "_rpcnet_reported"
+"""Marks a log record or an exception. A record keeps it on its way between a worker process and its node."""
+
+
+class RpcNetIntegration(Integration):
+    """Reports each call that fails with an undeclared error, and all other errors that rpcnet logs, once.
+
+    An event has the scopes of its call, the method as its transaction, and the tag ``rpcnet.call_id``.
+    """
+
+    identifier = "rpcnet"
+
+    @staticmethod
+    def setup_once() -> None:
+        """Attach to rpcnet's loggers; Sentry calls this."""
+        for name in LOGGERS:
+            logging.getLogger(name).addFilter(_report)  # a handler would replace logging.lastResort
+        instruments.report = _report
+        add_global_event_processor(_process)
+        # The access log is written outside of calls, so its breadcrumbs would be about other users.
+        getattr(sentry_logging, "ignore_logger_for_events", sentry_logging.ignore_logger)("rpcnet.access")
+
+
+def _is_enabled() -> bool:
+    return sentry_sdk.get_client().get_integration(RpcNetIntegration) is not None
+
+
+def _report(record: logging.LogRecord) -> bool:
+    """Send an event if a record is an error. As a filter, let all records pass."""
+    if record.levelno >= logging.ERROR and not hasattr(record, _REPORTED) and _is_enabled():
+        if record.exc_info and record.exc_info[1] is not None:
+            marks = vars(record.exc_info[1])
+            if _REPORTED in marks:  # the calls of a batch share one exception, and SDK 3 would keep only the first user
+                marks.pop("_handled_by_sentry", None)
+            marks[_REPORTED] = True
+        sentry_logging.EventHandler().emit(record)
+        setattr(record, _REPORTED, True)
+    return True
+
+
+def _process(event: Event, hint: Hint) -> Event | None:
+    """Name the call of an event, or drop the copy that Sentry's ``LoggingIntegration`` makes."""
+    record = hint.get("log_record")
+    if hasattr(record, _REPORTED):
+        return None
+    if not _is_enabled():
+        return event
+    call, make = served_call.get(), call_maker.get()
+    if call is not None and make is not None:
+        event.setdefault("transaction", make(call).method)
+    if record is not None and record.name == "rpcnet.rpc" and getattr(record, "call_id", ""):
+        event.setdefault("transaction", record.method)
+        event.setdefault("tags", {})["rpcnet.call_id"] = record.call_id
+        for raised in event.get("exception", {}).get("values", ())[-1:]:
+            raised["mechanism"].update(type="rpcnet", handled=False)
+    return event
