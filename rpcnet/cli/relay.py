@@ -45,6 +45,12 @@ class _Options:
         ),
     ] = None
     max_clients: Annotated[int, typer.Option(metavar="N", min=1, help="The maximum number of tunnels.")] = 256
+    max_clients_per_name: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, show_default="half of --max-clients", help="How many tunnels one client name may have."
+        ),
+    ] = None
     max_unauthenticated: Annotated[
         int, typer.Option(metavar="N", min=1, help="The maximum number of unauthenticated connections.")
     ] = 256

@@ -34,7 +34,18 @@ from .tunnel import Tunnel
 from .urls import RelayUrl
 
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})")
-_MEANINGS = {503: "it is not ready, or has not reached its cluster", 502: "nothing answers behind it"}
+_MEANINGS = {
+    **dict.fromkeys(range(300, 400), "it redirects, which a client does not follow; use the final address, or wss://"),
+    **dict.fromkeys(range(500, 600), "a server in front of the relay has failed"),
+    401: "a server in front of the relay requires authentication, which a client cannot provide; exempt the relay",
+    403: "a server in front of the relay denies access",
+    404: "no relay has this host name and path",
+    407: "a proxy requires authentication; put the user and password into HTTPS_PROXY",
+    429: "a rate limit in front of the relay was reached",
+    502: "nothing answers behind it",
+    503: "it is not ready: it is full, or has not reached its cluster",
+    504: "a server in front of the relay timed out waiting for it",
+}
 
 
 async def open_tunnel(url: RelayUrl, security: Security, name: str, environment: RealEnvironment) -> Tunnel:
@@ -86,11 +97,12 @@ def proxy_for(relay: Address) -> tuple[Address | None, Hidden[str]]:
 
 
 def _is_exempt(relay: Address, no_proxy: str) -> bool:
-    for entry in no_proxy.split(","):
+    entries = [entry.strip().removeprefix("*.") for entry in no_proxy.split(",")]
+    for entry in entries:
         with contextlib.suppress(ValueError):
-            if ipaddress.ip_address(relay[0]) in ipaddress.ip_network(entry.strip(), strict=False):
+            if ipaddress.ip_address(relay[0]) in ipaddress.ip_network(entry, strict=False):
                 return True
-    return bool(proxy_bypass_environment(format_address(relay), {"no": no_proxy}))
+    return "*" in entries or bool(proxy_bypass_environment(format_address(relay), {"no": ",".join(entries)}))
 
 
 async def _connect(proxy: Address | None, url: RelayUrl) -> trio.SocketStream:

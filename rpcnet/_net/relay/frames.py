@@ -34,7 +34,7 @@ _HEAD = struct.Struct(">BHH")
 
 CLOSE_NORMAL, CLOSE_INVALID, CLOSE_FULL, CLOSE_UNAUTHENTICATED = 1000, 1002, 1013, 4001
 _CLOSE_TEXTS = {
-    CLOSE_FULL: "it has reached its limit of clients",
+    CLOSE_FULL: "it has reached its limit of clients, in total or with this name",
     CLOSE_UNAUTHENTICATED: "it does not accept these credentials; both sides need the same secret or authority",
 }
 
@@ -105,9 +105,11 @@ class MessageCodec:
         """Return the bytes of a message; nothing if the other side has closed the WebSocket."""
         return self._websocket.send(BytesMessage(message)) if self.end is None else b""
 
-    def encode_close(self, code: int) -> bytes:
-        """Return a Close frame; nothing if the other side has sent one."""
-        return self._websocket.send(CloseConnection(code)) if self._websocket.state is ConnectionState.OPEN else b""
+    def encode_close(self, code: int | None) -> bytes:
+        """Return the Close frame that answers the other side's (RFC 6455, 5.5.1), or one with a code, or nothing."""
+        code = code if self.end is None else self.end.code
+        may_close = self._websocket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING)
+        return self._websocket.send(CloseConnection(code)) if may_close and code is not None else b""
 
     def decode(self, data: bytes, *, is_opening: bool = False) -> list[bytes]:
         """Return the messages that some more bytes complete; ``is_opening`` is for those of the handshake.

@@ -9,6 +9,7 @@ The rules of this file:
 * Only QUIC goes out, and only to verified members. Only datagrams of the members that a client has written to go back.
 * A tunnel ends when its client is silent, or its certificate is no longer valid. It also ends when the relay reaches
   no member, so that the client tries its other relays.
+* One name gets only a share of the tunnels. A full relay is not ready, so that load balancers choose another one.
 * Whatever happens on a connection ends only that connection.
 """
 
@@ -70,6 +71,7 @@ class RelayLimits:
     """The limits of a relay; ``rpcnet relay --help`` describes them."""
 
     max_clients: int = 256
+    max_clients_per_name: int | None = None
     max_unauthenticated: int = 256
     max_bytes_per_second: int = 256 << 20
     handshake_timeout: float = 5.0
@@ -95,18 +97,24 @@ class Refusal(Exception):
     def __init__(self, status: int, text: str, outcome: str = "") -> None:
         super().__init__(text)
         self.outcome = outcome
-        head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nConnection: close\r\nContent-Type: text/plain"
-        self.response = f"{head}\r\n\r\n{text}\n".encode()
+        self._status = HTTPStatus(status)
+
+    def response_to(self, request: bytes) -> bytes:
+        """Return the response, which has no body for HEAD (RFC 9110, 9.3.2)."""
+        head = f"HTTP/1.1 {self._status.value} {self._status.phrase}\r\nConnection: close\r\nContent-Type: text/plain"
+        body = "" if request.startswith(b"HEAD ") else f"{self}\n"
+        return f"{head}\r\n\r\n{body}".encode()
 
 
-def accept_upgrade(head: bytes, *, is_ready: bool) -> bytes:
+def accept_upgrade(head: bytes, *, is_ready: bool, is_full: bool = False) -> bytes:
     """Return the response that opens a WebSocket for the head of a request.
 
     Raises:
         Refusal: the request is a health check, or anything else.
     """
     if probe := _PROBE.match(head):
-        status, text = (200, "live") if probe[2] == b"livez" else (200, "ready") if is_ready else (503, "not ready")
+        readiness = (503, "not ready") if not is_ready else (503, "full") if is_full else (200, "ready")
+        status, text = (200, "live") if probe[2] == b"livez" else readiness
         raise Refusal(status, text)
     if head.count(b"\n") > _MAX_HEAD_LINES:
         raise Refusal(431, f"the request has more than {_MAX_HEAD_LINES} lines", "invalid")
@@ -138,6 +146,7 @@ class Relay:
         self.counters = RelayCounters()
         self.unauthenticated: dict[trio.CancelScope, str] = {}
         """The address blocks of the connections before their proof, the oldest first."""
+        self._clients_by_name = Counter[str]()
         self._log_at = -math.inf
 
     async def serve(self, stream: trio.SocketStream) -> None:
@@ -148,15 +157,15 @@ class Relay:
             return
         tunnel = Tunnel(stream, is_client=False)
         try:
-            if (chain := await self._admit(tunnel, host)) is not None:
-                await self._lend_port(tunnel, host, chain)
+            if (proved := await self._admit(tunnel, host)) is not None:
+                await self._lend_port(tunnel, host, *proved)
         except Exception:
             log.exception("the connection from %s has failed", host)
         finally:
             tunnel.close()
 
-    async def _admit(self, tunnel: Tunnel, host: str) -> list[bytes] | None:
-        """Return the certificates of a client after its proof; None if the connection is refused."""
+    async def _admit(self, tunnel: Tunnel, host: str) -> tuple[str, list[bytes]] | None:
+        """Return the name and the certificates of a client after its proof; None if the connection is refused."""
         if len(self.unauthenticated) >= self.limits.max_unauthenticated:
             counts = Counter(self.unauthenticated.values())
             oldest = max(self.unauthenticated, key=lambda scope: counts[self.unauthenticated[scope]])
@@ -165,9 +174,11 @@ class Relay:
         with trio.move_on_after(self.limits.handshake_timeout) as scope:
             self.unauthenticated[scope] = block_of(host)
             try:
-                return await self._challenge(tunnel)
+                head = await tunnel.read_head()
+                chain = await self._challenge(tunnel, head)
+                return name_in(self.security, chain), chain
             except Refusal as refusal:
-                tunnel.write(refusal.response)
+                tunnel.write(refusal.response_to(head))
                 if refusal.outcome:
                     self._note_refusal(host, refusal.outcome, refusal)
                 return None
@@ -182,19 +193,20 @@ class Relay:
         self._note_refusal(host, "slow", "it has sent no proof in time, or before others needed its place")
         return None
 
-    async def _challenge(self, tunnel: Tunnel) -> list[bytes]:
-        tunnel.write(accept_upgrade(await tunnel.read_head(), is_ready=bool(self.members.addresses)))
+    async def _challenge(self, tunnel: Tunnel, head: bytes) -> list[bytes]:
+        is_full = self.counters.clients >= self.limits.max_clients
+        tunnel.write(accept_upgrade(head, is_ready=bool(self.members.addresses), is_full=is_full))
         key = X25519PrivateKey.generate()
         tunnel.write_message(challenge_of(key))
         answer = await tunnel.read_message()
         tunnel.keys = TunnelKeys(key, answer[:CHALLENGE_BYTES], is_client=False)
         return tunnel.keys.check(self.security, answer[CHALLENGE_BYTES:])
 
-    async def _lend_port(self, tunnel: Tunnel, host: str, chain: list[bytes]) -> None:
+    async def _lend_port(self, tunnel: Tunnel, host: str, name: str, chain: list[bytes]) -> None:
         self.counters.clients += 1
+        self._clients_by_name[name] += 1
         try:
-            if self.counters.clients > self.limits.max_clients:
-                raise ConfigError(f"there are {self.limits.max_clients} clients already")  # noqa: TRY301
+            self._check_limits(name)
             port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
         except ConfigError as error:
             self._note_refusal(host, "full", error)
@@ -203,9 +215,20 @@ class Relay:
             with contextlib.closing(port):
                 self.counters.connections["accepted"] += 1
                 tunnel.write_message(tunnel.keys.prove(self.security, self.name))
-                await _Forwarder(self, tunnel, port).run(host, chain)
+                await _Forwarder(self, tunnel, port).run(host, name, chain)
         finally:
             self.counters.clients -= 1
+            self._clients_by_name[name] -= 1
+            if not self._clients_by_name[name]:
+                del self._clients_by_name[name]
+
+    def _check_limits(self, name: str) -> None:
+        """Raise ``ConfigError`` if the tunnel that was just counted is one too many."""
+        if self.counters.clients > self.limits.max_clients:
+            raise ConfigError(f"there are {self.limits.max_clients} clients already")
+        share = self.limits.max_clients_per_name or math.ceil(self.limits.max_clients / 2)
+        if self._clients_by_name[name] > share:
+            raise ConfigError(f"{name} has {share} tunnels already, the limit of --max-clients-per-name")
 
     def _note_refusal(self, host: str, outcome: str, why: object) -> None:
         self.counters.connections[outcome] += 1
@@ -223,10 +246,8 @@ class _Forwarder:
         self._written_to: dict[Address, bytes] = {}
         self._paid_until = -math.inf
 
-    async def run(self, host: str, chain: list[bytes]) -> None:
-        name = ""
+    async def run(self, host: str, name: str, chain: list[bytes]) -> None:
         try:
-            name = name_in(self._relay.security, chain)
             log.info("opened a tunnel for %r from %s, with the UDP port %s", name, host, self._port.local_address)
             async with trio.open_nursery() as nursery:
                 for task in self._to_members, self._to_client, self._tunnel.keep_sending:

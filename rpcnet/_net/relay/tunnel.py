@@ -74,10 +74,10 @@ class Tunnel:
         return self._opening_bytes > 0
 
     def close(self, code: int | None = None) -> None:
-        """Close the connection without waiting, with a Close frame if there is a code."""
+        """Close the connection without waiting, with a Close frame if there is a code or one has arrived."""
         if self.fileno() >= 0:
-            if code is not None:
-                self.write(self._codec.encode_close(code))
+            if frame := self._codec.encode_close(code):
+                self.write(frame)
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
 

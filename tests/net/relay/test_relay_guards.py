@@ -277,6 +277,70 @@ async def test_the_number_of_clients_is_limited():
             pass
 
 
+async def response_to(url, request):
+    async with await dial(url) as stream:
+        await stream.send_all(f"{request} HTTP/1.1\r\nHost: relay\r\n\r\n".encode())
+        head, _, body = (await read_to_end(stream)).partition(b"\r\n\r\n")
+    return int(head.split()[1]), body
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limits", "share"), [({"max_clients": 3}, 2), ({"max_clients": 4, "max_clients_per_name": 3}, 3)]
+)
+async def test_a_name_gets_only_its_share_and_a_full_relay_is_not_ready(limits, share):
+    async def hold():
+        try:
+            async with tunnel_to(url):
+                outcomes.append("open")
+                await trio.sleep_forever()
+        except TunnelError as error:
+            outcomes.append(str(error))
+
+    outcomes = []
+    async with node("a") as a, relay_of(a, **limits) as (relay, url):
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(hold)
+            await eventually(lambda: len(outcomes) == 6)
+            assert (outcomes.count("open"), sum("with this name" in one for one in outcomes)) == (share, 6 - share)
+            assert await response_to(url, "GET /readyz") == (200, b"ready\n")
+            async with connect_cluster(url) as other:
+                assert await response_to(url, "GET /readyz") == (503, b"full\n")
+                assert await response_to(url, "GET /livez") == (200, b"live\n")
+                assert await other.stub(Echo).echo(b"x") == ("a", b"x")
+            nursery.cancel_scope.cancel()
+        await eventually(lambda: not relay.counters.clients)
+        assert not relay._clients_by_name
+        async with tunnel_to(url):
+            assert await response_to(url, "GET /readyz") == (200, b"ready\n")
+
+
+async def test_a_response_to_head_has_no_body():
+    async with node("a") as a, relay_of(a) as (_, url):
+        for path, status in ("/livez", 200), ("/readyz", 200), ("/", 400):
+            assert await response_to(url, f"HEAD {path}") == (status, b"")
+
+
+@pytest.mark.slow
+async def test_a_close_frame_is_answered_before_and_after_the_proof():
+    async with node("a") as a, relay_of(a) as (_, url), connect_cluster(url) as other:
+        for payload, answer in (
+            (b"\x03\xe9", b"\x03\xe9"),
+            (b"", b"\x03\xe8"),
+            (b"\0\1", b"\x03\xea"),
+        ):  # 1001, none, invalid
+            async with await dial(url) as stream:
+                await stream.send_all(REQUEST + bytes([0x88, 0x80 | len(payload), 0, 0, 0, 0]) + payload)
+                assert (await read_to_end(stream)).endswith(bytes([0x88, len(answer)]) + answer)
+        async with tunnel_to(url) as tunnel:
+            for byte in tunnel._codec.encode_close(CLOSE_NORMAL):
+                tunnel.write(bytes([byte]))
+                assert await other.stub(Echo).echo(b"x") == ("a", b"x")
+            with pytest.raises(TunnelError, match="ended with code 1000"):
+                await next_frames(tunnel)
+
+
 async def test_a_silent_client_loses_its_place(monkeypatch):
     monkeypatch.setattr(server, "_CHECK_INTERVAL", 0.01)
     async with node("a") as a, relay_of(a) as (_, url), tunnel_to(url) as tunnel:

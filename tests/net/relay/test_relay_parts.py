@@ -89,6 +89,10 @@ def test_a_missing_library_is_named(monkeypatch):
         ("relay.test", "other.test, .test", False),
         ("relay.test", "relay.test:443", False),
         ("relay.test", "*", False),
+        ("relay.test", "localhost, *", False),
+        ("relay.corp.test", "localhost, *.corp.test", False),
+        ("relay.corp.test", "*.CORP.test:443", False),
+        ("relay.othercorp.test", "*.corp.test", True),
         ("10.1.2.3", "localhost,10.0.0.0/8", False),
         ("localhost", "", False),
         ("::1", "", False),
@@ -182,7 +186,10 @@ async def test_tls_is_verified_by_authority_and_name(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        (b"HTTP/1.1 301 Moved\r\nLocation: /\r\n\r\n", "HTTP status 301: it is not a relay"),
+        (b"HTTP/1.1 301 Moved\r\nLocation: /\r\n\r\n", "HTTP status 301: it redirects"),
+        (b"HTTP/1.1 401 Unauthorized\r\n\r\n", "HTTP status 401: .* requires authentication"),
+        (b"HTTP/1.1 404 Not Found\r\n\r\n", "HTTP status 404: .* path"),
+        (b"HTTP/1.1 200 OK\r\n\r\n", "HTTP status 200: it is not a relay"),
         (b"HTTP/1.1 101 Switching\r\n\r\n", "it does not accept a WebSocket"),
         (b"SSH-2.0\r\n\r\n", "it does not answer in HTTP"),
         (b"", "it has closed the connection"),
