@@ -84,8 +84,9 @@ class _Weights:
 class Weighted:
     """Chooses workers in proportion to a weight in one of their tags, and considers their load.
 
-    It draws two workers in proportion to their weights, and chooses the one with fewer calls in progress per weight. A
-    worker of weight 4 gets four times the calls of one of weight 1, and fewer while it is behind.
+    It draws two workers in proportion to their weights, and chooses the first, unless the second would have fewer calls
+    in progress per weight even with this call. A worker of weight 4 gets four times the calls of one of weight 1, and
+    fewer while it is behind.
 
     Args:
         tag: the name of the tag with the weight, a number from 1e-6 to 1e9. Workers without a valid value have the
@@ -108,7 +109,7 @@ class Weighted:
         one, other = self._draw(weights, workers), self._draw(weights, workers)
         if one == other:
             return nodes[one]
-        busy = (load(nodes[one].id) + 1) / weights.of[one]
+        busy = load(nodes[one].id) / weights.of[one]  # with the new call, an idle small worker would always lose
         return nodes[one] if busy <= (load(nodes[other].id) + 1) / weights.of[other] else nodes[other]
 
     def _draw(self, weights: _Weights, workers: WorkerView) -> int:

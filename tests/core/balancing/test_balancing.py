@@ -196,6 +196,16 @@ def test_calls_are_shared_in_proportion_to_the_weight() -> None:
     assert counts == {name: pytest.approx(1000 * weight, abs=30) for name, weight in weights.items()}
 
 
+@pytest.mark.parametrize(("concurrency", "least"), [(1, 0.09), (2, 0.08), (8, 0.06), (64, 0.09)])
+def test_a_small_weight_gets_its_share_at_any_load(concurrency: int, least: float) -> None:
+    nodes = tuple(attrs.evolve(node, tags={"weight": node.name}) for node in workers("9", "1"))
+    strategy, rng, chosen = Weighted("weight"), random.Random(5), list[str]()
+    for call in range(3000):
+        active = Counter(chosen[max(0, call - concurrency + 1) :])
+        chosen.append(strategy.select(WorkerView(nodes, active, rng)).id)
+    assert least < chosen.count("1") / len(chosen) < 0.11
+
+
 @pytest.mark.parametrize("value", ["", "many", "0", "-1", "nan", "inf", "1e300", "1e-300"])
 def test_an_invalid_weight_counts_as_one(value: str) -> None:
     plain, odd = workers("a", "b")
