@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from rpcnet.errors import StatusError
+from rpcnet.errors import ConfigError, StatusError
 
 from .attempt import Attempt
 from .caller import Caller
@@ -17,8 +17,12 @@ from .targets import Peer, Target
 # ruff: noqa: SLF001 - these were methods of the caller
 
 _OF_THE_CALLER = frozenset(
-    {"call", "close", "deadline", "explain", "middleware", "open", "send_all", "send_requests", "thread", "unary"}
+    {"close", "deadline", "explain", "middleware", "open", "send_all", "send_requests", "thread", "unary"}
 )
+_ADVICE = {
+    "close": "a client ends with the block that opened it",
+    "call": 'write await client.stub(Service).method(...), or await client.call_worker("Service.method", ...)',
+}
 
 
 def former_attribute(client: Any, name: str) -> object:
@@ -29,9 +33,7 @@ def former_attribute(client: Any, name: str) -> object:
     """
     if name not in _OF_THE_CALLER and (name.startswith("_") or name not in vars(_FormerMethods)):
         raise AttributeError(f"{type(client).__name__!r} object has no attribute {name!r}", name=name, obj=client)
-    advice = (
-        "a client ends with the block that opened it" if name == "close" else "call the methods of client.stub(...)"
-    )
+    advice = _ADVICE.get(name, "call the methods of client.stub(...)")
     warnings.warn(f"ClusterClient.{name} is internal and will be removed: {advice}", DeprecationWarning, stacklevel=3)
     return getattr(client._caller if name in _OF_THE_CALLER else _FormerMethods(client._caller), name)
 
@@ -41,6 +43,11 @@ class _FormerMethods:
     """The steps of a unary call as they were before ``start_attempt`` and ``finish`` replaced them."""
 
     _caller: Caller[Any]
+
+    def call(self, target: object, /, *args: object, **kwargs: object) -> Coroutine[Any, Any, object]:
+        if not isinstance(target, Target):
+            raise ConfigError(f"only the blocking client of a cluster has call(); in async code, {_ADVICE['call']}")
+        return self._caller.call(target, *args, **kwargs)
 
     def send_now(self, target: Target, body: bytes) -> Coroutine[Any, Any, object]:
         return self._caller.call_encoded(target, body)
