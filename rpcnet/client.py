@@ -35,7 +35,7 @@ from ._net.endpoint import Endpoint
 from ._tasks.channels.subscriptions import EventStream, Listeners
 from ._util.blocks import Block
 from ._util.checks import policy_or_none
-from ._util.middleware import Middleware
+from ._util.middleware import Middleware, check_middleware
 from ._util.threads import check_run
 from .config import RpcConfig
 from .errors import RpcNetError
@@ -71,6 +71,8 @@ class ClientHost:
     """The id of the node; empty if there is not a node."""
     own_services: Callable[[], Collection[str]] = tuple
     """Returns the names of its services, also while it drains."""
+    hooks: tuple[Middleware[ClientCall], ...] = ()
+    """Run outside the middleware of each client."""
 
 
 class ClientOwner(Protocol):
@@ -108,6 +110,7 @@ class ClusterClient:
         middleware: Iterable[Middleware[ClientCall]] = (),
     ) -> None:
         self._host = host = node._client_host()  # noqa: SLF001 - a client and its node are one component
+        middleware = (*host.hooks, *check_middleware(middleware))
         self._caller = ClusterCaller(
             host, balancing=balancing, retry=retry, hedge=hedge, breaker=breaker, limit=limit, middleware=middleware
         )

@@ -16,6 +16,7 @@ import attrs
 
 from ._util.checks import between as _between
 from ._util.checks import check_whole, is_number
+from ._util.log_text import check_logged_keys
 from .errors import ConfigError
 from .quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
 
@@ -57,6 +58,13 @@ def _are_names(instance: object, attribute: attrs.Attribute[Any], value: Any) ->
     if value is not None and not (isinstance(value, tuple) and all(isinstance(name, str) and name for name in value)):
         raise ConfigError(
             f"{type(instance).__name__}.{attribute.name} = {value!r}: must be None, or a sequence of names"
+        )
+
+
+def _are_keys(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if not (isinstance(value, tuple) and all(isinstance(key, str) and key and "*" not in key for key in value)):
+        raise ConfigError(
+            f"{type(instance).__name__}.{attribute.name} = {value!r}: must be a list of metadata keys, without patterns"
         )
 
 
@@ -316,6 +324,12 @@ class RpcConfig:
     """
     max_metadata_bytes: int = attrs.field(default=8192, validator=_between(0, 1 << 20))
     """Largest encoded metadata of a call."""
+    propagate_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)
+    """Metadata keys that a handler passes on from its call to those that it makes through the clients of its node."""
+    log_metadata: Collection[str] = attrs.field(default=(), converter=_names, validator=_are_keys)
+    """Metadata keys that become fields of every log record of a call. Keys that name a credential are refused."""
+    access_log: bool = attrs.field(default=False, validator=_is_bool)
+    """Whether to log each call that is served to the logger ``rpcnet.access``, with its caller, status and duration."""
     tracebacks: bool = attrs.field(default=False, validator=_is_bool)
     """Whether to send handler tracebacks to callers, and to request them. Both sides must enable it."""
     connect_timeout: float = attrs.field(default=5.0, validator=_between(0.05, 300))
@@ -354,6 +368,7 @@ class RpcConfig:
 
     def __attrs_post_init__(self) -> None:
         """Check the fields against each other."""
+        check_logged_keys("RpcConfig.log_metadata", self.log_metadata)
         if self.max_unauthenticated_bytes < _LEAST_HANDSHAKE_BYTES * self.max_unauthenticated:
             raise ConfigError(
                 f"RpcConfig.max_unauthenticated_bytes = {self.max_unauthenticated_bytes}: must be at least "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 import attrs
@@ -60,8 +60,8 @@ class ProcessPool:
         max_calls: calls after which a process is replaced, as on a :meth:`reload`; None for no limit.
         max_calls_jitter: each process adds a random number up to this one to ``max_calls``.
         max_memory_bytes: resident memory above which a process is replaced in the same way; None for no limit.
-        middleware: ``"module:attribute"`` of a list of middleware that runs in the worker processes, around the
-            handlers. The node's own middleware runs in the node, where results are encoded.
+        middleware: ``"module:attribute"`` of middleware, or of a list of it, that runs in the worker processes, around
+            the handlers; or several such names. The node's own middleware runs in the node, where results are encoded.
         client_middleware: the same for the calls that handlers make.
 
     Raises:
@@ -81,12 +81,12 @@ class ProcessPool:
         max_calls: int | None = None,
         max_calls_jitter: int = 0,
         max_memory_bytes: int | None = None,
-        middleware: str | None = None,
-        client_middleware: str | None = None,
+        middleware: str | Sequence[str] | None = None,
+        client_middleware: str | Sequence[str] | None = None,
     ) -> None:
         _check_name("app", app)
-        for argument, name in (("middleware", middleware), ("client_middleware", client_middleware)):
-            if name is not None:
+        for argument, names in (("middleware", middleware), ("client_middleware", client_middleware)):
+            for name in () if names is None else names if isinstance(names, (list, tuple)) else [names]:
                 _check_name(argument, name)
         count = min(usable_processors(), MAX_WORKERS) if workers == "auto" else workers
         if not (is_whole_number(count) and 1 <= count <= MAX_WORKERS):
@@ -110,9 +110,9 @@ class ProcessPool:
         """The most that a process adds to that."""
         self.max_memory_bytes: int | None = max_memory_bytes
         """Resident memory above which a process is replaced."""
-        self.middleware: str | None = middleware
+        self.middleware: str | Sequence[str] | None = middleware
         """The name of the middleware in the worker processes."""
-        self.client_middleware: str | None = client_middleware
+        self.client_middleware: str | Sequence[str] | None = client_middleware
         """The name of their client middleware."""
         self._set_arguments({} if arguments is None else arguments)
         self._on_reload: list[Callable[[], None]] = []

@@ -54,8 +54,8 @@ _ANY_IPV4 = "127.0.0.1:1"
 class ClientAssembly:
     """The settings and the parts of a client. The arguments are those of :func:`rpcnet.connect`.
 
-    A worker process also passes ``node``, the id and the boot id of the node on whose behalf it calls, and the names
-    of that node's ``services``.
+    A worker process also passes ``node``, the id and the boot id of the node on whose behalf it calls, the names of
+    that node's ``services``, and the ``hooks`` of its clients.
 
     Raises:
         ConfigError: an argument is wrong.
@@ -82,8 +82,9 @@ class ClientAssembly:
         middleware: Iterable[Middleware[ClientCall]],
         node: tuple[str, int] = ("", 0),
         services: Sequence[str] = (),
+        hooks: tuple[Middleware[ClientCall], ...] = (),
     ) -> None:
-        self._node, self._services = node, services
+        self._node, self._services, self._hooks = node, services, hooks
         self._given_name = checked("name", name or "", str)
         self._security = checked_security(security)
         self.config = checked_config(config)
@@ -171,7 +172,7 @@ class ClientAssembly:
 
     def _client_host(self) -> ClientHost:
         parts = self._registry, self._hub.listeners, self.ports.endpoint, self.config, child(self._rng)
-        return ClientHost(*parts, own_id=self._node[0], own_services=lambda: self._services)
+        return ClientHost(*parts, own_id=self._node[0], own_services=lambda: self._services, hooks=self._hooks)
 
     async def _open(
         self, addresses: Sequence[str], environment: Environment, *, follows_cluster: bool

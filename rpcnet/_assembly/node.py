@@ -291,6 +291,7 @@ class NodeAssembly(ServerAssembly):
             tags,
             self.local.id,
             lambda: self.table.service_names,
+            self._host._client_hooks(),  # noqa: SLF001 - private only for users
         )
 
     def _key_host(self) -> KeyHost:

@@ -21,10 +21,9 @@ from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
     ApplicationFailure,
-    import_list,
+    import_middleware,
     import_named,
 )
-from rpcnet._util.middleware import check_middleware
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, NodeCrashed
 from rpcnet.processes import ProcessPool
@@ -66,7 +65,7 @@ class ProcessPools:
         for pool in self.pools:
             try:
                 services = await services_of_pool(pool.app, import_named(pool.app), pool._arguments)  # noqa: SLF001
-                middleware = check_middleware(import_list(pool.middleware))
+                middleware = import_middleware(pool.middleware)
             except ApplicationConfigError as error:
                 raise ConfigError(str(error)) from None
             except ApplicationFailure as failure:

@@ -35,6 +35,7 @@ from rpcnet._services.application import (
 from rpcnet._util.default_log import start_default_log
 from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
+from rpcnet._util.logs import configure_logs
 from rpcnet._util.middleware import sole_error
 from rpcnet.errors import ConfigError
 
@@ -52,11 +53,13 @@ def main(arguments: Sequence[str]) -> int:
     if settings is None:
         return 1
     sys.path[:] = settings["path"]
+    configure_logs(settings["rpc"]["log_metadata"])
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
     try:
         found = import_named(app)
-        run_serving(partial(_serve, app, found, settings, sock, ClaimHolder(descriptors[2])), found)
+        serve = partial(_serve, app, found, settings, sock, ClaimHolder(descriptors[2]))
+        run_serving(serve, found, _early_middleware(settings))
     except (ApplicationConfigError, ConfigError) as error:
         sock.tell(Message.FAILED, (True, printable(error)))
     except Exception as error:  # noqa: BLE001 - from the application
@@ -65,6 +68,12 @@ def main(arguments: Sequence[str]) -> int:
     else:
         return 0
     return 1
+
+
+def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
+    """Import the middleware that can decide about the event loop. A single name may rely on the factory having run."""
+    lists = [settings[key] for key in ("middleware", "client_middleware") if isinstance(settings[key], list)]
+    return [import_named(name) for names in lists for name in names]
 
 
 async def _serve(

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypedDict, Unpack
@@ -23,6 +24,7 @@ from rpcnet._builtin.health import HealthService, HealthState
 from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
+from rpcnet._handlers.access_log import log_call
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
@@ -37,6 +39,7 @@ from rpcnet._tasks.supervisor import NodeTask, Supervisor
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.checks import checked
 from rpcnet._util.context import own_node
+from rpcnet._util.logs import configure_logs
 from rpcnet._util.middleware import Middleware
 from rpcnet._util.randomness import child, random_name
 from rpcnet._util.threads import check_run, enter_run
@@ -77,6 +80,8 @@ def server_config(config: RpcConfig | None, drain_timeout: float) -> NodeConfig:
     Raises:
         ConfigError: one of them is wrong.
     """
+    if checked_config(config).propagate_metadata:
+        raise ConfigError("RpcConfig.propagate_metadata: needs a Node, because a Server has no clients of its own")
     try:
         return NodeConfig(rpc=checked_config(config), drain_timeout=drain_timeout)
     except ConfigError as error:
@@ -126,7 +131,8 @@ class ServerAssembly:
         self._services = [each for each in given if not isinstance(each, ProcessPool)]
         self.health = HealthState(self._draining)
         everywhere = [HealthService(self.health), ReflectionService(lambda: self.table.definitions)]
-        host = CallHost(owner, find_node, self._draining, config.rpc)
+        configure_logs(config.rpc.log_metadata)
+        self._host = host = CallHost(owner, find_node, self._draining, config.rpc)
         served = [*self._services, *everywhere, *builtin]
         self.table = HandlerTable(served, config.rpc, host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
@@ -273,6 +279,7 @@ class ServerAssembly:
                 lifetimes.entered(on_crash, self._exit_timeout, self._answer_while_starting),
                 trio.open_nursery() as nursery,
             ):
+                self._start_access_log()
                 await nursery.start(self.endpoint.run)
                 for name, make in self._tasks().items():
                     await nursery.start(self._supervise, name, make, on_crash)
@@ -294,6 +301,12 @@ class ServerAssembly:
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
         running = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
         return ServiceLifetimes(self._services, self.table, [running])
+
+    def _start_access_log(self) -> None:
+        if self.config.rpc.access_log:
+            configure_logs((), has_access_log=True)
+            self.measure_calls()
+            self.endpoint.calls.on_measured = partial(log_call, self.name, self.table)
 
     def _on_table_complete(self) -> None:
         """Take note of the services of the process pools."""

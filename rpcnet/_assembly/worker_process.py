@@ -25,11 +25,10 @@ from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.security.identity import import_security
-from rpcnet._services.application import import_list, make_services
+from rpcnet._services.application import import_middleware, make_services
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.hidden import Hidden
-from rpcnet._util.middleware import check_middleware
 from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
@@ -114,14 +113,14 @@ class WorkerProcessAssembly:
         self._name = settings["name"]
         self._exit_timeout: float = settings["drain_timeout"]
         self._config = config = RpcConfig(**settings["rpc"])
-        self._client_middleware = check_middleware(import_list(settings["client_middleware"]), "client_middleware")
+        self._client_middleware = import_middleware(settings["client_middleware"])
         self._draining, self._node_runs = trio.Event(), trio.Event()
         self._health = HealthState(lambda: self._draining)
         self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
-        host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config)
-        self._table = HandlerTable(services, config, host, import_list(settings["middleware"]), is_complete=False)
+        self._host = host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config)
+        self._table = HandlerTable(services, config, host, import_middleware(settings["middleware"]), is_complete=False)
         self._health.know(self._table.service_names)
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
@@ -191,6 +190,7 @@ class WorkerProcessAssembly:
             middleware=self._client_middleware,
             node=(about["id"], about["boot_id"]),
             services=self._services_of_node,
+            hooks=self._host._client_hooks(),  # noqa: SLF001 - private only for users
         )
         seeds = check_seeds([about["local_address"]])
         async with assembly.connect_cluster(seeds, begins_after=self._node_runs) as node.client:

@@ -8,23 +8,31 @@ from typing import TypeVar
 import trio
 
 from rpcnet._services.definitions import asyncio_services
+from rpcnet._util.middleware import NEEDS_ASYNCIO
 
 T = TypeVar("T")
 
 
-def run_serving(main: Callable[[], Awaitable[T]], application: object) -> T:
+def run_serving(main: Callable[[], Awaitable[T]], application: object, middleware: Sequence[object] = ()) -> T:
     """Run a Trio function that serves an application, as the guest of an asyncio loop if the services need one.
 
     Args:
         main: the function.
         application: a service, its class, or a sequence of these. For anything else, such as a factory, the loop is
             asyncio if any asyncio service has been declared.
+        middleware: middleware, or lists of it, which may need asyncio too.
     """
-    if not _needs_asyncio(application):
+    if not (_needs_asyncio(application) or _is_for_asyncio(middleware)):
         return trio.run(main)
     from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
 
     return run_as_guest(main)
+
+
+def _is_for_asyncio(middleware: object) -> bool:
+    if isinstance(middleware, (list, tuple)):
+        return any(map(_is_for_asyncio, middleware))
+    return hasattr(middleware, NEEDS_ASYNCIO)
 
 
 def _needs_asyncio(application: object) -> bool:

@@ -18,7 +18,7 @@ import inspect
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import MappingProxyType, ModuleType, TracebackType
@@ -177,9 +177,45 @@ async def make_services(spec: str, found: object, arguments: Arguments) -> list[
     return made
 
 
-def import_list(spec: str | None) -> Any:
-    """Import what a name stands for, such as a list of middleware; nothing for None."""
-    return () if spec is None else import_named(spec)
+def import_middleware(specs: str | Sequence[str] | None) -> list[Any]:
+    """Import middleware, in order. Each name stands for one, for a class without arguments, or for a list of these.
+
+    Raises:
+        ApplicationConfigError: a name does not exist, or stands for something else.
+        ApplicationFailure: a module or a constructor raised an exception.
+    """
+    middleware: list[Any] = []
+    for spec in [specs] if isinstance(specs, str) else specs or ():
+        found = import_named(spec)
+        if isinstance(found, Iterable) and not isinstance(found, (str, bytes)):
+            middleware += [_middleware(f"{spec}[{number}]", each) for number, each in enumerate(found)]
+        else:
+            middleware.append(_middleware(spec, found))
+    return middleware
+
+
+def _middleware(origin: str, found: object) -> object:
+    if isinstance(found, type) and not _is_service(found) and _accepts(found):
+        with _users_code():
+            found = found()
+    if _is_function(found) and _accepts(found, "call", "proceed"):
+        return found
+    raise ApplicationConfigError(
+        f"{origin}: is not middleware: it must be an async function (call, proceed), a function with @rpcnet.hook, "
+        "a class of middleware that needs no arguments, or a list of these"
+    )
+
+
+def _accepts(function: Callable[..., Any], *arguments: object) -> bool:
+    if hasattr(function, "__wrapped__"):  # a decorator may take other arguments than its function
+        return True
+    try:
+        signature_of(function).bind(*arguments)
+    except TypeError:
+        return False
+    except ValueError:  # written in C, without a signature
+        pass
+    return True
 
 
 def parameter_for(spec: str, found: object, name: str) -> inspect.Parameter:

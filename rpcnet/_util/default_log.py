@@ -3,7 +3,7 @@
 ``logging.basicConfig`` does nothing once the root logger has a handler, and ``logging.warning`` calls it without
 arguments if there is none. So a default handler would either defeat the application's configuration, or be lost to the
 first such call. Therefore the function is wrapped: without arguments it adds the default handler, and with arguments
-it replaces that one.
+it replaces that one. It also adds ``LogFields`` to the handlers, so that their formats can use the fields of a call.
 """
 
 from __future__ import annotations
@@ -14,13 +14,27 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from .log_text import on_one_line
+from .logs import LogFields, request_field_names
+
 _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_FIELDS = LogFields()
+
+
+class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        """Add the fields of a request. Further lines are indented, because an error may quote a caller's text."""
+        first, *rest = super().format(record).split("\n")
+        if fields := [f"{name}={value}" for name in request_field_names() if (value := getattr(record, name, ""))]:
+            first += f" [{' '.join(fields)}]"
+        return "\n  ".join(map(on_one_line, (first, *rest)))
 
 
 def standard_error_handler() -> logging.Handler:
     """Return a handler that writes to standard error, with timestamps."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(logging.Formatter(_FORMAT))
+    handler.setFormatter(_Formatter(_FORMAT))
+    handler.addFilter(_FIELDS)
     return handler
 
 
@@ -35,6 +49,8 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
             configure(**settings)
         elif not logging.root.handlers:
             logging.root.addHandler(handler)
+        for each in logging.root.handlers:
+            each.addFilter(_FIELDS)
 
     def undo() -> None:
         logging.root.removeHandler(handler)

@@ -10,10 +10,16 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import sys
+import traceback
+from collections.abc import Iterable, Mapping
+from contextvars import Context, ContextVar
 
 from .context import call_maker, logged_as, served_call
+from .log_text import field_name, field_text, trace_id_of
 
 LOGGERS = (
+    "rpcnet.access",
     "rpcnet.cli",
     "rpcnet.client",
     "rpcnet.dashboard",
@@ -29,14 +35,67 @@ LOGGERS = (
 )
 """All loggers that rpcnet logs to."""
 
+access_log = logging.getLogger("rpcnet.access")
+request_fields: ContextVar[dict[str, str] | None] = ContextVar("rpcnet request fields", default=None)
+"""The fields of the HTTP request that a gateway answers in the current task."""
+_field_names: dict[str, str] = {}
+"""The attribute for each metadata key that anything in this process logs; formats belong to the process, too."""
+
+
+def configure_logs(keys: Iterable[str], *, has_access_log: bool = False) -> None:
+    """Give all records a field for some metadata keys, and let access records pass the level of the root logger."""
+    _field_names.update({key: field_name(key) for key in keys})
+    if has_access_log:
+        access_log.disabled = False  # dictConfig disables existing loggers by default
+        access_log.setLevel(access_log.level or logging.INFO)
+
+
+def request_field_names() -> tuple[str, ...]:
+    """Return the fields that identify a request across nodes."""
+    return (*_field_names.values(), "trace_id")
+
+
+def fields_of(metadata: Mapping[str, str], keys: Iterable[str]) -> dict[str, str]:
+    """Return the fields for some keys of a call's metadata, and for its trace."""
+    fields = {field_name(key): field_text(metadata.get(key, "")) for key in keys}
+    return {**fields, "trace_id": trace_id_of(metadata.get("traceparent", ""))}
+
+
+def note_trace(trace_id: int) -> None:
+    """Remember the trace of the current call or request, for the records that are logged outside its span."""
+    if trace_id and (call := served_call.get()) is not None and call.context is not None:
+        call.context._trace_id = call.context._trace_id or trace_id  # noqa: SLF001 - private only for users
+    elif trace_id and (fields := request_fields.get()) is not None:
+        fields["trace_id"] = f"{trace_id:032x}"
+
+
+def current_trace_id() -> str:
+    """Return the trace id of OpenTelemetry's current span; empty if there is none."""
+    current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
+    trace_id = 0 if current_span is None else current_span().get_span_context().trace_id
+    return f"{trace_id:032x}" if trace_id else ""
+
+
+def log_access(fields: Mapping[str, object], message: str, *args: object) -> None:
+    """Write an access record. A call can end in the task of another one, whose context must not describe it."""
+    try:
+        record = Context().run(access_log.makeRecord, access_log.name, logging.INFO, __file__, 0, message, args, None)
+        vars(record).update(fields)  # `extra` would refuse a field that the application's record factory has set
+        Context().run(access_log.handle, record)
+    except Exception:  # noqa: BLE001 - a filter of the application must not end the server
+        traceback.print_exc()
+
 
 class LogFields(logging.Filter):
-    """Adds ``node``, ``peer``, ``method`` and ``call_id`` to log records: ``handler.addFilter(LogFields())``.
+    """Adds the node, the call and the trace to log records: ``handler.addFilter(LogFields())``.
 
     rpcnet's own records have these fields without it. With it, records of the application have them too, which shows
     the call that a handler was serving. ``node`` is the name of the node, server or client; ``peer`` the other side of
-    the call; ``method`` is ``"service.method"``; ``call_id`` is the id in the caller's :class:`Internal` error. Unknown
-    fields are empty strings.
+    the call; ``method`` is ``"service.method"``; ``call_id`` is the id in the caller's :class:`Internal` error;
+    ``trace_id`` is that of the current span, or of the call. Each key of ``RpcConfig.log_metadata`` is a field too, as
+    in ``x_request_id``. Unknown fields are empty strings.
+
+    ``rpcnet run``, ``rpcnet gateway`` and worker processes add this filter to the handlers of the root logger.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -45,12 +104,11 @@ class LogFields(logging.Filter):
         if "node" not in fields:
             fields["node"] = logged_as.get()
         call, make = served_call.get(), call_maker.get()
-        seen = None if call is None or make is None else make(call)
-        if "method" not in fields:
-            fields["method"] = "" if seen is None else seen.method
-        if "peer" not in fields:
-            fields["peer"] = "" if seen is None else seen.peer.name
-        fields.setdefault("call_id", "")
+        known = (request_fields.get() or {}) if call is None or make is None else make(call)._log_fields()  # noqa: SLF001
+        if "trace_id" not in fields:
+            fields["trace_id"] = current_trace_id() or known.get("trace_id", "")
+        for name in ("method", "peer", "call_id", *_field_names.values()):
+            fields.setdefault(name, known.get(name, ""))
         return True
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import attrs
 import typer
@@ -117,7 +117,7 @@ class NodeOptions:
             envvar="RPCNET_DRAIN_TIMEOUT",
             metavar="SECONDS",
             show_default="10",
-            help="How long running calls may take before the node leaves.",
+            help="How long a graceful shutdown waits for running calls.",
         ),
     ] = None
     ca: AuthorityOption = None
@@ -148,7 +148,7 @@ class NodeOptions:
             envvar="RPCNET_LOG_LEVEL",
             case_sensitive=False,
             show_default="warning",
-            help="The lowest level in the log, for rpcnet and the application.",
+            help="The log level, for rpcnet and the application.",
         ),
     ] = None
     as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object per line.")] = False
@@ -167,14 +167,20 @@ class NodeOptions:
         config = configured(getattr(rpcnet.NodeConfig, self.profile.value)(), self.file)
         return config if self.drain_timeout is None else attrs.evolve(config, drain_timeout=self.drain_timeout)
 
-    def node(self, services: Iterable[object] = ()) -> rpcnet.Node:
-        """Create the node, with these services.
+    def node(
+        self,
+        services: Iterable[object] = (),
+        middleware: Iterable[rpcnet.Middleware[rpcnet.ServerCall]] = (),
+        client_middleware: Iterable[rpcnet.Middleware[rpcnet.ClientCall]] = (),
+        **rpc: Any,
+    ) -> rpcnet.Node:
+        """Create the node, with these services, middleware and fields of ``RpcConfig``.
 
         Raises:
             ConfigError: a setting is invalid; the message names it.
             SecurityError: the secret or a file is unusable.
         """
-        seeds = split_seeds(self.seeds)
+        seeds, config = split_seeds(self.seeds), self.config()
         return rpcnet.Node(
             self.name,
             bind=_usual_bind(seeds) if self.bind is None else self.bind,
@@ -182,8 +188,10 @@ class NodeOptions:
             seeds=seeds,
             tags=pairs("--tag", self.tags),
             services=services,
+            middleware=middleware,
+            client_middleware=client_middleware,
             security=security_of(self.ca, self.cert, self.key, self.gossip_keys),
-            config=self.config(),
+            config=attrs.evolve(config, rpc=attrs.evolve(config.rpc, **rpc)),
         )
 
 

@@ -25,6 +25,7 @@ from rpcnet._services.application import ApplicationConfigError, Server
 
 from ._node_options import NodeOptions, Profile
 from ._options import split_seeds
+from ._request_options import RequestOptions
 from ._settings import configured, keys_in
 from ._unused import is_on_command_line, source_of, warn_of_other_variables, warn_unused
 
@@ -32,7 +33,9 @@ _OF_THE_COMMAND = ("file", "metrics", "log_level", "as_json")
 """The options that work with any application."""
 
 
-def check_own_server(context: typer.Context, options: NodeOptions, application: str, server: Server) -> None:
+def check_own_server(
+    context: typer.Context, options: NodeOptions, requests: RequestOptions, application: str, server: Server
+) -> None:
     """Report the settings of the command that a server does not have.
 
     Raises:
@@ -41,10 +44,12 @@ def check_own_server(context: typer.Context, options: NodeOptions, application: 
     reason = f"{application} is a {type(server).__name__}, whose settings are its own: set it there"
     assembly = server._assembly if isinstance(server, (rpcnet.Node, rpcnet.Server)) else None
     in_effect = {} if assembly is None else _in_effect(options, assembly)
+    if assembly is not None:
+        in_effect |= {name: value == getattr(assembly.config.rpc, name) for name, value in requests.rpc().items()}
     unused = []
-    for name in attrs.fields_dict(NodeOptions):
+    for name in (*attrs.fields_dict(NodeOptions), *attrs.fields_dict(RequestOptions)):
         if name not in _OF_THE_COMMAND and (source := source_of(context, name)):
-            if is_on_command_line(context, name):
+            if is_on_command_line(context, name) or name == "middleware":  # it may be what authenticates callers
                 raise ApplicationConfigError(f"{source}: {reason}")
             if not in_effect.get(name):
                 unused.append(source)

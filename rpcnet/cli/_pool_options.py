@@ -25,7 +25,7 @@ WorkersOption = Annotated[
         envvar="RPCNET_WORKERS",
         metavar="N|auto",
         show_default="none",
-        help="Run the handlers in so many child processes; 'auto' for one per processor.",
+        help="Run the handlers in N worker processes; 'auto' for one per CPU core.",
     ),
 ]
 KillAfterOption = Annotated[
@@ -35,13 +35,13 @@ KillAfterOption = Annotated[
         envvar="RPCNET_KILL_AFTER",
         metavar="SECONDS",
         show_default="30",
-        help="How long a cancelled handler may go on, or a worker process may be blocked, before it is replaced.",
+        help="Replace a worker process that is blocked, or still runs a cancelled handler, after this long.",
     ),
 ]
 MaxCallsOption = Annotated[
     int | None,
     typer.Option(
-        "--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Replace a worker process after so many calls."
+        "--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Recycle a worker process after N calls."
     ),
 ]
 MaxCallsJitterOption = Annotated[
@@ -50,7 +50,7 @@ MaxCallsJitterOption = Annotated[
         "--max-calls-jitter",
         envvar="RPCNET_MAX_CALLS_JITTER",
         metavar="N",
-        help="Add a random number up to this one to --max-calls, for each worker process.",
+        help="Add random jitter of up to N to --max-calls, for each worker process.",
     ),
 ]
 MaxMemoryOption = Annotated[
@@ -60,6 +60,6 @@ MaxMemoryOption = Annotated[
         envvar="RPCNET_MAX_MEMORY",
         metavar="SIZE",
         parser=_read_size,
-        help="Replace a worker process whose resident memory is above this size, as in 512M or 1.5G.",
+        help="Recycle a worker process whose resident memory exceeds this size, as in 512M or 1.5G.",
     ),
 ]

@@ -29,7 +29,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from typing import Any
@@ -222,7 +222,10 @@ class _Serving:
 
 
 def run_until_signal(
-    serve: Callable[[], Awaitable[int]], application: Callable[[], object] = tuple, log_level: LogLevel | None = None
+    serve: Callable[[], Awaitable[int]],
+    application: Callable[[], object] = tuple,
+    log_level: LogLevel | None = None,
+    middleware: Callable[[], Sequence[object]] = tuple,
 ) -> None:
     """Run a function that serves and returns the exit code; end the command with that code.
 
@@ -230,6 +233,7 @@ def run_until_signal(
         serve: the function.
         application: imports what it serves, which decides about the event loop.
         log_level: for the root logger, unless the application sets another.
+        middleware: imports the middleware, which may need asyncio too.
 
     Raises:
         typer.Exit: always.
@@ -238,7 +242,7 @@ def run_until_signal(
     if log_level is not None:
         logging.root.setLevel(log_level.name)
     try:
-        code = run_serving(serve, application())
+        code = run_serving(serve, application(), middleware())
     except (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError) as error:
         code = _say(f"rpcnet: {error}", 1 if may_pass(error) else 2)
     except rpcnet.RpcNetError as error:

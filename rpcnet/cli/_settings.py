@@ -40,7 +40,8 @@ _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
 _OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", "ca", "cert", "key", "gossip_keys")
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
 _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
-_OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory")
+_LISTS = ("middleware", "client_middleware", "propagate_metadata", "log_metadata")
+_OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", "access_log", *_LISTS)
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
 _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.StaticQuorum, rpcnet.KeepOldest)}
 
@@ -149,6 +150,8 @@ class _File:
 
     def option(self, context: typer.Context, name: str) -> Any:
         """Return the value of an option, as text for the option's parser."""
+        if name in _LISTS:
+            return self._strings(name)
         value = str(self._single(self.settings[name], name))
         option = next((each for each in context.command.params if each.name == name), None)
         if name in _ADDRESSES:
@@ -159,6 +162,12 @@ class _File:
             except typer.BadParameter as error:
                 self._refuse(f"{name} = {value!r}: {error.message.removeprefix('Value error, ')}", name)
         return value
+
+    def _strings(self, name: str) -> list[str]:
+        found = self.settings[name] if isinstance(self.settings[name], list) else [self.settings[name]]
+        if not all(isinstance(each, str) for each in found):
+            self._refuse(f"{name} must be a string, or an array of strings", name)
+        return list(found)
 
     def refuse_any(self, *names: str) -> None:
         """Reject the settings of an application, for a command that has none."""
@@ -221,6 +230,8 @@ class _File:
             if part in self.settings:
                 old = getattr(config, part)
                 table = self._known(self._table(part), [field.name for field in attrs.fields(type(old))], part)
+                for name in table.keys() & self.settings.keys():
+                    self._refuse(f"{name} is set twice", part, name)
                 if "strategy" in table:
                     table["strategy"] = self._strategy(table["strategy"])
                 changes[part] = self._changed(old, table, part)

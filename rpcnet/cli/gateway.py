@@ -56,7 +56,7 @@ class _Options:
     seeds: Annotated[
         list[str] | None,
         typer.Option(
-            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A node; repeatable."
+            "--seed", envvar=SEED_VARIABLES, metavar="HOST:PORT", show_default=LOCAL, help="A seed node; repeatable."
         ),
     ] = None
     no_token: Annotated[
@@ -78,14 +78,14 @@ class _Options:
     max_upload_bytes: Annotated[int, _limit("--max-upload-bytes", "N", "The size of a stream of requests.")] = 1 << 30
     max_depth: Annotated[int, _limit("--max-depth", "N", "How deep JSON may nest.")] = 32
     max_requests: Annotated[int, _limit("--max-requests", "N", "How many requests may be in progress.")] = 1024
-    max_connections: Annotated[int, typer.Option(metavar="N", min=1, help="How many connections may be open.")] = 2048
+    max_connections: Annotated[int, typer.Option(metavar="N", min=1, help="The maximum number of connections.")] = 2048
     timeout: Annotated[float, _limit("--timeout", "SECONDS", "The time for a call without streams.")] = 60.0
     stream_timeout: Annotated[float, _limit("--stream-timeout", "SECONDS", "The time for one with streams.")] = 3600.0
     drain_timeout: Annotated[
-        int, typer.Option(metavar="SECONDS", min=1, help="The time that running requests get after SIGTERM.")
+        int, typer.Option(metavar="SECONDS", min=1, help="How long a graceful shutdown waits for requests.")
     ] = 10
     keep_alive: Annotated[
-        int, typer.Option(metavar="SECONDS", min=1, help="How long a connection stays open between two requests.")
+        int, typer.Option(metavar="SECONDS", min=1, help="The idle timeout of keep-alive connections.")
     ] = 75  # as in nginx. A load balancer must close first, and most do after 60 seconds
     wait_for_worker: Annotated[
         float, typer.Option(metavar="SECONDS", help="How long a request waits if its service has no worker.")
@@ -109,10 +109,10 @@ def gateway(
     *,
     expose: Annotated[list[str], _repeatable("--expose", "SERVICE[.METHOD]", "What can be called")],
 ) -> None:
-    """Offer services of a cluster over HTTP, until Ctrl-C.
+    """Expose services of a cluster over HTTP, until Ctrl-C.
 
     Each method is POST /Service/method, with its arguments as a JSON object. GET /openapi.json describes them all. The
-    gateway needs no code of the services, and only offers what --expose lists.
+    gateway needs no code of the services, and only exposes what --expose lists.
 
     It waits for the cluster. Meanwhile GET /livez answers 200, and GET /readyz answers 503.
 

@@ -37,18 +37,30 @@ from rpcnet._services.application import (
     Arguments,
     Server,
     import_application,
+    import_middleware,
+    import_named,
     make_application,
     search_current_directory,
 )
 from rpcnet._util.hidden import Hidden
+from rpcnet._util.logs import configure_logs
 
 from ._arguments import ArgumentSource
 from ._hangup import release_hangup, reloading_on_hangup
 from ._node_options import NodeOptions, running_node
 from ._own_server import check_own_server
 from ._pool_options import KillAfterOption, MaxCallsJitterOption, MaxCallsOption, MaxMemoryOption, WorkersOption
+from ._request_options import (
+    AccessLogOption,
+    ClientMiddlewareOption,
+    LogMetadataOption,
+    MiddlewareOption,
+    PropagateMetadataOption,
+    RequestOptions,
+)
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
+from ._settings import keys_in
 from ._unused import source_of, warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if sys.platform == "win32":
@@ -66,6 +78,11 @@ def run(
     ],
     words: Annotated[list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Arguments for APP.")] = None,
     *,
+    middleware: MiddlewareOption = None,
+    client_middleware: ClientMiddlewareOption = None,
+    propagate_metadata: PropagateMetadataOption = None,
+    log_metadata: LogMetadataOption = None,
+    access_log: AccessLogOption = None,
     workers: WorkersOption = None,
     kill_after: KillAfterOption = None,
     max_calls: MaxCallsOption = None,
@@ -76,7 +93,7 @@ def run(
     ] = False,
     ends_with: Annotated[int | None, typer.Option("--ends-with", hidden=True)] = None,
 ) -> None:
-    """Serve an application until a signal ends it.
+    """Serve an application, with graceful shutdown on SIGTERM and SIGINT.
 
     APP is a service object, a service class, a sequence of these, or a function, async or not, that returns one of
     these. It may also be a Node that has not been entered; then the node's own settings apply: options for nodes
@@ -88,7 +105,7 @@ def run(
     refused, so that callers try other nodes, and running calls may finish within --drain-timeout. The exit code is 0
     after SIGTERM, 1 if calls were cancelled, and 130 after SIGINT. A second signal ends the process immediately.
 
-    With --workers, only worker processes import MODULE, and SIGHUP replaces them one by one without a failed call.
+    With --workers, only worker processes import MODULE, and SIGHUP replaces them one by one: a zero-downtime reload.
     The new ones get the [arguments] that the file of --config has then.
 
     --reload is for development, and needs the extra [reload].
@@ -102,15 +119,27 @@ def run(
 
     source = ArgumentSource(options.file, words)
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
-    imported = cache(
-        partial(_load, context, application, source.at_start, workers, {**limits, "max_memory_bytes": max_memory})
+    limits["max_memory_bytes"] = max_memory
+    requests = RequestOptions(middleware, client_middleware, propagate_metadata, log_metadata, access_log)
+    in_table = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
+    configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
+    imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))
+    has_workers = workers is not None
+    serving = partial(
+        _serve, options, context, application, imported, source, requests=requests, has_workers=has_workers
     )
-    serving = partial(_serve, options, context, application, imported, source, has_workers=workers is not None)
-    run_until_signal(serving, imported, options.log_level)
+    names = () if has_workers else (*requests.middleware, *requests.client_middleware)
+    run_until_signal(serving, imported, options.log_level, lambda: [import_named(name) for name in names])
 
 
 def _load(
-    context: typer.Context, application: str, arguments: Arguments, workers: str | None, limits: Mapping[str, Any]
+    context: typer.Context,
+    application: str,
+    arguments: Arguments,
+    workers: str | None,
+    limits: Mapping[str, Any],
+    *,
+    requests: RequestOptions,
 ) -> object:
     """Import the application, or return a pool whose processes will."""
     given = {name: value for name, value in limits.items() if value is not None}
@@ -121,6 +150,7 @@ def _load(
         return import_application(application)
     search_current_directory()  # worker processes get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
+    given |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
     return rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **given)
 
 
@@ -131,16 +161,18 @@ async def _serve(
     imported: Callable[[], object],
     source: ArgumentSource,
     *,
+    requests: RequestOptions,
     has_workers: bool,
 ) -> int:
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
     found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):
-        server: Server = options.node(found)
+        layers = [] if has_workers else _middleware_for(context, application, found, requests)
+        server: Server = options.node(found, *layers, **requests.rpc())
         warn_of_unused_secret(context)
         warn_of_other_variables(context, reads=["RPCNET_NODE"])
     else:
-        check_own_server(context, options, application, found)
+        check_own_server(context, options, requests, application, found)
         server = found
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
@@ -151,6 +183,19 @@ async def _serve(
         return await serve(
             server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
         )
+
+
+def _middleware_for(
+    context: typer.Context, application: str, services: Sequence[object], requests: RequestOptions
+) -> list[list[Any]]:
+    """Return the middleware and the client middleware of services that run in this process."""
+    has_pool = any(isinstance(each, rpcnet.ProcessPool) for each in services)
+    for name in ("middleware", "client_middleware"):
+        if has_pool and getattr(requests, name):
+            raise ApplicationConfigError(
+                f"{source_of(context, name)}: {application} has a ProcessPool of its own; pass {name}= to that"
+            )
+    return [import_middleware(requests.middleware), import_middleware(requests.client_middleware)]
 
 
 def _end_with(pipe: int) -> None:

@@ -57,6 +57,9 @@ VALUES = {
     **dict.fromkeys(["tag", "tags", "where", "metadata"], "zone=eu"),
     **dict.fromkeys(["name", "cluster", "service", "kind", "allow_host", "forward_header", "expose", "dir"], "till"),
     **dict.fromkeys(["gateway_token", "dashboard_token"], "t" * 20),
+    **dict.fromkeys(["middleware", "client_middleware"], f"{__name__}:passing"),
+    **dict.fromkeys(["propagate_metadata", "log_metadata", "token_header"], "till"),
+    "access_log": "true",
     "ca": "ca.pem",
     "cert": "cert.pem",
     "key": "key.pem",
@@ -118,12 +121,17 @@ PREPARATIONS = [
 ]
 
 
+async def passing(call, proceed):
+    return await proceed()
+
+
 def describe(value):
     """Return what tells the values of settings apart, and is the same in every run."""
     match value:
         case rpcnet.Node() | rpcnet.Server():
             names = ("_given_name", "_bind", "_advertise", "_seeds", "tags", "config", "_security", "pools")
-            value = [logging.root.level, *(getattr(value._assembly, name, None) for name in names)]
+            layers = [value._assembly.table._middleware, getattr(value._assembly, "_client_middleware", ())]
+            value = [logging.root.level, layers, *(getattr(value._assembly, name, None) for name in names)]
         case rpcnet.ProcessPool():
             value = vars(value)
         case rpcnet.Security():
@@ -291,6 +299,7 @@ def keys_of_config(config=None, prefix=""):
     """Yield each field of ``NodeConfig`` and of its parts, with a valid value that is not its default."""
     others = {"join": '"background"', "admins": "[]", "strategy": '"none"', "congestion_control": '"bbr"'}
     others |= {"zone_tag": '"rack"', "method_limits": '{"Printing.count" = 1}', "queue_timeout": 9, "stable_after": 60}
+    others |= dict.fromkeys(["propagate_metadata", "log_metadata"], '["till"]')
     for name, value in attrs.asdict(config or rpcnet.NodeConfig(), recurse=False).items():
         if name in others:
             yield prefix + name, others[name]

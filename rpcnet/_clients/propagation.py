@@ -1,0 +1,35 @@
+"""Metadata that follows a request from the call that a handler serves to the calls that it makes.
+
+The rules of this file:
+
+* Only the clients of a node have this hook, and it only reads calls that the same node serves. The identity of objects
+  decides that, because any cluster can have any name.
+* Nothing is passed on to a built-in service, or once the call has ended. A batch, a loader and a periodic method serve
+  no call with metadata.
+* It is the outermost middleware, so that others see the values and can remove them. The stub's own values stay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from rpcnet._util.hooks import Hook
+from rpcnet.service import BUILTIN_PREFIX
+
+from .middleware import ClientCall
+
+
+class Propagation(Hook):
+    """Adds metadata to outgoing calls.
+
+    Args:
+        inherited: yields the keys and values that the current task may pass on.
+    """
+
+    def __init__(self, inherited: Callable[[], Iterator[tuple[str, str]]]) -> None:
+        self._inherited = inherited
+
+    def _around(self, call: ClientCall) -> None:
+        if not call.method.startswith(BUILTIN_PREFIX):
+            for key, value in self._inherited():
+                call.metadata.setdefault(key, value)

@@ -1,0 +1,79 @@
+"""The options for middleware, metadata and the access log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any
+
+import attrs
+import typer
+
+from rpcnet._util.text import split_words
+
+
+def items_of(texts: Iterable[str] | None) -> tuple[str, ...]:
+    """Return the items of an option that can be repeated, or separated by commas."""
+    return tuple(item for text in texts or () for item in split_words(text))
+
+
+@attrs.frozen
+class RequestOptions:
+    """Their values for ``rpcnet run``."""
+
+    middleware: tuple[str, ...] = attrs.field(converter=items_of)
+    client_middleware: tuple[str, ...] = attrs.field(converter=items_of)
+    propagate_metadata: tuple[str, ...] = attrs.field(converter=items_of)
+    log_metadata: tuple[str, ...] = attrs.field(converter=items_of)
+    access_log: bool | None
+
+    def rpc(self) -> dict[str, Any]:
+        """Return those that are fields of ``RpcConfig``, and were given."""
+        names = ("propagate_metadata", "log_metadata", "access_log")
+        return {name: getattr(self, name) for name in names if getattr(self, name) not in (None, ())}
+
+
+MiddlewareOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--middleware",
+        envvar="RPCNET_MIDDLEWARE",
+        metavar="MODULE:NAME",
+        help="Middleware around the handlers, or a list of it; repeatable, the outermost first.",
+    ),
+]
+ClientMiddlewareOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--client-middleware",
+        envvar="RPCNET_CLIENT_MIDDLEWARE",
+        metavar="MODULE:NAME",
+        help="Middleware around outgoing calls, or a list of it; repeatable, the outermost first.",
+    ),
+]
+PropagateMetadataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--propagate-metadata",
+        envvar="RPCNET_PROPAGATE_METADATA",
+        metavar="KEY",
+        help="A metadata key that handlers pass on to the calls that they make; repeatable.",
+    ),
+]
+LogMetadataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--log-metadata",
+        envvar="RPCNET_LOG_METADATA",
+        metavar="KEY",
+        help="A metadata key, such as x-request-id, to add to every log record of a call; repeatable.",
+    ),
+]
+AccessLogOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--access-log/--no-access-log",
+        envvar="RPCNET_ACCESS_LOG",
+        show_default=False,
+        help="Log each request to the logger rpcnet.access.",
+    ),
+]
