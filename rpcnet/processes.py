@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import pickle
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
@@ -69,6 +70,8 @@ class ProcessPool:
     """
 
     __rpcnet_pool__ = True
+    _node_handler: logging.Handler | None = None
+    """A handler of the node, whose records go to the log of the worker processes."""
 
     @hides_variables
     def __init__(

@@ -17,6 +17,7 @@ from rpcnet._handlers.processes.app_metrics import Part
 from rpcnet._handlers.processes.described import Described, definition_from
 from rpcnet._handlers.processes.forwarding import Forwarder
 from rpcnet._handlers.processes.launching import Launcher
+from rpcnet._handlers.processes.node_log import NodeLog
 from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -101,6 +102,8 @@ class ProcessPools:
                 reload, listeners = partial(token.run_sync_soon, supervisor.reload), pool._on_reload  # noqa: SLF001
                 listeners.append(reload)
                 stack.callback(listeners.remove, reload)
+                if (handler := pool._node_handler) is not None:  # noqa: SLF001
+                    stack.enter_context(NodeLog(handler, supervisor.running_processes).diverting())
                 await stack.enter_async_context(supervisor.running())
             self._on_complete()
             yield

@@ -18,6 +18,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.described import describe
+from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
 from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
 from rpcnet._handlers.processes.serving import ProcessServer, header_of
 from rpcnet._handlers.processes.wear import Wear
@@ -138,6 +139,7 @@ class WorkerProcessAssembly:
         lifetimes = ServiceLifetimes(self._services, self._table)
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         async with self._open_client() as client, entered:
+            offer_own_log(self._socket)
             self._socket.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node, client)
@@ -157,6 +159,8 @@ class WorkerProcessAssembly:
         if message is Message.NODE_RUNS:
             self._services_of_node += argument.get("services", ())
             self._node_runs.set()
+        elif message is Message.LOG:
+            log_for_node(self._socket, *argument)
         elif message is Message.DRAIN:
             self._draining.set()
         elif message is Message.METRICS:

@@ -151,7 +151,9 @@ def _load(
     search_current_directory()  # worker processes get the path of their node
     count: Any = int(workers) if workers.isdecimal() else workers
     given |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
-    return rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **given)
+    pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **given)
+    pool._node_handler = logging.lastResort  # noqa: SLF001 - the default handler, see set_default_log
+    return pool
 
 
 async def _serve(

@@ -1,6 +1,8 @@
 """Middleware, propagated metadata and logs of ``rpcnet run``, which are the same with and without worker processes."""
 
+import io
 import json
+import logging
 import os
 import re
 import signal
@@ -11,11 +13,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import trio
 from _pools import PATIENCE, config, needs_workers
 from _wired_app import Shop
 
 import rpcnet
 import rpcnet.ext.sync
+from rpcnet._handlers.processes import node_log
+from rpcnet._handlers.processes.logs import log_received
 from rpcnet._services.application import ApplicationConfigError, import_middleware
 
 pytestmark = needs_workers
@@ -86,7 +91,9 @@ def test_middleware_metadata_and_logs_need_no_node_object(signs, words):
     ],
 )
 def test_middleware_that_cannot_run_stops_the_start(words, message):
-    ended = subprocess.run([*RUN, *words.split()], cwd=HERE, capture_output=True, text=True, check=False, timeout=3 * PATIENCE)
+    ended = subprocess.run(
+        [*RUN, *words.split()], cwd=HERE, capture_output=True, text=True, check=False, timeout=3 * PATIENCE
+    )
     assert (ended.returncode, message in ended.stderr, "Traceback" in ended.stderr) == (2, True, False), ended.stderr
 
 
@@ -94,3 +101,50 @@ def test_middleware_that_cannot_run_stops_the_start(words, message):
 def test_other_objects_are_not_middleware(name):
     with pytest.raises(ApplicationConfigError, match=f"^{name}.*is not middleware"):
         import_middleware([name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_format", [True, False])
+def test_the_crash_of_the_only_worker_process_reaches_the_format_and_sentry_of_the_application(signs, has_format):
+    pytest.importorskip("sentry_sdk")
+    variables = {"WIRED_FORMAT": FORMAT * has_format, "WIRED_SENTRY": str(signs / "sentry")}
+    with running(signs, "--workers=1", **variables) as (_, client):
+        with pytest.raises(rpcnet.Unavailable):
+            client.stub(Shop, metadata=METADATA).crash()
+        wait_for(signs / "sentry", "code 7")
+    log = (signs / "log").read_text()
+    assert re.search(("APP" if has_format else "ERROR") + r" rpcnet\.node.* worker process 0 .*code 7", log)
+    assert "web Shop.crash UNAVAILABLE" in log
+    assert len((signs / "sentry").read_text().splitlines()) == 1
+
+
+@pytest.mark.slow
+def test_arguments_that_a_reload_has_rejected_do_not_reach_later_worker_processes(signs):
+    with running(signs, "--workers=1", settings="arguments.size = 3") as (node, client):
+        (signs / "node.toml").write_text("arguments.size = 'large'")
+        node.send_signal(signal.SIGHUP)
+        wait_for(signs / "log", "the reload of _wired_app:Shop has stopped")
+        with pytest.raises(rpcnet.Unavailable):
+            client.stub(Shop).crash()
+        assert client.stub(Shop).size() == 3
+
+
+async def test_the_node_writes_the_records_that_no_worker_process_takes(autojump_clock, monkeypatch):
+    monkeypatch.setattr(node_log, "MAX_WAITING", 2)
+    handler = logging.StreamHandler(written := io.StringIO())
+
+    async def log(text, level=logging.INFO):
+        handler.handle(logging.makeLogRecord({"msg": text, "levelno": level}))
+        await trio.sleep(0.1)
+
+    with node_log.NodeLog(handler, list).diverting():
+        await log("before")
+        log_received(0)
+        await log("info")
+        await log("error", logging.ERROR)
+        await log("overflow")
+        assert written.getvalue().split() == ["before", "overflow"]
+        await trio.sleep(node_log.CONFIRM_TIMEOUT)
+        await log("last")
+        assert written.getvalue().split()[2:] == ["info", "error"]
+    assert written.getvalue().split()[4:] == ["last"]

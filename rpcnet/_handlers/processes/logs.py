@@ -17,8 +17,10 @@ import datetime as dt
 import logging
 import os
 import pickle
+import sys
 import traceback
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
+from contextvars import Context, ContextVar, copy_context
 from decimal import Decimal
 from pathlib import PosixPath
 from types import FunctionType, TracebackType
@@ -26,13 +28,18 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from rpcnet._util.default_log import set_default_log, standard_error_handler
-from rpcnet._util.logs import LogFields
+from rpcnet._util.logs import LOGGERS, LogFields
 
 from .process_socket import Message, ProcessSocket
 
 _SCALARS = (type(None), bool, int, float, str, bytes, Decimal, UUID, PosixPath, dt.date, dt.timedelta)
 _COLLECTIONS = (list, tuple, set, frozenset)
 _MAX_DEPTH = 16
+_FORMATTER = logging.Formatter()
+
+is_received: ContextVar[bool] = ContextVar("rpcnet record of a worker process", default=False)
+on_confirmation: list[Callable[[int], None]] = []
+"""These get the number of a record of the node that a worker process has logged, or 0 for its offer to do so."""
 
 
 def log_levels() -> dict[str, int]:
@@ -49,13 +56,52 @@ def send_log(sock: ProcessSocket, levels: Mapping[str, int]) -> None:
     set_default_log(_Sender(sock))
 
 
-def log_received(pickled: bytes) -> None:
-    """Pass a record of a worker process to the handlers of this process."""
-    fields, described = pickle.loads(pickled)  # noqa: S301 - from a child of this process, with the same rights
+def log_received(argument: bytes | int) -> None:
+    """Pass a record of a worker process to the handlers of the node, or take note of a confirmation."""
+    if isinstance(argument, int):
+        for confirm in on_confirmation:
+            confirm(argument)
+        return
+    record, token = _unpickled(argument), is_received.set(True)
+    try:
+        logging.getLogger(record.name).handle(record)
+    finally:
+        is_received.reset(token)
+
+
+def offer_own_log(sock: ProcessSocket) -> None:
+    """Tell the node if the application has configured logging or Sentry here; see ``node_log.py``."""
+    loggers = (logging.root, *map(logging.getLogger, ("rpcnet", *LOGGERS)))
+    handlers = [handler for logger in loggers for handler in logger.handlers]
+    if "sentry_sdk" in sys.modules or not all(isinstance(each, (_Sender, logging.NullHandler)) for each in handlers):
+        sock.tell(Message.LOG, 0)
+
+
+def log_for_node(sock: ProcessSocket, number: int, encoded: bytes) -> None:
+    """Pass a record of the node to the handlers of this worker process, and confirm that."""
+    with contextlib.suppress(Exception):  # if a filter fails, the node writes the record
+        record = _unpickled(encoded)
+        logger = logging.getLogger(record.name)
+        handle = logger.callHandlers if logger.disabled else logger.handle  # dictConfig disables loggers by default
+        if record.levelno >= logger.level:  # only an error needs Sentry's scope; others would stay there as breadcrumbs
+            (copy_context() if record.levelno >= logging.ERROR else Context()).run(handle, record)
+        sock.tell(Message.LOG, number)
+
+
+def pickled(record: logging.LogRecord) -> bytes:
+    """Return a record for another process."""
+    _FORMATTER.format(record)  # sets the message, and the text of the traceback
+    fields = {**vars(record), "msg": record.message, "args": (), "exc_info": None}
+    del fields["message"]
+    return pickle.dumps((_plain(fields, ()), _describe(record.exc_info[1] if record.exc_info else None, [])))
+
+
+def _unpickled(encoded: bytes) -> logging.LogRecord:
+    fields, described = pickle.loads(encoded)  # noqa: S301 - from a parent or a child, with the same rights
     if described is not None:
         error = described.rebuilt()
         fields["exc_info"] = type(error), error, error.__traceback__
-    logging.getLogger(fields["name"]).handle(logging.makeLogRecord(fields))
+    return logging.makeLogRecord(fields)
 
 
 class _Sender(logging.Handler):
@@ -69,11 +115,7 @@ class _Sender(logging.Handler):
             standard_error_handler().handle(record)
             return
         try:
-            self.format(record)  # sets the message, and the text of the traceback
-            fields = {**vars(record), "msg": record.message, "args": (), "exc_info": None}
-            del fields["message"]
-            error = record.exc_info[1] if record.exc_info else None
-            self._socket.tell(Message.LOG, pickle.dumps((_plain(fields, ()), _describe(error, []))))
+            self._socket.tell(Message.LOG, pickled(record))
         except Exception:  # noqa: BLE001 - as in every handler of the standard library
             self.handleError(record)
 
