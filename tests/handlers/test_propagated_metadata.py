@@ -47,7 +47,7 @@ class Front:
     async def batch(self, numbers: list[int]) -> list[dict[str, str]]:
         return [await self.echo.seen()] * len(numbers)
 
-    @rpcnet.loaded
+    @rpcnet.loaded()
     async def model(self, name: str) -> AsyncIterator[dict[str, str]]:
         yield await self.echo.seen()
 
