@@ -113,8 +113,8 @@ class NodeAssembly(ServerAssembly):
         self._broadcaster = Broadcaster(bus, config.gossip)
         self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
-        self._client_middleware = check_middleware(client_middleware, "client_middleware")
-        for pool in self.pools if self._client_middleware else ():
+        self.client_middleware = check_middleware(client_middleware, "client_middleware")
+        for pool in self.pools if self.client_middleware else ():
             if pool.client_middleware is None:
                 log.warning(
                     "Node(client_middleware=) does not apply to the calls that worker processes make; "
@@ -209,7 +209,7 @@ class NodeAssembly(ServerAssembly):
 
     def _before_start(self) -> None:
         self.bus.post(RegistrySnapshot())  # so that the calls of a service that is starting can wait for workers
-        self._client = ClusterClient(self._node, middleware=self._client_middleware)
+        self._client = ClusterClient(self._node, middleware=self.client_middleware)
 
     @property
     def client(self) -> ClusterClient:
@@ -443,6 +443,7 @@ class NodeAssembly(ServerAssembly):
         endpoint = self.running.endpoint
         detector = self.bus.latest(DetectorSnapshot)
         users = self.bus.latest(UserState)
+        client = self.client.statistics()
         return NodeStatistics(
             user=UserStatistics() if users is None else users.statistics,
             detector=DetectorStatistics() if detector is None else detector.statistics(trio.current_time()),
@@ -452,6 +453,6 @@ class NodeAssembly(ServerAssembly):
             two_way=endpoint.two_way,
             membership=endpoint.membership.statistics(),
             membership_seconds=self.bus.membership_time.seconds,
-            client=self.client.statistics(),
+            client=client if self._processes is None else self._processes.with_their_calls(client),
             **self.counters(),
         )

@@ -8,16 +8,20 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
 
+import attrs
 import trio
 
 from rpcnet._builtin.health import HealthState
+from rpcnet._clients.statistics import ClientStatistics, NodeCalls
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Owner
 from rpcnet._handlers.processes.app_metrics import Part
+from rpcnet._handlers.processes.counters import total_client
 from rpcnet._handlers.processes.described import Described, definition_from
 from rpcnet._handlers.processes.forwarding import Forwarder
 from rpcnet._handlers.processes.launching import Launcher
 from rpcnet._handlers.processes.node_log import NodeLog
+from rpcnet._handlers.processes.process import WorkerProcess
 from rpcnet._handlers.processes.supervisor import PoolSupervisor
 from rpcnet._services.application import (
     ApplicationConfigError,
@@ -129,6 +133,16 @@ class ProcessPools:
             for supervisor in self._supervisors:
                 nursery.start_soon(supervisor.fetch_metrics)
         return [part for supervisor in self._supervisors for part in supervisor.metrics()]
+
+    def processes(self) -> list[WorkerProcess]:
+        """Return the worker processes of all pools."""
+        return [process for supervisor in self._supervisors for process in supervisor.processes]
+
+    def with_their_calls(self, own: ClientStatistics) -> ClientStatistics:
+        """Return the counters of the node's client together with those of the worker processes."""
+        counts = dict(total_client([attrs.asdict(own), *(supervisor.client() for supervisor in self._supervisors)], []))
+        counts["per_node"] = {node_id: NodeCalls(**attempts) for node_id, attempts in counts["per_node"].items()}
+        return ClientStatistics(**counts)
 
     def add_counters(self, counters: dict[str, Any]) -> None:
         """Add the state and the counters of the worker processes to those of their node."""

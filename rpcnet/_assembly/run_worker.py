@@ -1,4 +1,4 @@
-"""The main program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS``.
+"""The main program of a worker process: ``python -m rpcnet._assembly.run_worker APP SOCKET LOG CLAIMS [INSPECTION]``.
 
 The rules of this file:
 
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str]) -> int:
     sys.breakpointhook = _skip_breakpoint
     try:
         found = import_named(app)
-        serve = partial(_serve, app, found, settings, sock, ClaimHolder(descriptors[2]))
+        serve = partial(_serve, app, found, settings, sock, descriptors[2:])
         run_serving(serve, found, _early_middleware(settings))
     except (ApplicationConfigError, ConfigError) as error:
         sock.tell(Message.FAILED, (True, printable(error)))
@@ -77,12 +77,12 @@ def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
 
 
 async def _serve(
-    app: str, found: object, settings: Mapping[str, Any], sock: ProcessSocket, claims: ClaimHolder
+    app: str, found: object, settings: Mapping[str, Any], sock: ProcessSocket, descriptors: Sequence[int]
 ) -> None:
     services = await services_of_pool(app, found, settings["arguments"])
-    assembly = WorkerProcessAssembly(services, settings, sock, claims)
+    assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(descriptors[0]))
     start_default_log()
-    await assembly.run()
+    await assembly.run(*descriptors[1:2])
 
 
 def _disregard_signals() -> None:

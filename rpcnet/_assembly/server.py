@@ -25,6 +25,7 @@ from rpcnet._builtin.reflection import ReflectionService
 from rpcnet._core.calls.bodies import Hello
 from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
 from rpcnet._handlers.access_log import log_call
+from rpcnet._handlers.call_listing import CallListing, list_calls
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.periodic_calls import PeriodicCalls
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
@@ -434,6 +435,11 @@ class ServerAssembly:
     async def metrics_of_processes(self) -> list[Part]:
         """Return the application's own metrics in the worker processes, if there are any."""
         return [] if self._processes is None else await self._processes.app_metrics()
+
+    async def list_calls(self, *, older_than: float, limit: int, stacks: bool) -> CallListing:
+        """Return the oldest running and waiting calls. A checkpoint."""
+        queued, processes = self.endpoint.calls.waiting, [] if self._processes is None else self._processes.processes()
+        return await list_calls(self.table, queued, processes, older_than=older_than, limit=limit, stacks=stacks)
 
     def counters(self) -> dict[str, Any]:
         """Return the counters that servers and nodes have in common."""

@@ -125,11 +125,11 @@ class WorkerProcessAssembly:
         self._health.know(self._table.service_names)
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
-        self._metrics, self._metrics_wanted = AppMetrics(), trio.Semaphore(0)
+        self._metrics, self._metrics_wanted = AppMetrics(self._client_middleware), trio.Semaphore(0)
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
-    async def run(self) -> None:
+    async def run(self, inspection: int | None = None) -> None:
         """Enter the services, serve until the node says so or is gone, and leave them."""
         self._health.thread = enter_run()
         logged_as.set(self._name)
@@ -145,11 +145,14 @@ class WorkerProcessAssembly:
                 nursery.start_soon(self._join_node, client)
                 nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
-                    await self._server.run()
+                    await self._server.run(inspection, dict if client is None else self._count_client)
                 nursery.cancel_scope.cancel()
             await self._send_metrics()
         if self._crash is not None:
             raise self._crash
+
+    def _count_client(self) -> dict[str, Any]:
+        return attrs.asdict(self._node.client.statistics())
 
     def _on_crash(self, error: Exception) -> None:
         self._crash = error

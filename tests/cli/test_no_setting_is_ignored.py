@@ -130,7 +130,7 @@ def describe(value):
     match value:
         case rpcnet.Node() | rpcnet.Server():
             names = ("_given_name", "_bind", "_advertise", "_seeds", "tags", "config", "_security", "pools")
-            layers = [value._assembly.table._middleware, getattr(value._assembly, "_client_middleware", ())]
+            layers = [value._assembly.table._middleware, getattr(value._assembly, "client_middleware", ())]
             value = [logging.root.level, layers, *(getattr(value._assembly, name, None) for name in names)]
         case rpcnet.ProcessPool():
             value = vars(value)
