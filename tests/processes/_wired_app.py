@@ -17,13 +17,19 @@ if os.environ.get("WIRED_FORMAT"):
     log.warning("imported")
 if os.environ.get("WIRED_SENTRY"):
     import sentry_sdk
+    from sentry_sdk.integrations.logging import LoggingIntegration
 
     class ToFile(sentry_sdk.Transport):
         def capture_envelope(self, envelope):
             with Path(os.environ["WIRED_SENTRY"]).open("a", encoding="utf-8") as file:
                 print(envelope.get_event()["logentry"], file=file)
 
-    sentry_sdk.init("http://key@127.0.0.1/1", transport=ToFile, auto_enabling_integrations=False)
+    sentry_sdk.init(
+        "http://key@127.0.0.1/1",
+        transport=ToFile,
+        default_integrations=False,
+        integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    )
 
 
 @rpcnet.hook

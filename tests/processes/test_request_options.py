@@ -56,7 +56,7 @@ def running(folder, *words, settings=SETTINGS, **variables):
 
 
 def wait_for(file, text):
-    end = time.monotonic() + 3 * PATIENCE
+    end = time.monotonic() + PATIENCE
     while not (file.exists() and text in file.read_text()):
         assert time.monotonic() < end, text
         time.sleep(0.05)
