@@ -49,6 +49,7 @@ from . import reaper
 from .app_metrics import COLLECT_TIMEOUT, Family, Part, merged
 from .counters import Batches, ClientCounts, Loaded, total, total_client, total_loaded, without_waiting
 from .described import Described, changes, use_descriptions
+from .json_descriptions import JsonDescriptions
 from .launching import Launcher
 from .logs import log_levels
 from .placement import Placement
@@ -125,6 +126,7 @@ class PoolSupervisor:
         self._placement = Placement(settings.workers)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
+        self._json = JsonDescriptions(self._processes)
         self._services: Sequence[Described] | None = None
         self._ready: dict[str, bool] = {}
         self._node: Mapping[str, object] | None = None
@@ -227,6 +229,7 @@ class PoolSupervisor:
         if self._services is None:
             raise self._error_of_start()
         self._on_described(self, self._services)
+        self._json.provide(self.definitions)
         self._ready = {service["name"]: True for service in self._services}
 
     def _error_of_start(self) -> RpcNetError:
@@ -343,6 +346,7 @@ class PoolSupervisor:
             "middleware": self.settings.middleware,
             "client_middleware": self.settings.client_middleware,
             "path": launch.path,
+            "fetches_json": True,
             "log_levels": log_levels(),
             "rpc": attrs.asdict(self.config.rpc),
             "drain_timeout": self.config.drain_timeout,
@@ -374,6 +378,8 @@ class PoolSupervisor:
             self._retire(process)
         elif message is Message.ENTERED:
             self._check_services(process, argument)
+        elif message is Message.DESCRIBE_JSON:
+            self._json.take(process, *argument)
         elif message is Message.HEALTH:
             process.note_health(argument)
         elif message is Message.WORN_OUT:
