@@ -34,3 +34,7 @@ class Zoo:
     @rpcnet.rpc(key="conversation")
     def chat(self, conversation: str, model: str) -> tuple[int, int]:
         return self.run(model)
+
+    @rpcnet.rpc(key="model", spill_over=1)
+    def run_and_spill(self, model: str) -> tuple[int, int]:
+        return self.run(model)

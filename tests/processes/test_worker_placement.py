@@ -51,3 +51,36 @@ def test_four_processes_end_up_with_a_model_each_and_keys_then_stay_whatever_the
                 assert moved is None or now < 8 * n_models
             held[index], used_at[index] = key, now
         assert min(used_at.values()) > now - n_models
+
+
+def test_after_a_shortage_calls_spill_over_only_to_processes_that_have_long_had_room():
+    def spare(now, *since):
+        rooms = [{} if at is None else {"Zoo.model": at} for at in since]
+        return [index for index, room in enumerate(rooms) if placement.is_spare("Zoo", index, room, now)]
+
+    placement = Placement(3)
+    placement.note_shortage("Zoo", "Zoo.model", 10, 100)
+    assert spare(129, None, 128, -math.inf) == []
+    assert spare(130, None, 129, -math.inf) == [2]
+    assert spare(160, None, 129, None) == [1, 2]
+    placement.note_shortage("Zoo", "Zoo.model", 10, 161)
+    assert spare(162, None, 129, None) == []
+
+
+@needs_workers
+@pytest.mark.slow
+async def test_a_hot_model_stops_spilling_over_to_the_process_of_another(monkeypatch):
+    async def call(name):
+        loads.add(await zoo.run_and_spill(name))
+
+    monkeypatch.setattr("rpcnet._handlers.processes.placement._SPARE_AFTER", PATIENCE)
+    monkeypatch.setattr("rpcnet._handlers.processes.placement._LEAST_IDLE", PATIENCE)
+    hot, other = {process_order(slot_of(name), 2)[0]: name for name in "abcdefgh"}.values()
+    async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=2)) as (node, _):
+        zoo, loads = node.stub(Zoo), set()
+        for _ in range(15):
+            await call(other)
+            async with trio.open_nursery() as nursery:
+                for _ in range(6):
+                    nursery.start_soon(call, hot)
+    assert 2 < len(loads) < 15

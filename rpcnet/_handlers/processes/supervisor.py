@@ -492,6 +492,9 @@ class PoolSupervisor:
             and service not in process.not_ready
             and (process.stalled_since is None or trio.current_time() - process.stalled_since < _LONG_STALL)
         ]
+        if service in self._placement.shortages:
+            is_spare, now = self._placement.is_spare, trio.current_time()
+            able[1:] = [each for each in able[1:] if is_spare(service, each.index, self._room_since.get(each, {}), now)]
         return able[first_uncrowded([len(process.calls) for process in able], spill_over)] if able else None
 
     def _move_key(self, source: WorkerProcess, method: str, key_slot: int, interval: float) -> None:
@@ -504,7 +507,9 @@ class PoolSupervisor:
         target = self._placement.move(
             service, key_slot, source=source.index, loaded_at=now - interval, room_since=room_since, now=now
         )
-        if target is not None:
+        if target is None:
+            self._placement.note_shortage(service, method, interval, now)
+        else:
             log.info("a key of %s moves from %s, where it is often evicted, to process %d", method, source, target)
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
