@@ -294,6 +294,7 @@ class ValueCache:
                     self._may_have_remains = False
                     await self._owner.collector.collect(SLOW_LOAD)
                     begun = trio.current_time()
+                self._owner.on_load(entry)
                 await self._open_and_close(entry, partial(self._stay_open, entry, begun))
                 if entry.needs_collection:
                     await self._owner.collector.collect(entry.load_seconds)
@@ -377,6 +378,7 @@ class ValueCache:
             entry.turn_begun = entry.used_at = self._owner.now()
             for use in list(entry.uses):
                 use.begun = entry.turn_begun
+        self._owner.on_load(entry)
         interval = self._reloads.note_load(entry.key, entry.load_seconds, entry.turn_begun)
         if interval is not None and self._owner.on_thrashing is not None:
             self._owner.on_thrashing(entry, interval)
@@ -433,6 +435,8 @@ class LoadedValues:
         """Called when a value was opened or closed."""
         self.on_thrashing: Callable[[Entry, float], object] | None = None
         """Called with a value that is loaded again and again, and the seconds since its previous load."""
+        self.on_load: Callable[[Entry], object] = lambda _: None
+        """Called when the load of a value begins, and again when it is open."""
         self._by_object: dict[int, dict[Loader, ValueCache]] = {}
         self.caches: list[ValueCache] = []
         self._changes = trio.lowlevel.ParkingLot()

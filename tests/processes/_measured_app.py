@@ -1,6 +1,7 @@
 """An application with metrics of its own, and a leak."""
 
 import os
+import time
 
 from prometheus_client import Counter, Gauge, Histogram
 
@@ -24,4 +25,16 @@ class Measured:
     @rpcnet.rpc
     def leak(self, size: int) -> int:
         leaked.append(b"x" * size)
+        return os.getpid()
+
+    @rpcnet.loaded()
+    def model(self, size: int) -> bytes:
+        weights = b"x" * size
+        time.sleep(0.6)  # two measurements
+        return weights
+
+    @rpcnet.rpc
+    def predict(self, size: int) -> int:
+        with self.model(size):
+            time.sleep(0.6)
         return os.getpid()

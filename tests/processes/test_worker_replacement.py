@@ -35,6 +35,9 @@ class Measured(Protocol):
     @rpcnet.rpc
     async def leak(self, size: int) -> int: ...
 
+    @rpcnet.rpc
+    async def predict(self, size: int) -> int: ...
+
 
 def errors(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
@@ -82,6 +85,19 @@ async def test_a_limit_that_a_new_worker_exceeds_is_an_error_and_replaces_nothin
     [error] = errors(caplog)
     assert "the limit of 1 MiB does not apply to it; raise --max-memory" in error
     assert "is replaced" not in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_loaded_value_above_the_limit_is_an_error_and_only_a_leak_beside_it_replaces_the_worker(caplog):
+    limit = 150 << 20
+    async with serving(rpcnet.ProcessPool("_measured_app:Measured", workers=1, max_memory_bytes=limit)) as (node, _):
+        for size in (limit, limit + 1):
+            await node.stub(Measured).predict(size)
+        assert "is replaced" not in caplog.text
+        await node.stub(Measured).leak(limit)
+        await until(lambda: "is replaced" in caplog.text)
+    [error] = errors(caplog)
+    assert "a value of Measured.model takes" in error
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the pages of files")

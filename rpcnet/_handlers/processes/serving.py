@@ -169,6 +169,7 @@ class ProcessServer:
         if inspection is not None:
             answer_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting)))
         self._wear.check_start()
+        self._table.loaded.on_load = self._wear.note_load
         async with trio.open_nursery() as nursery:
             pump = _SocketPump(self._socket, self._take_all)
             dispatcher = self._dispatcher(nursery, pump)
