@@ -7,6 +7,8 @@ The rules of this file:
   ends batches like any other handler.
 * If the method has a key, a batch has only calls with the key of its leader. The oldest call leads, so none starves.
   The key is read from the arguments here, and not taken from the caller.
+* One batch runs at a time. One that waits for a value with ``@loaded(interleave=True)`` steps aside: other keys lead
+  meanwhile, and it continues between two of their batches, ahead of the queue. Batches of one key never overlap.
 * A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
   the latest of theirs, and the calls that its handler makes inherit that. Its span has links to theirs.
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
@@ -21,8 +23,8 @@ import itertools
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -51,6 +53,8 @@ log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
 _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
+_MAX_ASIDE = 100
+"""Each of these batches may have a thread. A further one waits without stepping aside."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments where the handler belongs, and returns its result."""
@@ -81,6 +85,7 @@ class _Member:
 class _Batch:
     """The calls that run together. For the calls that its handler makes, it is the ``ServedCall``."""
 
+    batcher: Batcher
     members: list[_Member]
     deadline: float
     scope: trio.CancelScope
@@ -137,6 +142,9 @@ class Batcher:
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         self._leader: _Member | None = None
         self._running: _Batch | None = None
+        self._aside: dict[Hashable, _Batch] = {}
+        """The batches that have stepped aside, by key."""
+        self._returning: dict[_Batch, trio.Event] = {}
         self._collecting = trio.CancelScope()
         self._meter = BatchMeter()
 
@@ -145,12 +153,12 @@ class Batcher:
         return self._meter.statistics(len(self._waiting))
 
     @property
-    def owner(self) -> IncomingCall | None:
-        """The call that runs a batch for which other calls wait. Even if it is cancelled, it cannot end before them."""
-        batch = self._running
-        if batch is None or not any(member.batch is batch for member in batch.members[1:]):
-            return None
-        return batch.members[0].call
+    def owners(self) -> list[IncomingCall]:
+        """The calls that cannot end even if they are cancelled: their batch serves others, or waits for its turn."""
+        batches, batch = list(self._aside.values()), self._running
+        if batch is not None and any(member.batch is batch for member in batch.members[1:]):
+            batches.append(batch)
+        return [each.members[0].call for each in batches]
 
     def waiting_calls(self) -> list[IncomingCall]:
         """Return the calls that wait for a batch; safe in any thread."""
@@ -171,7 +179,7 @@ class Batcher:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
         try:
-            if self._leader is None:
+            if self._leader is None and key not in self._aside:
                 self._leader = member
             else:
                 self._shorten_wait(member)
@@ -213,9 +221,37 @@ class Batcher:
             self._dequeue(member)
         self._abandon(member)
         if self._leader is member:
-            self._leader = next(iter(self._waiting), None)
+            self._pass_lead()
+
+    def _pass_lead(self) -> None:
+        if self._returning:
+            batch = self._running = next(iter(self._returning))
+            self._leader = batch.members[0]
+            del self._aside[self._leader.key]
+            self._returning.pop(batch).set()
+        else:
+            self._leader = next((member for member in self._waiting if member.key not in self._aside), None)
             if self._leader is not None:
                 self._leader.woken.set()
+
+    @asynccontextmanager
+    async def stepping_aside(self, batch: _Batch) -> AsyncIterator[None]:
+        """Let batches of other keys run during a block. Its end waits for the running one, even if it is cancelled."""
+        if self._running is batch and len(self._aside) < _MAX_ASIDE:
+            self._aside[batch.members[0].key], self._running = batch, None
+            self._pass_lead()
+        try:
+            yield
+        finally:
+            await self._return(batch)
+
+    async def _return(self, batch: _Batch) -> None:
+        while batch in self._aside.values():
+            has_turn = self._returning.setdefault(batch, trio.Event())
+            if self._leader is None:
+                self._pass_lead()
+            with trio.CancelScope(shield=True):
+                await has_turn.wait()
 
     def _abandon(self, member: _Member) -> None:
         """Record that a call no longer waits for its batch, and cancel the batch if none does."""
@@ -250,6 +286,8 @@ class Batcher:
 
     def _shorten_wait(self, member: _Member) -> None:
         """End the wait for more calls when a batch is full, or in time for a call: after half of its time at most."""
+        if member.key in self._aside:
+            return
         if len(self._by_key[member.key]) >= self._max_size:
             self._collecting.cancel()
         else:
@@ -259,7 +297,7 @@ class Batcher:
     def _take(self, key: Hashable, now: float) -> _Batch:
         members = list(itertools.islice((one for one in self._by_key[key] if one.is_live(now)), self._max_size))
         deadline = max(one.deadline for one in members)
-        batch = _Batch(members, deadline, trio.CancelScope(deadline=deadline, shield=True))
+        batch = _Batch(self, members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
             self._dequeue(member)
             member.batch = batch
@@ -280,6 +318,8 @@ class Batcher:
             for member in batch.members:
                 member.outcome = member.capture.error(error)
         finally:
+            if self._aside:  # a task that the handler has left behind may have stepped aside for it
+                await self._return(batch)
             self._running = None
             for member in batch.members:
                 member.woken.set()
@@ -311,6 +351,11 @@ class Batcher:
         except Internal as error:
             log.error("%s", error.message, extra={"method": self._method.full_name})  # noqa: TRY400 - no user code
             raise
+
+
+def while_batch_is_blocked(call: object) -> AbstractAsyncContextManager[None]:
+    """Return a block during which a served call steps aside, if it is a batch."""
+    return call.batcher.stepping_aside(call) if isinstance(call, _Batch) else nullcontext()
 
 
 def _exact(key: object) -> Hashable:

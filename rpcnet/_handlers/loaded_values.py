@@ -41,6 +41,7 @@ from rpcnet._util.threads import (
 from rpcnet.errors import DeadlineExceeded, ResourceExhausted, StatusError, Unavailable
 from rpcnet.service import ServiceDefinition
 
+from .batcher import while_batch_is_blocked
 from .errors import is_or_has
 from .loaded_entries import Entry, Use, choose_to_pause
 from .reloads import Reloads
@@ -166,10 +167,14 @@ class ValueCache:
 
     async def _wait_for_thread(self, use: Use, deadline: float) -> None:
         check_thread(self._owner.thread)
-        async with self._owner.threads.while_blocked(use.call):
+        async with self._owner.threads.while_blocked(use.call, interleave=self._loader.interleave):
             await self._wait(use, deadline)
 
     async def _wait(self, use: Use, deadline: float) -> None:
+        async with while_batch_is_blocked(use.call if self._loader.interleave else None):
+            await self._wait_until_settled(use, deadline)
+
+    async def _wait_until_settled(self, use: Use, deadline: float) -> None:
         self._review()
         entry = use.entry
         timeout = self._owner.queue_timeout

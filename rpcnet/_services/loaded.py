@@ -74,6 +74,7 @@ class Loader:
     max_items: int
     idle_timeout: float
     """Seconds after which an unused value is closed; may be infinite."""
+    interleave: bool
 
     def manager(self, start: Callable[[], Any]) -> Any:
         """Return a context manager, async like the method, that opens the value, given a call of the method."""
@@ -174,7 +175,9 @@ class _Decorator(Protocol):
     def __call__(self, method: Callable[Concatenate[S, P], T], /) -> Callable[Concatenate[S, P], LoadedValue[T]]: ...
 
 
-def loaded(method: None = None, /, *, max_items: int = 1, idle_timeout: float | None = None) -> _Decorator:
+def loaded(
+    method: None = None, /, *, max_items: int = 1, idle_timeout: float | None = None, interleave: bool = False
+) -> _Decorator:
     """Keep the values that a method of a service opens, one for each combination of its arguments.
 
     The method yields its value once, and closes it after the ``yield``; or it returns the value. It may be plain or
@@ -186,6 +189,8 @@ def loaded(method: None = None, /, *, max_items: int = 1, idle_timeout: float | 
         max_items: the most values in one process. The least recently used one is closed before another is opened. If
             all are in use, the call waits.
         idle_timeout: seconds after which an unused value is closed; None for never.
+        interleave: whether a handler that waits for a value always lets others run meanwhile, even in a batched method
+            or with ``max_threads=1``. It must not hold a lock or a shared buffer when it enters the block.
 
     Raises:
         ConfigError: a setting is invalid, or the decorated object is not a method; the message names it.
@@ -200,12 +205,14 @@ def loaded(method: None = None, /, *, max_items: int = 1, idle_timeout: float | 
         check_whole(f"{name}: max_items", max_items, 1)
         if idle_timeout is not None and not is_between(idle_timeout, 0, math.inf):
             raise ConfigError(f"{name}: idle_timeout = {idle_timeout!r}: must be None or a number of seconds from 0")
+        if interleave not in (True, False):
+            raise ConfigError(f"{name}: interleave = {interleave!r}: must be True or False")
         if hasattr(method, _RPC_MARK) or hasattr(method, LOADER):
             raise ConfigError(f"{name}: @loaded must be its only decorator of rpcnet")
         is_async = inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner)
         is_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         timeout = math.inf if idle_timeout is None else idle_timeout
-        return _returning_blocks(Loader(method, is_async, is_generator, max_items, timeout))
+        return _returning_blocks(Loader(method, is_async, is_generator, max_items, timeout, interleave))
 
     return decorate
 

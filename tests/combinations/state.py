@@ -26,7 +26,7 @@ def loader(runtime):
         yield (value := SimpleNamespace(is_open=True))
         value.is_open = False
 
-    return rpcnet.loaded(max_items=100, idle_timeout=0)(in_thread if runtime is Thread else in_task)
+    return rpcnet.loaded(max_items=100, idle_timeout=0, interleave=True)(in_thread if runtime is Thread else in_task)
 
 
 @contextlib.contextmanager

@@ -213,7 +213,7 @@ class ProcessServer:
     def _send_counters(self) -> None:
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
-        owners = [call.call_id for batcher in batchers.values() if (call := batcher.owner) is not None]
+        owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
         waiting = self._table.waiting_calls(())  # the node counts the queue
         loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
         counters: list[object] = [waiting, batches, owners, loaded]

@@ -9,6 +9,7 @@ The rules of this file:
   only gives up while streams hold all threads.
 * Handlers that wait for a loaded value count as half of the threads at most. Further ones step aside: they keep their
   thread, but do not count until they go on, ahead of the queue. The first ones stay, because they may hold a lock.
+  With ``@loaded(interleave=True)``, all step aside.
 """
 
 from __future__ import annotations
@@ -202,7 +203,7 @@ class ThreadLimiter:
         self._threads.wait_briefly(may_block=may_block)
 
     @asynccontextmanager
-    async def while_blocked(self, call: object) -> AsyncIterator[None]:
+    async def while_blocked(self, call: object, *, interleave: bool) -> AsyncIterator[None]:
         """Leave threads for other calls while the thread of one waits for a loaded value. The end may have to wait.
 
         Raises:
@@ -211,7 +212,7 @@ class ThreadLimiter:
         use = next((each for each in self._running if each.call_identity == id(call)), None)
         if use is None:
             yield
-        elif 2 * self._blocked < self._config.max_threads:
+        elif not interleave and 2 * self._blocked < self._config.max_threads:
             self._blocked += 1
             try:
                 yield
