@@ -1,5 +1,24 @@
 """Takes calls from the queue: Trio tasks, one of which is the leader. ``active_calls.py`` has the life of each call.
 
+The simplest server starts a task for each call. But a task, its cancel scope and an iteration of the scheduler cost
+more than a short handler, and nobody knows in advance whether a handler will wait. Two techniques avoid that cost:
+
+* Leader/Followers: of a pool of tasks, one waits for input and processes it itself, while the others are parked.
+* Eager task start, as with ``asyncio.eager_task_factory``: a handler runs immediately, up to its first suspension. Only
+  then does it occupy a task, and a follower is promoted.
+
+For example, the calls A, B and C arrive in one datagram, and only the handler of B waits::
+
+    task 1 (leader)                                task 2 (follower)
+    reads the port; the queue is A, B, C           parked (`park`)
+    runs A, writes its response (`run_slice`)
+    runs B until it suspends
+    promotes task 2 (`hand_over_lead`)             becomes the leader (`claim_lead`)
+    waits as the task of B (`_drive`)              runs C, flushes the responses of A and C
+    writes the response of B, and parks            waits for the port
+
+Task 1 cannot pass B on and remain the leader, because the cancel scopes and nurseries that B has opened belong to it.
+
 The rules of this file:
 
 * The leader takes calls from the queue and runs each handler inside its own task. A handler that never suspends needs
@@ -172,7 +191,8 @@ class Dispatcher:
 
     def hand_over_lead(self, method: int | None) -> None:
         """Make another task the leader, because a handler of a method has suspended, or none if the node is full."""
-        self.lead.is_taken = self.lead.pump.busy = False
+        self.lead.is_taken = False
+        self.lead.pump.uncork()
         if not self._wake_leader(method):
             if self._waiting:
                 self.calls.shedder.on_full()
@@ -184,24 +204,27 @@ class Dispatcher:
         shedder, clock, running = calls.shedder, calls.watch.clock, None
         if shedder.is_behind:
             self.lead.review()
-        self.lead.pump.busy = True
-        calls.step_begins = clock()
-        pause_at = calls.step_begins + SLICE_SECONDS
+        if not self.lead.pump.busy:
+            self.lead.pump.cork()
+        now = clock()
+        pause_at = now + SLICE_SECONDS
         try:
             for _ in range(SLICE_CALLS):
-                if not waiting or running is not None or calls.room <= 0 or calls.step_begins > pause_at:
+                if not waiting or running is not None or calls.room <= 0 or now > pause_at:
                     break
-                running = calls.start(waiting.popleft(), new_context)
+                running = calls.start(waiting.popleft(), new_context, now)
+                if calls.step_ended > now:  # noqa: PLR1730 - max() is slower; a refused call takes no step
+                    now = calls.step_ended
                 if threads.is_crowded and running is None:
                     threads.wait_briefly()
-                    calls.step_begins = clock()
+                    now = clock()
         finally:
             if threads.has_short_calls:
                 threads.wait_briefly(may_block=running is None)
-        is_behind = bool(waiting) or (running is None and calls.step_begins > pause_at)
-        if is_behind:
-            shedder.is_behind = True
-        elif shedder.is_behind:
+        is_behind = bool(waiting) or (running is None and now > pause_at)
+        if is_behind and not shedder.is_behind:
+            shedder.fall_behind()
+        elif shedder.is_behind and not is_behind:
             shedder.on_empty(calls.now())
         return running, is_behind
 
@@ -315,8 +338,7 @@ class _HandlerTask:
     async def _run_first(self) -> None:
         first, self._first = self._first, None
         if isinstance(first, IncomingCall):
-            self._calls.step_begins = self._calls.watch.clock()
-            first = self._calls.start(first, self._dispatcher.new_context)
+            first = self._calls.start(first, self._dispatcher.new_context, self._calls.watch.clock())
         if first is not None:
             await self._drive(first)
 

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 
 class Pump(Protocol):
     """Reads calls and sends answers; see ``PortPump``."""
 
-    busy: bool
-    """While this is set, answers wait for :meth:`finish`."""
+    cork: Callable[[], None]
+    """Makes it busy."""
+    uncork: Callable[[], None]
+    """Ends that without a flush."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether answers wait for :meth:`finish`."""
 
     @property
     def thread(self) -> int:

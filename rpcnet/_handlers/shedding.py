@@ -112,6 +112,10 @@ class Shedder:
             self._queue.shed += 1
             raise ResourceExhausted(too_slow(method.full_name, limit.running, expected, call.deadline - now))
 
+    def fall_behind(self) -> None:
+        """Record that calls have to wait for the event loop, until :meth:`on_empty`."""
+        self.is_behind = True
+
     def on_behind(self, now: float) -> None:
         """Check the queue; called while calls wait for the event loop."""
         self._admit_new(now)

@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, partial
 from threading import get_ident
 from typing import Protocol
 
@@ -88,7 +88,23 @@ def _keep_freed_memory() -> None:
     bytes(_LARGE_BLOCK)  # never written, so it takes no memory
 
 
-class PortPump:
+class Corkable:
+    """Output that can be held back, as with ``TCP_CORK``, so that the writes of one task share a flush.
+
+    Only this file assigns :attr:`busy`. Both operations are on the path of every call, so they are partials, which
+    need no Python frame.
+    """
+
+    def __init__(self) -> None:
+        self.busy: bool = False
+        """True while a task processes input and will flush afterwards; writers then need not wake the flusher."""
+        self.cork: Callable[[], None] = partial(setattr, self, "busy", True)  # noqa: FBT003 - the value
+        """Makes it busy. The caller must see to the next flush."""
+        self.uncork: Callable[[], None] = partial(setattr, self, "busy", False)  # noqa: FBT003 - the value
+        """Ends that without a flush, for a caller that knows that one follows."""
+
+
+class PortPump(Corkable):
     """Moves datagrams between a port, QUIC and membership.
 
     Args:
@@ -110,6 +126,7 @@ class PortPump:
         *,
         connected: Callable[[], Iterable[Address]] = tuple,
     ) -> None:
+        super().__init__()
         self._port = port
         self._quic = quic
         self._sealer = sealer
@@ -136,8 +153,6 @@ class PortPump:
         """Tells the time as ``trio.current_time`` does, three times as fast."""
         self.now: float = self.clock.current_time()
         """When the current turn of reading began, or the last one, in Trio time."""
-        self.busy: bool = False
-        """True while a task processes input and will flush afterwards; writers then need not wake the flusher."""
         self.on_calls: Callable[[], None] | None = None
         """Called by the pump's own reader after a burst: the RPC server wakes a task, which may take the role."""
         self.answer_health: Callable[[bytes], bytes | None] = lambda _: None

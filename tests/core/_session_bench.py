@@ -17,7 +17,7 @@ import trio
 import rpcnet
 from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._handlers.handler_table import HandlerTable
-from rpcnet._net.pump import PortPump, Writer
+from rpcnet._net.pump import Corkable, PortPump, Writer
 from rpcnet._net.quic.endpoint import CloseKind, LinkClosed, QuicLink, StreamsExhausted
 from rpcnet.call import CallHost
 from rpcnet.service import definition_of
@@ -86,11 +86,11 @@ def table(config: rpcnet.RpcConfig = SMALL) -> HandlerTable:
     return HandlerTable([Toys()], config, CallHost(None, lambda _: None, trio.Event, config))
 
 
-class Pump:
+class Pump(Corkable):
     """A pump without a port, which flushes on request."""
 
     def __init__(self) -> None:
-        self.busy = False
+        super().__init__()
         self.thread = threading.get_ident()
         self._writers: list[Writer] = []
 

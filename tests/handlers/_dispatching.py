@@ -21,6 +21,7 @@ from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.pump import Corkable
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet.call import CallHost
 from rpcnet.errors import (
@@ -63,11 +64,11 @@ CODEC = compile_method(DEFINITION, max_depth=8, max_bytes=1 << 20)
 ENCODING = Encoding(CODEC)
 
 
-class Pump:
+class Pump(Corkable):
     """The pump of a port without a port: the dispatcher never reads."""
 
     def __init__(self) -> None:
-        self.busy = False
+        super().__init__()
         self.finished = 0
         self.thread = threading.get_ident()
 

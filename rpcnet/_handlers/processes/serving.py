@@ -30,6 +30,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.loaded_entries import Entry
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.pump import Corkable
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.keys import NEVER
@@ -86,7 +87,7 @@ def header_of(call: IncomingCall) -> CallHeader:
     return cast("ForwardedSession", call.session).header
 
 
-class _SocketPump:
+class _SocketPump(Corkable):
     """The ``Pump`` of a worker process: the dispatcher's leader may read, and answers need no flush."""
 
     def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
@@ -94,7 +95,7 @@ class _SocketPump:
         self._reader = trio.lowlevel.ParkingLot()
         self._is_offered = False
         self._scope = trio.CancelScope()
-        self.busy = False
+        super().__init__()
         self.thread = get_ident()
 
     async def run(self, on_calls: Callable[[], None]) -> None:

@@ -210,7 +210,7 @@ class ClientSession(Session):
         if len(self._calls) > 1 or self._flush_after or pump.busy:
             self.write(lane, frame)
         elif link is None or not pump.send_at_once(link, lane, frame):
-            pump.busy = True  # no need to wake the flusher: this method flushes
+            pump.cork()  # no need to wake the flusher: this method flushes
             self.write(lane, frame)
             pump.finish()
 

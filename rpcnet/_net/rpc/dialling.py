@@ -441,11 +441,13 @@ class Dialler:
         early = dialled if dialled.may_assume else None
         expected = key[1] or None
         now = trio.current_time()
-        was_busy, self._pump.busy = self._pump.busy, True  # the flusher need not wake
+        was_busy = self._pump.busy
+        self._pump.cork()  # the flusher need not wake
         try:
             dialled.attach(self._quic.dial(resolved, dialled, expected_name=expected, now=now, early=early))
         finally:
-            self._pump.busy = was_busy
+            if not was_busy:
+                self._pump.uncork()
         self._pump.note_dial(dialled.link.address)
         if not was_busy:
             if dialled.is_early:
