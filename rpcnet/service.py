@@ -15,6 +15,7 @@ The rules of this file:
 from __future__ import annotations
 
 import functools
+import logging
 import types
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -121,7 +122,7 @@ def rpc(
     *,
     idempotent: bool = False,
     raises: Sequence[type[ApplicationError]] = (),
-    asyncio: Literal[False] = False,
+    asyncio: Literal[False] | None = None,
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
@@ -144,7 +145,7 @@ def rpc(
     *,
     idempotent: bool = False,
     raises: Sequence[type[ApplicationError]] = (),
-    asyncio: bool = False,
+    asyncio: bool | None = None,
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
@@ -175,7 +176,7 @@ def rpc(
         idempotent: whether running the method twice is harmless, so that a call with an unknown outcome may be retried.
         raises: the :class:`ApplicationError` classes that callers can catch; their names must differ.
         asyncio: whether this one method, an ``async def`` without streams, runs in an asyncio task. For a whole
-            service, use the flag of :func:`service`.
+            service, use the flag of :func:`service`. False does not override that, and logs a warning there.
         allow: a selector over the verified tags of the caller; other callers get ``PermissionDenied``.
         key: the name of a parameter, or of a field as in ``"order.customer"``. Calls with the same value there go to
             the same process, as long as it is available and not much busier than the others.
@@ -193,13 +194,14 @@ def rpc(
 
 
 def _mark(
-    method: object, *, idempotent: bool, raises: Any, asyncio: bool, allow: Any, key: Any, spill_over: Any
+    method: object, *, idempotent: bool, raises: Any, asyncio: bool | None, allow: Any, key: Any, spill_over: Any
 ) -> Callable[..., Any]:
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"rpc: {method!r} is not a method written with def")
     name = method.__qualname__
     if hasattr(method, LOADER):
         raise ConfigError(f"{name}: @loaded must be its only decorator of rpcnet")
+    declines_asyncio, asyncio = asyncio is False, False if asyncio is None else asyncio
     for option, value in (("idempotent", idempotent), ("asyncio", asyncio)):
         if not isinstance(value, bool):
             raise ConfigError(f"rpc: {option} = {value!r} of {name}: must be True or False")
@@ -209,7 +211,7 @@ def _mark(
         selector = None if allow is None else Selector.parse(allow)
     except ConfigError as error:
         raise ConfigError(f"rpc: allow of {name}: {error}") from None
-    setattr(method, _MARK, Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over))
+    setattr(method, _MARK, Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio))
     return direct(awaitable(method, asyncio=asyncio))
 
 
@@ -289,14 +291,21 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
         vars(getattr(cls, method)).setdefault(_CONTRACTS, WeakSet()).add(cls)
     count_entries(cls)
     if asyncio:
-        methods = _under_asyncio(methods)
+        methods = _under_asyncio(cls, methods)
         asyncio_services.add(cls)
     declared = ServiceDefinition(chosen, version, types.MappingProxyType(methods), cls, asyncio, enter, periodic)
     setattr(cls, _DEFINITION, declared)
     return cls
 
 
-def _under_asyncio(methods: dict[str, MethodDefinition]) -> dict[str, MethodDefinition]:
+def _under_asyncio(cls: type, methods: dict[str, MethodDefinition]) -> dict[str, MethodDefinition]:
+    for name, method in methods.items():
+        if method.kind is Kind.ASYNC and (mark := _mark_of(getattr(cls, name))) and mark.declines_asyncio:
+            logging.getLogger("rpcnet.rpc").warning(
+                "%s runs in asyncio like its service, despite @rpc(asyncio=False): remove that argument, or move the "
+                "method to a service without asyncio=True",
+                method.full_name,
+            )
     return {
         name: attrs.evolve(method, kind=Kind.ASYNCIO) if method.kind is Kind.ASYNC else method
         for name, method in methods.items()
@@ -380,7 +389,7 @@ def _served_by(cls: type, definition: ServiceDefinition) -> ServiceDefinition:
             _awaited(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
         methods[name] = check_override(cls, contract, method, marks) if owners else method
     if definition.asyncio:
-        methods = _under_asyncio(methods)
+        methods = _under_asyncio(cls, methods)
     periodic = periodic_methods(cls, definition.name, methods, asyncio=definition.asyncio)
     if methods == definition.methods and periodic == definition.periodic:
         return definition

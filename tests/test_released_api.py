@@ -34,6 +34,8 @@ DELIBERATE = {
     },
 }
 """Accepted incompatible changes since a release, each with the reason."""
+COMPATIBLE = {"- `rpc(asyncio)`: *Parameter default was changed*: `False` -> `None`"}
+"""Changes that are reported but affect no program: both defaults follow the service."""
 
 
 def unpack_release(release: str, folder: Path) -> None:
@@ -97,7 +99,9 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
 @pytest.mark.parametrize("release", RELEASES)
 def test_all_released_names_and_parameters_still_exist(release, tmp_path):
     unpack_release(release, tmp_path)
-    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE.get(release, set())
+    assert (
+        incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE.get(release, set()) | COMPATIBLE
+    )
 
 
 def test_former_attributes_of_a_client_exist_but_warn_and_are_not_listed():

@@ -65,6 +65,8 @@ class Mark:
     """The parameter or field that is the key of a call."""
     spill_over: float | None = None
     """The threshold for calls to go to the next owner of their key; None for the default."""
+    declines_asyncio: bool = False
+    """Whether ``asyncio=False`` was passed explicitly."""
 
 
 def names_in(cls: type) -> Mapping[str, type]:
