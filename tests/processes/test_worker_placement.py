@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 import trio
-from _pools import PATIENCE, needs_workers, serving
+from _pools import PATIENCE, needs_workers, serving, until
 from _zoo_app import Zoo
 
 import rpcnet
@@ -78,6 +78,9 @@ async def test_a_hot_model_stops_spilling_over_to_the_process_of_another(monkeyp
     hot, other = {process_order(slot_of(name), 2)[0]: name for name in "abcdefgh"}.values()
     async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=2)) as (node, _):
         zoo, loads = node.stub(Zoo), set()
+        for name in (hot, other):
+            await call(name)
+        await until(lambda: sum(each.items for each in node.statistics().loaded.values()) == 2)  # both report no room
         for _ in range(15):
             await call(other)
             async with trio.open_nursery() as nursery:
