@@ -24,12 +24,12 @@ LOAD_SECONDS, CALL_SECONDS = 0.2, 0.05
 QUIET_SECONDS = 2.5
 """Loading has stopped after so long without a load; busy models that share a process alternate every 1.2 seconds."""
 ROWS = (
+    ((1, 2, 1, 0), (32, 2, 2, 2)),  # first, while the pool has not yet restricted spill-over
     ((1, 1, 1, 1), (1, 1, 1, 1)),
     ((2, 1, 1, 0), (1, 1, 1, 1)),
     ((2, 2, 0, 0), (1, 1, 1, 1)),
     ((3, 1, 0, 0), (1, 1, 1, 1)),
     ((4, 0, 0, 0), (1, 1, 1, 1)),
-    ((1, 2, 1, 0), (32, 2, 2, 2)),
 )
 """How many names hash to each process, and the concurrent callers of each model."""
 

@@ -9,8 +9,11 @@ import trio
 
 import rpcnet
 from _stepping import PATIENCE
+from _trio_asyncio import needs_trio_asyncio
 from rpcnet._handlers import batcher
 from tests.handlers.test_loaded_in_threads import until
+
+IN_ASYNCIO = pytest.param("asyncio_batch", marks=needs_trio_asyncio)
 
 
 @asynccontextmanager
@@ -66,7 +69,7 @@ async def serving(kind, *, interleave=True):
                     gate.set()
 
 
-@pytest.mark.parametrize("kind", ["one_thread", "plain_batch", "batch", "asyncio_batch"])
+@pytest.mark.parametrize("kind", ["one_thread", "plain_batch", "batch", IN_ASYNCIO])
 async def test_warm_keys_run_during_a_load_and_the_cold_one_continues_between_them(kind):
     async with serving(kind) as (ask, nursery, log, queue, gates):
         nursery.start_soon(ask, "cold")
@@ -80,7 +83,7 @@ async def test_warm_keys_run_during_a_load_and_the_cold_one_continues_between_th
     assert log[1:] == [f"{step} {name}" for name in ("warm", "slow", "cold", "cold") for step in ("start", "end")]
 
 
-@pytest.mark.parametrize("kind", ["plain_batch", "batch", "asyncio_batch"])
+@pytest.mark.parametrize("kind", ["plain_batch", "batch", IN_ASYNCIO])
 async def test_a_batch_that_is_cancelled_while_it_waits_leaves_its_key_usable(kind):
     async with serving(kind) as (ask, nursery, log, queue, _):
         async with trio.open_nursery() as impatient:
