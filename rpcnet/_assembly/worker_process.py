@@ -18,6 +18,7 @@ from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
 from rpcnet._handlers.processes.claims import ClaimHolder
 from rpcnet._handlers.processes.described import describe
+from rpcnet._handlers.processes.json_descriptions import JsonDescriber
 from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
 from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
 from rpcnet._handlers.processes.serving import ProcessServer, header_of
@@ -126,6 +127,8 @@ class WorkerProcessAssembly:
         wear = Wear(settings["max_calls"], settings["max_memory_bytes"], lambda *why: sock.tell(Message.WORN_OUT, why))
         self._server = ProcessServer(sock, claims, self._table, config, self._take, wear=wear)
         self._metrics, self._metrics_wanted = AppMetrics(self._client_middleware), trio.Semaphore(0)
+        self._describer = JsonDescriber(self._table.definitions, sock)
+        self._node_fetches_json: bool = settings.get("fetches_json", False)
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
@@ -140,9 +143,13 @@ class WorkerProcessAssembly:
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         async with self._open_client() as client, entered:
             offer_own_log(self._socket)
-            self._socket.tell(Message.ENTERED, [describe(definition) for definition in self._table.definitions])
+            self._socket.tell(
+                Message.ENTERED,
+                [describe(one, node_fetches_json=self._node_fetches_json) for one in self._table.definitions],
+            )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node, client)
+                nursery.start_soon(self._describer.run)
                 nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
                     await self._server.run(inspection, dict if client is None else self._count_client)
@@ -164,6 +171,8 @@ class WorkerProcessAssembly:
             self._node_runs.set()
         elif message is Message.LOG:
             log_for_node(self._socket, *argument)
+        elif message is Message.DESCRIBE_JSON:
+            self._describer.take(*argument)
         elif message is Message.DRAIN:
             self._draining.set()
         elif message is Message.METRICS:
