@@ -255,12 +255,12 @@ class RpcConfig:
     max_calls_per_connection: int = attrs.field(default=1024, validator=_between(1, 1_000_000))
     """Calls that one peer may have in flight here. The peer knows this limit, and further calls wait there."""
     max_running_handlers: int = attrs.field(default=10_000, validator=_between(1, 1_000_000))
-    """Handlers that may run at once on this node. Further calls wait in the queue.
+    """Handlers that may run concurrently on this node. Further calls wait in the queue.
 
     Handlers that never suspend and those of built-in services do not count.
     """
     method_limits: Mapping[str, int] | None = attrs.field(default=None, validator=_is_limits, hash=False)
-    """Calls of individual services and methods that may run at once on this node: ``{"Printing.submit": 2}``.
+    """Concurrency limits of individual services and methods on this node: ``{"Printing.submit": 2}``.
 
     Further calls are refused with ``ResourceExhausted``, and clients retry them on another node. A name is
     ``"service"``, for all of its methods together, or ``"service.method"``. If the node does not serve it, the node
@@ -279,7 +279,7 @@ class RpcConfig:
     refuse_late_calls: bool = attrs.field(default=True, validator=_is_bool)
     """Whether an overloaded node refuses calls that would miss their deadline, so that other nodes can take them."""
     max_threads: int = attrs.field(default=40, validator=_between(1, 10_000))
-    """Plain ``def`` handlers that run at once on this node, each in a thread. Further calls wait."""
+    """Plain ``def`` handlers that run concurrently on this node, each in a thread. Further calls wait."""
     blocked_warning: float = attrs.field(default=1.0, validator=_between(0.001, 3600))
     """Seconds for which a handler may block the event loop before the log names it."""
     max_connections: int = attrs.field(default=4096, validator=_between(1, 1_000_000))
@@ -416,7 +416,7 @@ class PartitionConfig:
     If the time is shorter than a suspicion lasts, the two sides may disagree about which nodes belong to which.
     """
     least_lost: int = attrs.field(default=2, validator=_between(1, 10_000))
-    """Number of members that must be lost at once before a partition is suspected."""
+    """Number of members that must be lost simultaneously before a partition is suspected."""
     lost_share: float = attrs.field(default=0.2, validator=_between(0, 1))
     """Share of all members that must be lost as well.
 

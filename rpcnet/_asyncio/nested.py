@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from rpcnet._handlers.serving_loop import is_asyncio_imported_late
 from rpcnet.errors import ConfigError
 
 from .bridge import AsyncioBridge, BridgedTask
@@ -69,6 +70,11 @@ async def open_nested_loop(user: str) -> AsyncGenerator[NestedLoop, None]:
 
 def _remedy(error: Exception) -> str:
     """Return what to do after trio-asyncio could not be imported. Version 0.16 fails on Python 3.14."""
+    if is_asyncio_imported_late():
+        return (
+            ", but it was imported after the event loop had started without asyncio; "
+            "import the service at the top of the application's module, not inside its factory"
+        )
     others = "serve it with `rpcnet run` and @rpcnet.service(asyncio=True), or with rpcnet.ext.asyncio.Node"
     if isinstance(error, ModuleNotFoundError) and sys.version_info[:2] < _FIRST_WITHOUT_TRIO_ASYNCIO:
         return f": pip install trio-asyncio, or {others}"

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Collection, MutableMapping
 from typing import Any, Generic, ParamSpec, TypeVar
 
 from .tracebacks import clear_variables
@@ -56,6 +56,15 @@ def hides_variables(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
+class HiddenText(str):
+    """A string that no repr shows."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<hidden>"
+
+
 class _HiddenHeader(bytes):
     __slots__ = ()
 
@@ -63,11 +72,11 @@ class _HiddenHeader(bytes):
         return "<hidden>"
 
 
-def hide_authorization(scope: MutableMapping[str, Any]) -> None:
-    """Keep the header ``Authorization`` out of the repr of an ASGI scope. Its value stays the same for readers."""
+def hide_authorization(scope: MutableMapping[str, Any], others: Collection[bytes] = ()) -> None:
+    """Keep ``Authorization`` and other headers out of the repr of an ASGI scope. Their values stay the same."""
     headers = scope["headers"]
     if not isinstance(headers, list):
         headers = scope["headers"] = list(headers)
     for index, (name, value) in enumerate(headers):
-        if name == b"authorization":
+        if name == b"authorization" or name in others:
             headers[index] = (name, _HiddenHeader(value))  # in place, because the frames above have the same list

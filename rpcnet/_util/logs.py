@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from contextvars import Context, ContextVar
 
 from .context import call_maker, logged_as, served_call
-from .log_text import field_name, field_text, trace_id_of
+from .log_text import field_name, field_text, on_one_line, trace_id_of
 
 LOGGERS = (
     "rpcnet.access",
@@ -112,5 +112,15 @@ class LogFields(logging.Filter):
         return True
 
 
+class _OwnFields(LogFields):
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Also escape the name of the peer, which a caller with the shared secret chooses freely."""
+        peer = vars(record).get("peer")
+        if isinstance(peer, str) and not peer.isprintable() and isinstance(record.args, tuple):
+            record.peer = escaped = on_one_line(peer)
+            record.args = tuple(escaped if each is peer else each for each in record.args)
+        return super().filter(record)
+
+
 for _name in LOGGERS:
-    logging.getLogger(_name).addFilter(LogFields())
+    logging.getLogger(_name).addFilter(_OwnFields())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,6 +16,14 @@ from rpcnet._core.addresses import check_setting, is_loopback, parse_address
 from rpcnet._json.styles import Style
 from rpcnet._net.security.secrets_file import refuse_key_as_path
 from rpcnet._net.variables import read_variable
+from rpcnet._services.application import (
+    ApplicationConfigError,
+    ApplicationFailure,
+    import_middleware,
+    search_current_directory,
+)
+from rpcnet._util.default_log import set_default_log, standard_error_handler, start_default_log
+from rpcnet._util.logs import configure_logs
 
 from ._metrics import needing_prometheus
 from ._options import (
@@ -30,6 +37,7 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import printable, report_error
+from ._request_options import AccessLogOption, ClientMiddlewareOption, LogMetadataOption, items_of
 from ._unused import warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if TYPE_CHECKING:
@@ -62,13 +70,25 @@ class _Options:
     no_token: Annotated[
         bool, typer.Option("--no-token", help="Serve other machines without a token, as behind a proxy.")
     ] = False
-    origins: Annotated[list[str] | None, _repeatable("--allow-origin", "URL", "A web page that may call")] = None
+    origins: Annotated[list[str] | None, _repeatable("--allow-origin", "URL", "An origin that CORS allows")] = None
     hosts: Annotated[
         list[str] | None, _repeatable("--allow-host", "NAME", "A host name of a gateway without a token")
     ] = None
     headers: Annotated[
         list[str] | None, _repeatable("--forward-header", "NAME", "A header that handlers get as metadata")
     ] = None
+    token_header: Annotated[
+        str | None, typer.Option(metavar="NAME", help="A header for the token, so that Authorization can be forwarded.")
+    ] = None
+    no_trace_context: Annotated[
+        bool, typer.Option("--no-trace-context", help="Do not forward the headers traceparent and tracestate.")
+    ] = False
+    client_middleware: ClientMiddlewareOption = None
+    log_metadata: LogMetadataOption = None
+    access_log: AccessLogOption = None
+    max_metadata_bytes: Annotated[
+        int, _limit("--max-metadata-bytes", "N", "The size of the forwarded headers; nodes have this limit too.")
+    ] = rpcnet.RpcConfig().max_metadata_bytes
     json_style: Annotated[
         Style, typer.Option(help="The names and unions in JSON: rpcnet's own, or those of FastAPI.")
     ] = Style.RPCNET
@@ -123,21 +143,10 @@ def gateway(
     """
     try:
         from rpcnet.ext.asyncio import connect_cluster  # noqa: PLC0415
-        from rpcnet.ext.gateway import Gateway, GatewayLimits  # noqa: PLC0415 - an extra
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette uvicorn httptools") from None
-    application = Gateway(
-        expose,
-        token=_token(options),
-        no_token=options.no_token,
-        origins=options.origins or (),
-        hosts=options.hosts or (),
-        headers=options.headers or (),
-        json_style=options.json_style.value,
-        limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
-        wait_for_worker=options.wait_for_worker,
-    )
+    application = _application(options, expose)
     server = GatewayServer(
         application,
         options.bind,
@@ -152,10 +161,17 @@ def gateway(
     warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
     if options.hosts and read_variable(TOKEN_VARIABLE):
         warn_unused("--allow-host", "a gateway with a token answers to every host name")
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    context.call_on_close(set_default_log(standard_error_handler()))
+    middleware = _middleware(options)
+    start_default_log()
+    configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup
+    seeds, config = (
+        split_seeds(options.seeds) or (LOCAL,),
+        rpcnet.RpcConfig(max_metadata_bytes=options.max_metadata_bytes),
+    )
     try:
         code = server.run(
-            functools.partial(connect_cluster, split_seeds(options.seeds) or (LOCAL,), security=security),
+            functools.partial(connect_cluster, seeds, security=security, config=config, middleware=middleware),
             beside=_metrics(application, options.metrics),
             started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
             waiting=lambda line: typer.echo(printable(line), err=True),
@@ -163,6 +179,38 @@ def gateway(
     except rpcnet.RpcNetError as error:
         code = report_error(error, as_json=False)
     raise typer.Exit(code)
+
+
+def _application(options: _Options, expose: list[str]) -> Gateway:
+    from rpcnet.ext.gateway import Gateway, GatewayLimits  # noqa: PLC0415 - an extra
+
+    return Gateway(
+        expose,
+        token=_token(options),
+        no_token=options.no_token,
+        origins=options.origins or (),
+        hosts=options.hosts or (),
+        headers=options.headers or (),
+        token_header=options.token_header,
+        trace_context=not options.no_trace_context,
+        log_metadata=items_of(options.log_metadata),
+        access_log=bool(options.access_log),
+        json_style=options.json_style.value,
+        limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
+        wait_for_worker=options.wait_for_worker,
+    )
+
+
+def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]:
+    if options.client_middleware:
+        search_current_directory()
+    try:
+        return import_middleware(items_of(options.client_middleware))
+    except ApplicationConfigError as error:
+        raise rpcnet.ConfigError(f"--client-middleware {error}") from None
+    except ApplicationFailure as failure:
+        typer.echo(str(failure), err=True)
+        raise typer.Exit(1) from None
 
 
 @asynccontextmanager

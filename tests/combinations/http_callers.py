@@ -20,7 +20,7 @@ from rpcnet.ext.gateway._server import GatewayServer
 
 from .blocking_callers import start_thread, wait_until
 from .calls import calls_of
-from .plans import METADATA
+from .plans import METADATA, TOKEN
 
 
 def from_gateway(client):
@@ -58,7 +58,7 @@ def from_mounted_gateway(client):
 
 def _gateway(client, **options):
     limits = GatewayLimits(max_body_bytes=16 << 20, timeout=3600)
-    return Gateway(client.services, headers=[METADATA], limits=limits, **options)
+    return Gateway(client.services, headers=[METADATA, TOKEN], limits=limits, **options)
 
 
 def _carry_out_plans(client, port):

@@ -14,6 +14,8 @@ from .values import VALUES
 ITEMS = 2
 """The length of every stream."""
 METADATA = "x-group"
+TOKEN = "x-token"
+"""The metadata key that nested calls pass on, if the node has that setting."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,7 +77,7 @@ class Plan:
 
     @property
     def metadata(self):
-        return {METADATA: str(self.group)}
+        return {METADATA: str(self.group), TOKEN: f"of {self.group}"}
 
     @property
     def sender_stops(self):

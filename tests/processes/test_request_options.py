@@ -148,3 +148,15 @@ async def test_the_node_writes_the_records_that_no_worker_process_takes(autojump
         await log("last")
         assert written.getvalue().split()[2:] == ["info", "error"]
     assert written.getvalue().split()[4:] == ["last"]
+
+
+@pytest.mark.slow
+def test_an_asyncio_service_that_a_factory_imports_late_is_named_as_the_cause(signs):
+    (signs / "trio_asyncio.py").write_text("raise ModuleNotFoundError")
+    (signs / "app.py").write_text("def make():\n import late\n return late.Late")
+    service = (
+        "import rpcnet\n@rpcnet.service(asyncio=True)\nclass Late:\n @rpcnet.rpc\n async def ping(self) -> None: pass"
+    )
+    (signs / "late.py").write_text(service)
+    ended = subprocess.run([*RUN, "app:make"], cwd=signs, capture_output=True, text=True, check=False, timeout=PATIENCE)
+    assert "import the service at the top of the application's module" in ended.stderr

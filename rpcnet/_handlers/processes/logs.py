@@ -82,9 +82,10 @@ def log_for_node(sock: ProcessSocket, number: int, encoded: bytes) -> None:
     with contextlib.suppress(Exception):  # if a filter fails, the node writes the record
         record = _unpickled(encoded)
         logger = logging.getLogger(record.name)
-        handle = logger.callHandlers if logger.disabled else logger.handle  # dictConfig disables loggers by default
-        if record.levelno >= logger.level:  # only an error needs Sentry's scope; others would stay there as breadcrumbs
-            (copy_context() if record.levelno >= logging.ERROR else Context()).run(handle, record)
+        # Only an error needs Sentry's scope. Other records would stay there as breadcrumbs.
+        context = copy_context() if record.levelno >= logging.ERROR else Context()
+        if record.levelno >= logger.level and context.run(logger.filter, record):
+            context.run(logger.callHandlers, record)  # even if dictConfig has disabled the logger, which is its default
         sock.tell(Message.LOG, number)
 
 

@@ -3,7 +3,7 @@
 The rules of this file:
 
 * With a token, every request needs it, except the preflight of a browser. It is compared in constant time, and only
-  read from the ``Authorization`` header, which browsers never add by themselves.
+  read from the ``Authorization`` header or the ``token_header``, which browsers never add by themselves.
 * Without a token, only this machine may connect, unless the gateway is explicitly open to everyone. A request
   that a proxy has forwarded is not from this machine, whichever address its headers claim.
 * Without a token, the request must name an IP address, ``localhost`` or a listed host. Otherwise a web page could
@@ -39,6 +39,7 @@ _NAME = r"[a-z0-9_.-]+"
 _HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
 _ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{_HOST.pattern}")
 _PROTOCOL_HEADERS = ("authorization", "content-encoding", "connect-protocol-version", "connect-timeout-ms")
+_TRACE_HEADERS = ("traceparent", "tracestate")
 _PROXY_HEADER = re.compile(rb"forwarded|via|x-real-ip|x-forwarded-.*", re.IGNORECASE)
 _RESPONSE_HEADERS = (
     (b"cache-control", b"no-store"),
@@ -82,6 +83,7 @@ class Guard:
         app: ASGIApp,
         *,
         token: str | None,
+        token_header: str | None,
         no_token: bool,
         origins: Iterable[str],
         hosts: Iterable[str],
@@ -94,14 +96,22 @@ class Guard:
             raise ConfigError(f"no_token = {no_token!r}: must be True or False")
         if token is not None and no_token:
             raise ConfigError("the gateway has a token, but is also told to have none")
-        if token is not None and "authorization" in headers:
-            raise ConfigError("header 'authorization': it contains the gateway's token, which services must not get")
+        if token is None and token_header is not None:
+            raise ConfigError(f"the token header {token_header!r} needs a token, and the gateway has none")
+        if token is not None and (name := token_header or "authorization") in headers:
+            raise ConfigError(
+                f"header {name!r}: it contains the gateway's token, which services must not get; "
+                "name another header for that with --token-header or token_header="
+            )
+        self._token_header = None if token_header is None else token_header.encode()
+        headers = [*headers, *([token_header] if token_header else [])]
+        self._hidden = frozenset(name.encode() for name in headers)
         self._on_refusal = on_refusal
         self._digest = None if token is None else _digest(token)
         self._is_open = no_token
         self._origins = listed("origin", origins, _ORIGIN, "write it as browsers do, such as https://app.example.com")
         self._hosts = listed("host", hosts, re.compile(_NAME), "must be a name without a port, such as api.example.com")
-        self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *headers), docs=PAGE)
+        self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *_TRACE_HEADERS, *headers), docs=PAGE)
 
     def _behind_token(self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: str | None) -> ASGIApp:
         checked = functools.partial(self._authenticate, app, docs)
@@ -139,8 +149,8 @@ class Guard:
         return self._pass_on(self._app, scope, receive, send_with_headers)
 
     def _pass_on(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
-        if self._digest is not None:
-            hide_authorization(scope)
+        if self._digest is not None or self._hidden:
+            hide_authorization(scope, self._hidden)
         error = self._check_source(scope)
         return (app if error is None else self._refusal(error))(scope, receive, send)
 
@@ -170,17 +180,28 @@ class Guard:
                 return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
         return None
 
+    def has_own_token(self, header: str) -> bool:
+        """Return whether a word in the value of a header is the gateway's token."""
+        return any(map(self._is_token, _TOKEN.findall(header.replace(", ", " "))))
+
+    def _is_token(self, text: str) -> bool:
+        return self._digest is not None and hmac.compare_digest(_digest(text.strip()), self._digest)
+
+    def _is_authenticated(self, scope: Scope) -> bool:
+        if self._token_header is not None and (values := header_values(scope, self._token_header)):
+            return self._is_token(values[0])
+        scheme, _, token = (header_values(scope, b"authorization") or [""])[0].partition(" ")
+        return self._is_token(token) and scheme.lower() == "bearer"
+
     def _authenticate(
         self, app: ASGIApp, docs: str | None, scope: Scope, receive: Receive, send: Send
     ) -> Awaitable[None]:
-        if self._digest is not None:
-            scheme, _, token = (header_values(scope, b"authorization") or [""])[0].partition(" ")
-            if not hmac.compare_digest(_digest(token.strip()), self._digest) or scheme.lower() != "bearer":
-                challenge = {"www-authenticate": "Bearer"}
-                error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
-                refusal = self._refusal(error)
-                is_page = scope["method"] == "GET" and own_path(scope) == docs
-                return (page(401, challenge) if is_page else refusal)(scope, receive, send)
+        if self._digest is not None and not self._is_authenticated(scope):
+            challenge = {"www-authenticate": "Bearer"}
+            error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
+            refusal = self._refusal(error)
+            is_page = scope["method"] == "GET" and own_path(scope) == docs
+            return (page(401, challenge) if is_page else refusal)(scope, receive, send)
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()
         return app(scope, receive, send)

@@ -20,17 +20,22 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 import rpcnet
 from rpcnet._core.calls.call_meter import OTHER, CallMeter
 from rpcnet._json.styles import Style
+from rpcnet._util.checks import checked
 from rpcnet._util.hidden import hides_variables
+from rpcnet._util.log_text import field_text
+from rpcnet._util.logs import request_fields
 from rpcnet.errors import Status
 
-from ._access import Guard, header_values, listed, own_path
+from ._access import Guard, listed, own_path
 from ._catalog import Catalog, Exposure
 from ._docs import PATHS, response_for
 from ._errors import HttpError, ResponseAborted, not_found, overloaded, public_error, to_json_bytes
 from ._exchange import Backend, Exchange
 from ._limits import GatewayLimits
 from ._lingering import answer_and_linger, closes_after_a_body
+from ._metadata import listed_headers, trace_headers
 from ._openapi import openapi_document
+from ._request_log import RequestLog, note_field
 from ._requests import IncomingRequest
 from ._responses import OutgoingResponse
 from ._spool import Spools
@@ -38,8 +43,13 @@ from ._statistics import GatewayStatistics
 from ._waiting import WaitingRoom
 
 _MAX_COUNTED_METHODS = 1000
+_TRACE = "rpcnet.trace"
+"""The key of the trace context in the scope of a request."""
 _OK, _CANCELLED = Status.OK, Status.CANCELLED  # looking up the member of an enum is slow
 _HEADER = re.compile(r"[a-z0-9_-]+")
+_HEADER_RULE = "must be the name of a header, such as X-Request-Id"
+_TOKEN_HEADER = re.compile(r"(?!(authorization|cookie|traceparent|tracestate)$)[a-z0-9_-]+")
+_TOKEN_HEADER_RULE = "must be the name of a header without another use, such as X-Api-Key"  # noqa: S105 - a message
 
 
 class Gateway:
@@ -52,10 +62,15 @@ class Gateway:
         expose: what can be called: ``"Service"`` for all of its methods, or ``"Service.method"``.
         token: the bearer token that every request needs, at least 16 characters. Without one, the gateway only serves
             clients on this machine, and no requests with the headers of a proxy.
+        token_header: a header that may have the bare token instead, so that ``headers`` can list ``Authorization``.
         no_token: serve clients on other machines without a token, for example behind a proxy that authenticates them.
         origins: the web pages that may call it, such as ``"https://app.example.com"``.
         hosts: its host names besides ``localhost``; only checked if there is no token.
         headers: the request headers that handlers get as metadata, with their names in lower case.
+        trace_context: whether a valid ``traceparent``, and its ``tracestate``, become metadata too.
+        log_metadata: the request headers that become fields of the gateway's log records. If ``x-request-id`` is among
+            them, a request without one gets one, and the response has it.
+        access_log: whether to log each request to the logger ``rpcnet.access``.
         limits: what clients may use; default ``GatewayLimits()``.
         json_style: ``"fastapi"`` for the JSON that FastAPI has for the same models: aliases, and members of unions
             without their names. The default has the names of fields, and ``[name, value]``.
@@ -72,10 +87,14 @@ class Gateway:
         expose: Iterable[str],
         *,
         token: str | None = None,
+        token_header: str | None = None,
         no_token: bool = False,
         origins: Iterable[str] = (),
         hosts: Iterable[str] = (),
         headers: Iterable[str] = (),
+        trace_context: bool = True,
+        log_metadata: Iterable[str] = (),
+        access_log: bool = False,
         limits: GatewayLimits | None = None,
         json_style: Literal["rpcnet", "fastapi"] = "rpcnet",
         wait_for_worker: float = 0.0,
@@ -84,18 +103,26 @@ class Gateway:
         if json_style not in [style.value for style in Style]:
             raise rpcnet.ConfigError(f"json_style = {json_style!r}: must be 'rpcnet' or 'fastapi'")
         self._style = Style(json_style)
-        self._headers = listed("header", headers, _HEADER, "must be the name of a header, such as X-Request-Id")
+        self._headers = listed("header", headers, _HEADER, _HEADER_RULE)
+        logged = listed("log_metadata", log_metadata, _HEADER, _HEADER_RULE)
+        if token_header is not None:
+            [token_header] = listed("token_header", [token_header], _TOKEN_HEADER, _TOKEN_HEADER_RULE)
+            if token_header in logged:
+                raise rpcnet.ConfigError(f"log_metadata: {token_header!r} has the token, which is never logged")
+        self._token_header, self._has_traces = token_header, checked("trace_context", trace_context, bool)
+        self._log = RequestLog(self._guarded, logged, has_access_log=checked("access_log", access_log, bool))
         self._backend = Backend(limits or GatewayLimits(), WaitingRoom(wait_for_worker))
         self._meter = CallMeter([OTHER], room=_MAX_COUNTED_METHODS)
         self._has_token = token is not None
         self._guard = Guard(
             self._answer,
             token=token,
+            token_header=token_header,
             no_token=no_token,
             origins=origins,
             hosts=hosts,
             headers=self._headers,
-            on_refusal=lambda status: self._meter.end(OTHER, 0.0, status),
+            on_refusal=self._on_refusal,
         )
         self._running: set[Exchange] = set()
         self._spools = Spools()
@@ -155,10 +182,21 @@ class Gateway:
         """Answer a request."""
         if scope["type"] == "websocket":
             await send({"type": "websocket.close"})
-        elif scope["type"] == "http" and closes_after_a_body(scope):
-            await answer_and_linger(self._guard, scope, receive, send)
         elif scope["type"] == "http":
-            await self._guard(scope, receive, send)
+            trace = scope[_TRACE] = trace_headers(scope) if self._has_traces else {}
+            if trace or self._log.is_enabled:
+                await self._log.answer(scope, receive, send, trace)
+            else:
+                await self._guarded(scope, receive, send)
+
+    def _guarded(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+        if closes_after_a_body(scope):
+            return answer_and_linger(self._guard, scope, receive, send)
+        return self._guard(scope, receive, send)
+
+    def _on_refusal(self, status: Status) -> None:
+        self._meter.end(OTHER, 0.0, status)
+        note_field("status", status.name)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = IncomingRequest(scope, receive, self._backend.limits)
@@ -181,6 +219,8 @@ class Gateway:
         finally:
             self._running.remove(exchange)
             self._meter.end(exchange.method_name, time.monotonic() - exchange.started_at, status)
+            if status is not _OK:
+                note_field("status", status.name)
 
     def _route(self, scope: Scope, exchange: Exchange) -> Awaitable[None]:
         if len(self._running) > (limit := self._backend.limits.max_requests):
@@ -191,10 +231,12 @@ class Gateway:
         is_method = name.isidentifier() and self._exposure.includes(service, name)
         if not is_method or scope["method"] != "POST":
             return self._send_page(scope, path, exchange.response, is_method=is_method)
-        return exchange.call(service, name, self._metadata(scope) if self._headers else {})
+        if (fields := request_fields.get()) is not None:
+            fields["method"] = field_text(f"{service}.{name}")
+        return exchange.call(service, name, self._metadata(scope) if self._headers else scope[_TRACE])
 
     def _metadata(self, scope: Scope) -> dict[str, str]:
-        return {name: ", ".join(values) for name in self._headers if (values := header_values(scope, name.encode()))}
+        return {**scope[_TRACE], **listed_headers(scope, self._headers, self._guard.has_own_token)}
 
     async def _send_page(self, scope: Scope, path: str, response: OutgoingResponse, *, is_method: bool) -> None:
         """Answer a request that is not a call."""
@@ -202,7 +244,9 @@ class Gateway:
             await response.send_whole(await response_for(path))
         elif path == "/openapi.json" and scope["method"] == "GET":
             methods, root = await self._backend.require_catalog().newest(), scope.get("root_path", "")
-            document = openapi_document(methods, root, self._headers, has_token=self._has_token)
+            document = openapi_document(
+                methods, root, self._headers, has_token=self._has_token, token_header=self._token_header
+            )
             await response.send_json(to_json_bytes(document))
         elif is_method or path == "/openapi.json":
             allowed = "POST" if is_method else "GET"

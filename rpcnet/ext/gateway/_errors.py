@@ -172,11 +172,13 @@ def is_own_error(error: StatusError) -> bool:
 
 def _is_about_size(error: ResourceExhausted) -> bool:
     """Return whether a message was too large. Only the text tells that from an overload, which has the same status."""
-    return "max_message_bytes" in error.message
+    return "max_message_bytes" in error.message or "max_metadata_bytes" in error.message
 
 
 def _too_large(error: ResourceExhausted, path: str) -> HttpError:
     """Return an error without 429, which would ask the client to try again."""
     log.warning("%r failed with %s: %r", path, type(error).__name__, str(error))
+    if "max_metadata_bytes" in error.message:
+        return HttpError(error.status, "the forwarded headers are larger than the limit max_metadata_bytes", 431)
     what, http_status = ("result", 500) if _RESULT.search(error.message) else ("request", 413)
     return HttpError(error.status, f"the {what} is larger than the service's limit max_message_bytes", http_status)

@@ -44,14 +44,17 @@ _TIMEOUT: Schema = {
 }
 
 
-def openapi_document(methods: Sequence[Method], root_path: str, headers: Sequence[str], *, has_token: bool) -> Schema:
+def openapi_document(
+    methods: Sequence[Method], root_path: str, headers: Sequence[str], *, has_token: bool, token_header: str | None
+) -> Schema:
     """Return the OpenAPI document. Its version is a hash, which changes when the methods do.
 
     Args:
         methods: the exposed methods.
         root_path: where the gateway is mounted.
         headers: the request headers that become metadata.
-        has_token: whether requests need a bearer token.
+        has_token: whether requests need a token.
+        token_header: its header, if that is not ``Authorization``.
     """
     schemas = {"Error": _error({"type": "object"}), "ErrorCode": choice_schema(map(code_of, HTTP_STATUS))}
     shared = [_TIMEOUT, *({"name": name, "in": "header", "schema": {"type": "string"}} for name in headers)]
@@ -73,9 +76,14 @@ def openapi_document(methods: Sequence[Method], root_path: str, headers: Sequenc
         "paths": paths,
         "components": {"schemas": schemas},
     }
-    if has_token:
-        document["components"]["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
-        document["security"] = [{"token": []}]
+    bearer = {"type": "http", "scheme": "bearer"}
+    own = bearer if token_header is None else {"type": "apiKey", "in": "header", "name": token_header}
+    choices = [{"token": own} if has_token else {}]
+    if "authorization" in headers:  # OpenAPI ignores it as a parameter
+        choices.insert(0, {**choices[0], "user": bearer})
+    if choices[0]:
+        document["components"]["securitySchemes"] = choices[0]
+        document["security"] = [{name: [] for name in choice} for choice in choices]
     return document
 
 

@@ -1,0 +1,40 @@
+"""The headers of a request that become the metadata of its call.
+
+The rules of this file:
+
+* Listed headers are passed on as they are, except an ``Authorization`` that has the gateway's own token.
+* ``traceparent`` is passed on if it is valid, and ``tracestate`` only together with it (W3C Trace Context, section 3).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+
+from starlette.types import Scope
+
+from rpcnet._util.hidden import HiddenText
+from rpcnet._util.log_text import trace_id_of
+
+from ._access import header_values
+
+_TRACESTATE = re.compile(r"[ -~\t]{1,512}")
+
+
+def listed_headers(scope: Scope, names: Sequence[str], has_own_token: Callable[[str], bool]) -> dict[str, str]:
+    """Return the values of some headers. Any of them may be a credential, so no repr shows them."""
+    found: dict[str, str] = {
+        name: HiddenText(", ".join(values)) for name in names if (values := header_values(scope, name.encode()))
+    }
+    if "authorization" in found and has_own_token(found["authorization"]):
+        del found["authorization"]
+    return found
+
+
+def trace_headers(scope: Scope) -> dict[str, str]:
+    """Return the trace context of a request; nothing if it has none, or an invalid one."""
+    parents = header_values(scope, b"traceparent")
+    if len(parents) != 1 or not trace_id_of(parent := parents[0].strip()):
+        return {}
+    state = ",".join(header_values(scope, b"tracestate"))
+    return {"traceparent": parent, **({"tracestate": state} if _TRACESTATE.fullmatch(state) else {})}
