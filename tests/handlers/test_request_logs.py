@@ -63,7 +63,7 @@ async def test_each_call_has_one_access_record_however_it_ends(records):
     assert [(each.peer, each.method, each.status, each.x_request_id) for each in records("rpcnet.access")] == [
         ("web", "Shop.fail", "INTERNAL", "r1"),
         ("web", "Shop.guarded", "PERMISSION_DENIED", "r2"),
-        ("web", "Shop.fail", "RESOURCE_EXHAUSTED", ""),
+        *[("web", "Shop.fail", "RESOURCE_EXHAUSTED", "")] * 3,  # the client retries
         ("web", "Shop.watch", "CANCELLED", "r4"),
     ]
 
