@@ -37,7 +37,7 @@ def _inside(value: Any) -> Iterable[Any]:
         return value
     if isinstance(value, dict):
         return (*value, *value.values())
-    names = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "__dataclass_fields__", None)
+    names: Any = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
     stored = getattr(value, "__dict__", None)  # reading a deprecated field would warn
     return [stored.get(name) if stored else getattr(value, name, None) for name in names]
