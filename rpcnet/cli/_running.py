@@ -77,12 +77,15 @@ async def in_background(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[N
 @asynccontextmanager
 async def started_in_background(task: Callable[..., Awaitable[object]]) -> AsyncGenerator[Any, None]:
     """Start a task, yield the value that it reports as started, and cancel it at the end of the block."""
-    failure: Exception | None = None
-    async with trio.open_nursery() as nursery:
-        try:
-            yield await nursery.start(task)
-        except Exception as error:  # noqa: BLE001 - raised again below, outside the nursery and its group
-            failure = error
-        nursery.cancel_scope.cancel()
-    if failure is not None:
-        raise failure
+    failures: list[Exception] = []  # raised again below, outside the nursery and its group
+    try:
+        async with trio.open_nursery() as nursery:
+            try:
+                yield await nursery.start(task)
+            except Exception as error:  # noqa: BLE001 - see above
+                failures.append(error)
+            nursery.cancel_scope.cancel()
+    except ExceptionGroup as group:  # the task has failed
+        failures += group.exceptions
+    if failures:
+        raise failures[0]
