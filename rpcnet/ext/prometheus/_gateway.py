@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 from starlette.applications import Starlette
 from starlette.routing import Route
 
+from rpcnet._handlers.processes.app_metrics import client_metrics
 from rpcnet._net.http import HttpListener
 
 from ._exporter import MetricsPage
@@ -41,20 +42,34 @@ class GatewayExporter(Collector):
         return (metric.family(statistics) for metric in GATEWAY)
 
 
-def serving_metrics(gateway: Gateway, setting: str, bind: str) -> AbstractAsyncContextManager[str]:
+class _OfMiddleware(Collector):
+    def __init__(self, middleware: Sequence[object]) -> None:
+        self._middleware = middleware
+
+    def collect(self) -> list[Family]:
+        return client_metrics(self._middleware)
+
+
+def serving_metrics(
+    gateway: Gateway, setting: str, bind: str, middleware: Sequence[object] = ()
+) -> AbstractAsyncContextManager[str]:
     """Return a block for asyncio that serves the metrics of a gateway, and yields their URL.
 
+    They include those of a ``ClientCalls`` among the middleware of its client.
     Entering it raises ``ConfigError`` if the address is invalid, or cannot be bound.
     """
     from rpcnet._asyncio.managers import BridgedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
 
-    return BridgedBlock(lambda: _serving_in_trio(gateway, setting, bind), None, lambda url, _: url)
+    return BridgedBlock(lambda: _serving_in_trio(gateway, setting, bind, middleware), None, lambda url, _: url)
 
 
 @asynccontextmanager
-async def _serving_in_trio(gateway: Gateway, setting: str, bind: str) -> AsyncGenerator[str, None]:
+async def _serving_in_trio(
+    gateway: Gateway, setting: str, bind: str, middleware: Sequence[object]
+) -> AsyncGenerator[str, None]:
     registry = CollectorRegistry()
     registry.register(GatewayExporter(gateway))
+    registry.register(_OfMiddleware(middleware))
     listener = await HttpListener.open(setting, bind)
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:

@@ -203,7 +203,11 @@ COMMON: tuple[Metric[Statistics], ...] = (
     _of_loaded("load_seconds_total", "load_seconds", "Time that loads have taken."),
     _of_loaded("items", "items", "Values that are open, or are being opened or closed."),
     _of_loaded("waiting", "waiting", "Uses that wait for a load, or for room."),
-    Metric("rpcnet_server_calls_in_flight", "Calls that are waiting or running here.", _one(lambda s: s.active_calls)),
+    Metric(
+        "rpcnet_server_calls_in_flight",
+        "Calls that are waiting or running here, without those that only watch the node.",
+        _one(lambda s: s.active_calls),
+    ),
     Metric(
         "rpcnet_server_calls_waiting",
         "Calls that wait here for the event loop, a handler slot, a thread or a batch.",
@@ -368,28 +372,28 @@ NODE: tuple[Metric[NodeSeen], ...] = (
     ),
     Metric(
         "rpcnet_client_attempts_in_flight",
-        "Attempts in flight from the node's own client.",
+        "Attempts in flight from the node's own client and its worker processes.",
         _one(lambda n: sum(each.active for each in n.statistics.client.per_node.values())),
     ),
     Metric(
         "rpcnet_client_calls_waiting",
-        "Calls of the node's own client that wait for a worker to appear or to have a free slot.",
+        "Calls of the node and its worker processes that wait for a worker to appear or to have a free slot.",
         _each(lambda n: n.statistics.client.waiting_calls),
         ("service",),
     ),
     Metric(
         "rpcnet_client_calls_begun_total",
-        "Calls started by the node's own client.",
+        "Calls started by the node's own client and its worker processes.",
         _one(lambda n: n.statistics.client.calls),
     ),
     Metric(
         "rpcnet_client_calls_failed_total",
-        "Calls of this client that ended with an error.",
+        "Calls of these clients that ended with an error.",
         _one(lambda n: n.statistics.client.failures),
     ),
     Metric(
         "rpcnet_client_retries_total",
-        "Attempts of this client after the first one of a call.",
+        "Attempts of these clients after the first one of a call.",
         _one(lambda n: n.statistics.client.retries),
     ),
 )
