@@ -46,6 +46,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
         QueryReport as QueryReport,
         RttReport as RttReport,
     )
+    from ._handlers.call_listing import CallListing as CallListing, CallReport as CallReport
     from ._builtin.broadcaster import QueryAnswers as QueryAnswers
     from ._builtin.keys import (
         ClusterKeys as ClusterKeys,
@@ -198,6 +199,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
         "QueryReport",
         "RttReport",
     ),
+    "_handlers.call_listing": ("CallListing", "CallReport"),
     "_core.builtin_contracts": (
         "Health",
         "HealthStatus",

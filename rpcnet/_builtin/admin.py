@@ -6,6 +6,7 @@ The rules of this file:
 * Changes require more. By default, the caller must be on the node's own machine: that allows an operator who is logged
   in there, but not every remote process that knows the secret. ``NodeConfig.admins`` replaces this rule by names, which
   certificates prove. Tags would not be safe, because every member chooses its own.
+* Stacks are for callers that may see tracebacks.
 * Nothing here runs code, reads files or reveals a key.
 """
 
@@ -23,6 +24,7 @@ from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, par
 from rpcnet._core.builtin_contracts import Health, KeyListing
 from rpcnet._core.calls.call_meter import MethodCalls
 from rpcnet._core.keys.keyring import GossipKey
+from rpcnet._handlers.call_listing import MAX_CALLS, CallListing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
 from rpcnet._version import __version__
@@ -178,6 +180,22 @@ class AdminService(Admin):
         return {
             name: _counted(calls) for name, calls in node.statistics().served.items() if not name.startswith(_BUILTIN)
         }
+
+    @rpc(idempotent=True)
+    async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:  # noqa: FBT001, FBT002
+        if not 1 <= limit <= MAX_CALLS:
+            raise InvalidArgument(f"limit = {limit}: must be from 1 to {MAX_CALLS}")
+        if not older_than >= 0:
+            raise InvalidArgument(f"older_than = {older_than}: must be at least 0")
+        call = current_call()
+        if stacks and not call.node.config.rpc.tracebacks:
+            raise PermissionDenied(
+                f"{call.node.name} does not show stacks: set 'tracebacks = true' under [rpc] in its settings file, "
+                "or RpcConfig(tracebacks=True)"
+            )
+        if stacks and not call._incoming.session.wants_tracebacks:  # noqa: SLF001 - private only for users
+            raise PermissionDenied("stacks are only sent to a client with RpcConfig(tracebacks=True)")
+        return await call.node._assembly.list_calls(older_than=older_than, limit=limit, stacks=stacks)  # noqa: SLF001
 
     @rpc(idempotent=True)
     async def rtt(self, node: str, count: int = 3) -> RttReport:

@@ -8,6 +8,7 @@ from typing import Any
 import attrs
 
 from rpcnet._core.builtin_contracts import KeyListing
+from rpcnet._handlers.call_listing import CallListing
 from rpcnet.events import NodeState
 from rpcnet.service import rpc, service
 from rpcnet.views import ClusterHealth
@@ -165,6 +166,21 @@ class Admin:
         """Return the finished incoming calls of the node, by method, without those of built-in services.
 
         They are counted from the first request on; see :meth:`Node.measure_calls`.
+        """
+        raise NotImplementedError
+
+    @rpc(idempotent=True)
+    async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:  # noqa: FBT001, FBT002
+        """Return the oldest running and waiting calls of the node, without those of built-in services.
+
+        Args:
+            older_than: the minimum age, in seconds.
+            limit: the maximum number of calls, from 1 to 1000.
+            stacks: whether to find out where each call waits.
+
+        Raises:
+            PermissionDenied: stacks were requested, and the node or the caller has not set ``RpcConfig.tracebacks``.
+            InvalidArgument: a number is out of range.
         """
         raise NotImplementedError
 

@@ -18,6 +18,7 @@ import attrs
 
 from rpcnet._builtin.admin_contract import MethodReport
 from rpcnet._core.calls.call_meter import DURATIONS
+from rpcnet._handlers.call_listing import CallReport
 from rpcnet.errors import Status
 
 _NO_FAULT = (Status.OK, Status.CANCELLED)  # cancelling a call is not an error
@@ -76,6 +77,8 @@ class CallBook:
     """The waiting calls of each worker that answers, by service."""
     processes: dict[str, Sequence[Mapping[str, Any]]] = attrs.field(factory=dict, init=False)
     """The worker processes of each worker that answers."""
+    oldest: dict[str, Sequence[CallReport]] = attrs.field(factory=dict, init=False)
+    """The oldest calls of each worker that answers."""
     _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
     _last: dict[str, tuple[float, Mapping[str, MethodReport]]] = attrs.field(factory=dict, init=False)
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
@@ -106,7 +109,7 @@ class CallBook:
 
     def miss(self, node_id: str) -> None:
         """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
-        for figures in (self._rates, self.waiting, self.processes):
+        for figures in (self._rates, self.waiting, self.processes, self.oldest):
             figures.pop(node_id, None)
 
     def forget_all_but(self, node_ids: Iterable[str]) -> None:

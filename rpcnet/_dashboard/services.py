@@ -1,4 +1,4 @@
-"""The tables at the top of the dashboard: services, recent errors and worker processes.
+"""The tables at the top of the dashboard: services, recent errors, worker processes and the oldest calls.
 
 The rules of this file:
 
@@ -12,6 +12,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import attrs
+
 from rpcnet._builtin.admin_contract import MemberReport
 from rpcnet._core.registry.readiness import is_ready
 from rpcnet.errors import error_for_status
@@ -23,12 +25,13 @@ MOST_ROWS = 100
 """The number of services, and of pools."""
 MOST_ERRORS = 8
 """The number of kinds of errors, the most frequent first."""
+MOST_CALLS = 10
 
 _Row = dict[str, Any]
 
 
 def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any]:
-    """Return the three tables, and the number of live workers and of those whose calls they include."""
+    """Return the four tables, and the number of live workers and of those whose calls they include."""
     workers = [member for member in members if member.services and member.state is not NodeState.LEFT]
     alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
     services = _services(workers, calls)
@@ -42,6 +45,7 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
             for (method, status), count in calls.recent_errors().most_common(MOST_ERRORS)
         ],
         "pools": _pools([calls.processes[worker.id] for worker in alive if worker.id in calls.processes]),
+        "oldest": _oldest(alive, calls),
         "workers": len(alive),
         "answered": sum(worker.id in calls.waiting for worker in alive),
     }
@@ -82,6 +86,13 @@ def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
             counts[pool].update({"processes": 1, "restarts": slot[0]["restarts"], state: 1})
     rows: list[_Row] = [{"name": pool, "ready": 0, **counted} for pool, counted in sorted(counts.items())]
     return _bounded(rows, [row["ready"] < row["processes"] for row in rows])
+
+
+def _oldest(workers: Iterable[MemberReport], calls: CallBook) -> list[_Row]:
+    rows = [
+        {"node": worker.name, **attrs.asdict(call)} for worker in workers for call in calls.oldest.get(worker.id, ())
+    ]
+    return sorted(rows, key=lambda row: -row["age"])[:MOST_CALLS]
 
 
 def _bounded(rows: Sequence[_Row], has_problem: Sequence[bool]) -> list[_Row]:

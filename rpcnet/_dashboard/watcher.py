@@ -19,12 +19,14 @@ import attrs
 import trio
 
 from rpcnet._builtin.admin_contract import Admin
+from rpcnet._handlers.call_listing import CallReport
 from rpcnet._net.environment import current_environment
-from rpcnet.errors import RpcNetError
+from rpcnet.errors import RpcNetError, Unimplemented
 from rpcnet.events import NodeState
 
 from .board import Board
 from .figures import CallBook
+from .services import MOST_CALLS
 
 MOST_WORKERS = 64
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
@@ -37,6 +39,8 @@ _SOON = 0.1
 _SHARE = 20
 _TIMEOUT = 5.0
 _AT_ONCE = 16
+_OLD = 1.0
+"""Seconds after which a call is listed; younger ones would have ended before anyone has read their row."""
 
 log = logging.getLogger("rpcnet.dashboard")
 
@@ -148,7 +152,7 @@ class Watcher:
 
     async def _poll_workers(self) -> None:
         while True:
-            await ask_workers(self.source.admin_of, self._workers(), self.board.calls)
+            await ask_workers(self.source.admin_of, self._workers(), self.board.calls, lists_calls=self._viewers > 0)
             self.board.sample(_time_of_day())
             self._ring()
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)
@@ -159,13 +163,16 @@ class Watcher:
         return [record["id"] for record in sorted(workers, key=lambda record: record["name"])[:MOST_WORKERS]]
 
 
-async def ask_workers(admin_of: Callable[[str], Admin], asked: Sequence[str], calls: CallBook) -> None:
+async def ask_workers(
+    admin_of: Callable[[str], Admin], asked: Sequence[str], calls: CallBook, *, lists_calls: bool = False
+) -> None:
     """Store the counters and statistics of workers, and remove those that are not queried.
 
     Args:
         admin_of: returns the client for a node, by its id.
         asked: the ids of the workers.
         calls: stores the counters.
+        lists_calls: whether to ask for the oldest calls too.
     """
     calls.forget_all_but(asked)
     calls.forget_old_errors(trio.current_time())
@@ -176,13 +183,22 @@ async def ask_workers(admin_of: Callable[[str], Admin], asked: Sequence[str], ca
             with _failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
                 calls.take(node_id, await admin.served(), trio.current_time())
-                calls.take_statistics(node_id, (await admin.info()).statistics)
+                report = await admin.info()
+                calls.take_statistics(node_id, report.statistics)
+                calls.oldest[node_id] = await _oldest_calls(admin) if lists_calls and report.active_calls else []
                 return
             calls.miss(node_id)
 
     async with trio.open_nursery() as nursery:
         for node_id in asked:
             nursery.start_soon(ask, node_id)
+
+
+async def _oldest_calls(admin: Admin) -> list[CallReport]:
+    try:
+        return (await admin.calls(_OLD, MOST_CALLS)).calls
+    except Unimplemented:  # a node of an earlier version
+        return []
 
 
 @contextmanager

@@ -129,16 +129,19 @@ class Question:
             warn_unused("--seed", f"the command changes the node at {LOCAL} unless --node names another")
         self._run(reach, needs_reader=needs_reader)
 
-    def ask_members(self, ask: AskedOfMembers, *, where: str | None = None) -> None:
+    def ask_members(
+        self, ask: AskedOfMembers, *, where: str | None = None, config: rpcnet.RpcConfig | None = None
+    ) -> None:
         """Connect, ask one node or several, and end the command, like :meth:`ask`.
 
         Args:
             ask: makes the requests.
             where: a selector for the tags of eligible nodes.
+            config: the settings of the client.
         """
 
         async def reach() -> None:
-            async with self._with_relay_as_seed()._reached_members(where) as members:  # noqa: SLF001
+            async with self._with_relay_as_seed()._reached_members(where, config) as members:  # noqa: SLF001
                 await ask(members)
 
         self._run(reach)
@@ -204,18 +207,24 @@ class Question:
                 client = await self._connect_cluster(stack, seeds)
                 yield partial(client.stub, node=self._chosen(client.registry.nodes(), serving, seeds).id)
 
-    async def _connect(self, stack: AsyncExitStack, address: str) -> rpcnet.Connection:
-        opened = rpcnet.connect(address, security=self.security)
+    async def _connect(
+        self, stack: AsyncExitStack, address: str, config: rpcnet.RpcConfig | None = None
+    ) -> rpcnet.Connection:
+        opened = rpcnet.connect(address, security=self.security, config=config)
         with _hints():
             return await stack.enter_async_context(opened)
 
-    async def _connect_cluster(self, stack: AsyncExitStack, seeds: Sequence[str]) -> rpcnet.ClusterClient:
-        opened = rpcnet.connect_cluster(seeds or (LOCAL,), security=self.security)
+    async def _connect_cluster(
+        self, stack: AsyncExitStack, seeds: Sequence[str], config: rpcnet.RpcConfig | None = None
+    ) -> rpcnet.ClusterClient:
+        opened = rpcnet.connect_cluster(seeds or (LOCAL,), security=self.security, config=config)
         with nullcontext() if any(map(is_relay, seeds)) else _hints():
             return await stack.enter_async_context(opened)
 
     @asynccontextmanager
-    async def _reached_members(self, where: str | None) -> AsyncGenerator[Members, None]:
+    async def _reached_members(
+        self, where: str | None, config: rpcnet.RpcConfig | None
+    ) -> AsyncGenerator[Members, None]:
         """Connect to the node at the given address, or to the local one if no option selects a node.
 
         The others are looked up on demand. This may only happen in the task and scopes in which this context was
@@ -229,14 +238,14 @@ class Question:
         async with AsyncExitStack() as stack:
             first = None
             if is_address or (self.node is None and not seeds and where is None):
-                connection = await self._connect(stack, self.node or LOCAL)
+                connection = await self._connect(stack, self.node or LOCAL, config)
                 first = Member(connection.server, connection.stub)
 
             async def find() -> Sequence[Member]:
                 if first is not None and is_address:
                     return [first]
                 try:
-                    client = await self._connect_cluster(stack, seeds)
+                    client = await self._connect_cluster(stack, seeds, config)
                 except rpcnet.JoinError:
                     if first is None:
                         raise

@@ -28,6 +28,7 @@ GROUPS = {
     "Watch a cluster": {
         "members": "List the members of the cluster.",
         "top": "Watch members, load and events on one screen.",
+        "calls": "List the running and waiting calls, and where they wait.",
         "dashboard": "Show the cluster in a browser.",
         "monitor": "Print the events of the cluster as they happen.",
         "info": "Show a node's state and statistics.",

@@ -101,14 +101,15 @@ class Members:
         self._find = find
         self._found: Sequence[Member] | None = None
 
-    async def _all(self) -> Sequence[Member]:
+    async def all(self) -> Sequence[Member]:
+        """Return all eligible nodes, the best first."""
         if self._found is None:
             self._found = await self._find()
         return self._found
 
     async def balanced(self) -> StubMaker | None:
         """Return what creates stubs that choose among the eligible nodes; None if there is no choice."""
-        return (await self._all())[0].balanced
+        return (await self.all())[0].balanced
 
     async def versions(self, name: str | None) -> list[Version]:
         """Return the descriptions of a service, a method or, without a name, of all services. A checkpoint.
@@ -119,7 +120,7 @@ class Members:
         """
         if name is not None and name.startswith(BUILTIN_PREFIX):
             return [version async for version in self.each_version(name)]
-        return await _ask_all(_serving(await self._all(), name), name)
+        return await _ask_all(_serving(await self.all(), name), name)
 
     async def each_version(self, name: str) -> AsyncGenerator[Version, None]:
         """Yield the versions of a method, starting with that of the reached node or else of the best one.
@@ -129,7 +130,7 @@ class Members:
         Raises:
             Unimplemented: no node serves it.
         """
-        first, refusal = self._first or _serving(await self._all(), name)[0], None
+        first, refusal = self._first or _serving(await self.all(), name)[0], None
         try:
             description = await described(first.stub_of, name)
         except (rpcnet.Unimplemented, rpcnet.Unavailable) as error:
@@ -145,7 +146,7 @@ class Members:
 
     async def _others(self, first: Member, name: str, refusal: rpcnet.StatusError | None) -> Sequence[Member]:
         try:
-            return [member for member in _serving(await self._all(), name) if member.name != first.name]
+            return [member for member in _serving(await self.all(), name) if member.name != first.name]
         except rpcnet.Unimplemented:
             if refusal is None:
                 raise

@@ -25,7 +25,7 @@ def _fail_beside_others(scene, status, **fields):
     """Let calls fail while others run, and return the plan of the failed ones."""
     others = scene.start(LIMIT - scene.crowd, stops_at=0)
     if not scene.handler.is_batched:
-        scene.wait_until_stopped(others)
+        scene.expect_listed(scene.wait_until_stopped(others))
     failing = scene.start(scene.crowd, **fields)
     if scene.handler.is_batched:  # one batch runs at a time
         scene.release(others)
@@ -96,6 +96,7 @@ def cancelled_on_arrival(scene):
 
 def _interrupt_beside_others(scene, by, stops_at):
     plan = scene.hold(stops_at=stops_at, interrupted_by=by)
+    scene.expect_listed(plan)
     others = scene.hold_bystanders()
     scene.interrupt(plan)
     scene.expect(plan, "GAVE_UP" if by == "caller" else "ABORTED")

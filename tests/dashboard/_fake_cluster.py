@@ -9,7 +9,7 @@ from random import Random
 import attrs
 import trio
 
-from rpcnet import ClusterHealth, NodeState, PartitionStatus
+from rpcnet import CallListing, CallReport, ClusterHealth, NodeState, PartitionStatus, Unimplemented
 from rpcnet._builtin.admin_contract import Admin, EventReport, MemberReport, MethodReport, NodeReport
 from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet._dashboard import ClusterSource
@@ -30,6 +30,8 @@ class World:
         self.counted: dict[str, dict[str, MethodReport]] = {}
         self.busy: dict[str, float] = {}
         self.statistics: dict[str, dict[str, object]] = {"newcomer": {"processes": PROCESSES}}
+        self.calls: dict[str, list[CallReport]] = {}
+        """By name; other nodes are of a version that cannot list them."""
         self.readers: list[trio.MemorySendChannel[EventReport]] = []
         self.past: list[tuple[float, EventReport]] = []
         for number, name in enumerate(names):
@@ -100,6 +102,11 @@ class World:
         calls = 10 + (methods[method].statuses[status] if method in methods else 0)
         methods[method] = MethodReport({status: calls}, [calls] + [0] * len(DURATIONS))
 
+    def hold_call(self, name: str, method: str, age: float) -> None:
+        calls, node_id = self.calls.setdefault(name, []), self.id_of(name)
+        calls.append(CallReport(method, "<b>web</b>", "running", age, 60 - age, 4242, 0, f"{name}-{len(calls)}", []))
+        self.members[node_id] = attrs.evolve(self.members[node_id], load=len(calls))
+
     def _count(self, methods: dict[str, MethodReport], method: str, calls: int) -> None:
         known = methods.setdefault(method, MethodReport({}, [0] * (len(DURATIONS) + 1)))
         durations, statuses = list(known.durations), dict(known.statuses)
@@ -164,6 +171,13 @@ class WorldAdmin(Admin):
     async def members(self, where: str = "") -> AsyncIterator[MemberReport]:
         for member in list(self._world.members.values()):
             yield attrs.evolve(member, age=trio.current_time() - member.age)
+
+    @rpc(idempotent=True)
+    async def calls(self, older_than: float = 0.0, limit: int = 100, stacks: bool = False) -> CallListing:
+        assert not stacks
+        if (calls := self._world.calls.get(self._world.members[self._id].name)) is None:
+            raise Unimplemented("no such method")
+        return CallListing(calls, len(calls))
 
     @rpc(idempotent=True)
     async def served(self) -> dict[str, MethodReport]:

@@ -92,6 +92,9 @@ async def test_the_page_shows_joining_suspected_and_failed_members(chromium: str
     def see(page: Page) -> None:
         verdict, table, events = page.locator("#detail"), page.locator("#table"), page.locator("#events")
         expect(verdict).to_have_text("All 9 members answer.")
+        trio.from_thread.run_sync(world.hold_call, "lead", "search.find", 12)
+        cells = ["search.find", "running", "12 s", "48 s", "<b>web</b>", "lead", "4242 (worker 0)", "lead-0"]
+        expect(page.locator("#oldest tbody tr > *")).to_have_text(cells)
         trio.from_thread.run_sync(world.add, "newcomer", "us")
         expect(verdict).to_have_text("All 10 members answer.")
         expect(events.locator("li").first).to_contain_text("newcomer joined")

@@ -34,7 +34,7 @@ def change(world, name, **fields):
 
 async def look(world, book, after=1.0):
     await trio.sleep(after)
-    await ask_workers(world.source.admin_of, list(world.members), book)
+    await ask_workers(world.source.admin_of, list(world.members), book, lists_calls=True)
     return summarize(world.members.values(), book)
 
 
@@ -144,3 +144,16 @@ def updated(*, back=False, **fields):
 def test_events_are_described_in_plain_words(event, detail):
     fields = as_data(event)
     assert detail_of(EventReport(type(event).__name__, 0.0, as_line(event), fields)) == detail
+
+
+async def test_the_oldest_calls_of_all_nodes_are_listed_and_an_older_node_keeps_its_figures(autojump_clock):
+    world, book = world_of(a=["shop"], b=["shop"], released=["shop"]), CallBook()
+    change(world, "released", load=1)
+    for age in range(1, 15):
+        world.hold_call("ab"[age % 2], "shop.order", age)
+    seen = await look(world, book)
+    assert [(row["node"], row["age"]) for row in seen["oldest"]] == [("ab"[age % 2], age) for age in range(14, 4, -1)]
+    assert seen["answered"] == 3
+    change(world, "a", load=0)
+    change(world, "b", state=NodeState.FAILED)
+    assert (await look(world, book))["oldest"] == []

@@ -45,6 +45,7 @@ def test_the_fields_that_json_has_are_listed() -> None:
     assert {name: listed[name] for name in REPORTS} == {
         name: [field.name for field in attrs.fields(report)] for name, report in REPORTS.items()
     }
+    assert listed["calls"] == ["node", *attrs.fields_dict(rpcnet.CallReport)]
 
 
 def test_every_command_is_listed() -> None:

@@ -11,14 +11,26 @@ const GAP = 25; // seconds; samples are ten apart while nobody looks
 
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
+const LINEAR = { range: (_, low, high) => [0, Math.max(high * 1.15, 1)] };
+// On a linear axis, a p99 of a second would flatten a median of a millisecond.
+const LOGARITHMIC = {
+  distr: 3,
+  range: (_, low, high) => (low > 0 && high > 0 ? [10 ** Math.floor(Math.log10(low / 1.15)), 10 ** Math.ceil(Math.log10(high * 1.15))] : [0.001, 1]),
+};
+const DECADES = {
+  splits: (_, __, low, high) => Array.from({ length: Math.round(Math.log10(high / low)) + 1 }, (___, at) => low * 10 ** at),
+  filter: (_, splits) => splits,
+};
+
 const CHARTS = [
   { title: "Calls per second", show: number, lines: [{ label: "calls/s", row: 0, colour: "alive", fill: true }] },
   {
-    title: "Duration",
+    title: "Duration (log scale)",
     show: duration,
+    scale: LOGARITHMIC,
     lines: [
       { label: "median", row: 1, colour: "alive" },
-      { label: "slowest 1%", row: 2, colour: "accent", dash: [6, 4] },
+      { label: "p99", row: 2, colour: "accent", dash: [6, 4] },
     ],
   },
   { title: "Errors per second", show: number, lines: [{ label: "errors/s", row: 3, colour: "failed", fill: true }] },
@@ -81,7 +93,7 @@ export class Charts {
     for (const plot of this.plots) plot.setSize({ width: this.width(), height: plot.height });
   }
 
-  options({ title, show, lines }, width) {
+  options({ title, show, lines, scale = LINEAR }, width) {
     const axis = { stroke: colour("soft"), font: "11px system-ui", grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
     return {
       title,
@@ -89,11 +101,11 @@ export class Charts {
       height: 170,
       padding: [8, 8, 0, 0],
       cursor: { y: false, points: { size: 7 }, drag: { x: false, y: false } },
-      legend: { markers: { width: 0 } },
-      scales: { x: { time: true }, y: { range: (_, low, high) => [0, Math.max(high * 1.15, show === duration ? 0.001 : 1)] } },
+      legend: { markers: { width: 2, dash: (_, at) => (lines[at - 1]?.dash ? "dashed" : "solid") } },
+      scales: { x: { time: true }, y: { ...scale } },
       axes: [
         { ...axis, grid: { show: false }, space: 70, values: (_, times, __, ___, step) => times.map((time) => (step < 60 ? clock(time) : clock(time).slice(0, 5))) },
-        { ...axis, size: 52, space: 34, values: (_, values) => values.map((value) => (value ? show(value) : "0")) },
+        { ...axis, ...(scale === LOGARITHMIC && DECADES), size: 52, space: 34, values: (_, values) => values.map((value) => (value ? show(value) : "0")) },
       ],
       series: [
         { label: "at", value: (_, time) => (time == null ? "" : clock(time)) },

@@ -1,7 +1,7 @@
-// The top of the page: the services, their recent errors, and the worker processes.
+// The top of the page: the services, their recent errors, the worker processes, and the oldest calls.
 
 import { Charts } from "./charts.js";
-import { arrange, counted, duration, glyph, make, number, percent, setText } from "./words.js";
+import { ago, arrange, counted, duration, glyph, make, number, percent, setText } from "./words.js";
 
 const EVERYTHING = "All services"; // the name of a service has no space
 const NOTHING = [null, null, null, null];
@@ -59,8 +59,22 @@ export class Services {
     setText(find("no-errors"), store.services.answered ? "None." : "–");
     find("processes").hidden = !pools.length;
     setText(find("services-note"), this.note());
+    this.showOldest();
     const of = (sample) => (this.chosen === EVERYTHING ? sample.all : figuresIn(sample, this.chosen));
     this.charts.show(store.samples.map((sample) => [sample.time, ...(of(sample) ?? NOTHING)]), store.events, store.now());
+  }
+
+  showOldest() {
+    const { oldest, answered } = this.store.services;
+    fill(this.find("oldest"), oldest, (call) => call.call_id, () => line(7), (row, call) => {
+      const left = call.time_left == null ? "–" : call.time_left < 0 ? "overdue" : ago(call.time_left);
+      const process = call.worker == null ? `${call.pid}` : `${call.pid} (worker ${call.worker})`;
+      texts(row, [call.method, call.state, ago(call.age), left, call.caller, call.node, process, call.call_id]);
+      row.children[1].classList.toggle("warning", call.state !== "running");
+    });
+    this.find("oldest").hidden = !oldest.length;
+    const none = answered ? "No node reports a call that is older than a second." : "–";
+    setText(this.find("oldest-note"), oldest.length ? "To see where they wait, run: rpcnet calls --stacks" : none);
   }
 
   note() {
@@ -85,12 +99,12 @@ export class Services {
 
   show(row, service) {
     const { name, nodes, ready, waiting, figures } = service;
-    const [calls, median, slowest, errors] = figures ?? NOTHING;
+    const [calls, median, p99, errors] = figures ?? NOTHING;
     const [head, where, , failed, queued] = row.children;
     head.firstChild.setAttribute("aria-pressed", name === this.chosen);
     const text = nodes == null ? "" : ready < nodes ? `${ready} of ${nodes}` : String(nodes);
     if (where.textContent !== text) where.replaceChildren(...(ready < nodes ? [glyph(ready ? "suspect" : "failed")] : []), text);
-    texts(row, [number(calls), number(errors), number(waiting), duration(median), duration(slowest)], 2);
+    texts(row, [number(calls), number(errors), number(waiting), duration(median), duration(p99)], 2);
     failed.classList.toggle("problem", errors > 0);
     queued.classList.toggle("warning", waiting > 0);
   }

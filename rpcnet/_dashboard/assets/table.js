@@ -16,7 +16,7 @@ const COLUMNS = {
   "Calls/s": vital("rate", number),
   "Errors/s": vital("errors", number),
   "In progress": vital("load", number),
-  "Slowest 1%": vital("p99", duration),
+  p99: vital("p99", duration),
   "Round trip": vital("rtt", duration),
   Since: { value: ({ record }, now) => ago(now - record.since), by: ({ record }) => -record.since, isNumber: true },
   Tags: { value: ({ record }) => Object.entries(record.tags).map((pair) => pair.join("=")).join("  ") },

@@ -18,7 +18,7 @@ from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced
 
-READING = {"info", "members", "events", "rtt", "keys", "served"}
+READING = {"calls", "info", "members", "events", "rtt", "keys", "served"}
 CHANGING: dict[str, tuple[Any, ...]] = {
     "join": (["10.9.9.9:1"],),
     "leave": (),

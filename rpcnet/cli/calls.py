@@ -1,0 +1,150 @@
+"""``rpcnet calls``: list the running and waiting calls of the cluster."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Annotated
+
+import attrs
+import trio
+import typer
+from rich.table import Table
+
+import rpcnet
+from rpcnet._handlers.call_listing import MAX_CALLS
+
+from ._asking import Question, asking
+from ._lines import data_of, print_json, print_text
+from ._outcomes import report_error
+from ._tables import duration, one_line, print_table, table, text_of
+from ._versions import Member, Members
+
+__all__ = ["calls"]
+
+NODE_TIMEOUT = 10.0
+_AT_ONCE = 32
+_Listed = tuple[str, rpcnet.CallReport]
+"""The name of a node, and one of its calls."""
+
+
+@asking
+def calls(
+    question: Question,
+    *,
+    older_than: Annotated[
+        float, typer.Option("--older-than", metavar="SECONDS", min=0, help="Only calls that are at least this old.")
+    ] = 0.0,
+    stacks: Annotated[
+        bool, typer.Option("--stacks", help="Show where each call waits. Nodes need 'tracebacks = true' under [rpc].")
+    ] = False,
+    limit: Annotated[int, typer.Option("--limit", min=1, max=MAX_CALLS, help="Show at most this many calls.")] = 100,
+    where: Annotated[
+        str | None, typer.Option("--where", metavar="SELECTOR", help="Only nodes whose tags match, as in 'zone=eu'.")
+    ] = None,
+) -> None:
+    """List the running and waiting calls of the whole cluster, the oldest first; with --node, those of one node.
+
+    Arguments, metadata and variables are never shown. With --json, each call is a line. If a node does not respond, the
+    command lists the calls of the others and then fails.
+    """
+
+    async def ask(members: Members) -> None:
+        if math.isnan(older_than):
+            raise rpcnet.ConfigError("--older-than nan: must be a number of seconds")
+        survey = _Survey(older_than, limit, stacks)
+        await survey.ask_all([member for member in await members.all() if member.services != ()])
+        if question.as_json:
+            for node, call in survey.oldest:
+                await print_json({"node": node, **data_of(call)})
+        elif survey.oldest:
+            await print_table(_calls_table(survey.oldest))
+            for text in _stack_texts(survey.oldest):
+                await print_text(text)
+        elif not survey.errors:
+            await print_text("no calls")
+        if survey.total > limit and not question.as_json:
+            print(f"the oldest {len(survey.oldest)} of {survey.total} calls; see --limit", file=sys.stderr)
+        errors = [survey.errors[name] for name in sorted(survey.errors)]
+        for error in errors[:-1]:
+            report_error(error, as_json=question.as_json)
+        if errors:
+            raise errors[-1]
+
+    question.ask_members(ask, where=where, config=rpcnet.RpcConfig(tracebacks=stacks))
+
+
+@attrs.define(eq=False)
+class _Survey:
+    """The oldest calls of several nodes."""
+
+    older_than: float
+    limit: int
+    stacks: bool
+    oldest: list[_Listed] = attrs.field(factory=list)
+    total: int = 0
+    errors: dict[str, rpcnet.StatusError] = attrs.field(factory=dict)
+    """By the name of the node."""
+
+    async def ask_all(self, members: Sequence[Member]) -> None:
+        limiter = trio.CapacityLimiter(_AT_ONCE)
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                nursery.start_soon(self._ask, member, limiter)
+
+    async def _ask(self, member: Member, limiter: trio.CapacityLimiter) -> None:
+        name = member.name
+        try:
+            async with limiter:  # some of --timeout must remain for printing the calls of the other nodes
+                with trio.fail_after(
+                    min(NODE_TIMEOUT, max(0.8 * (trio.current_effective_deadline() - trio.current_time()), 0))
+                ):
+                    listing = await self._listing_of(member)
+        except (trio.TooSlowError, rpcnet.DeadlineExceeded):
+            self.errors[name] = rpcnet.DeadlineExceeded(f"{name} does not respond; a handler may block its event loop")
+        except rpcnet.Unimplemented:
+            text = f"{name} cannot list its calls: it has an older version of rpcnet, or is not a node of a cluster"
+            self.errors[name] = rpcnet.Unimplemented(text)
+        except rpcnet.RpcNetError as error:
+            self.errors[name] = rpcnet.Unavailable(f"the calls of {name} are missing: {error}")
+        else:
+            found = [*self.oldest, *((name, call) for call in listing.calls)]
+            self.oldest = sorted(found, key=lambda each: -each[1].age)[: self.limit]
+            self.total += listing.total
+
+    async def _listing_of(self, member: Member) -> rpcnet.CallListing:
+        admin = member.stub_of(rpcnet.Admin)
+        try:
+            return await admin.calls(self.older_than, self.limit, self.stacks)
+        except rpcnet.PermissionDenied as error:
+            self.errors[member.name] = error
+        return await admin.calls(self.older_than, self.limit)
+
+
+def _calls_table(listed: Sequence[_Listed]) -> Table:
+    shown = table("method", "caller", "state", "age", "left", "node", "process", "call id", right=("age", "left"))
+    for column in shown.columns:
+        column.overflow = "fold"  # a truncated name or id cannot be searched for
+    for node, call in listed:
+        process = call.pid if call.worker is None else f"{call.pid} (worker {call.worker})"
+        times = _seconds(call.age), "" if call.time_left is None else _seconds(call.time_left)
+        shown.add_row(*map(text_of, (call.method, call.caller, call.state, *times, node, process, call.call_id)))
+    return shown
+
+
+def _seconds(seconds: float) -> str:
+    return f"{seconds:.1f} s" if abs(seconds) < 100 else "-" * (seconds < 0) + duration(abs(seconds))
+
+
+def _stack_texts(listed: Sequence[_Listed]) -> Iterator[str]:
+    """Yield one paragraph for all calls of a method that wait in the same place."""
+    same = defaultdict[tuple[str, str], list[str]](list)
+    for _, call in listed:
+        stacks = ["\n".join(f"    {one_line(line)}" for line in stack) for stack in call.stacks]
+        if stacks:
+            same[call.method, "\n  in another task or thread:\n".join(stacks)].append(call.call_id)
+    for (method, text), ids in same.items():
+        heading = f"{method} [call {', '.join(ids)}]"
+        yield f"\n{one_line(heading)}\n{text}"
