@@ -8,14 +8,19 @@ The rules of this file:
   works where the repository is read and on the site.
 * A picture of docs/pictures/ is put into the page itself, so that it has the colours of the page, light or dark.
 * Nothing is asked of other hosts when a page is read. Whatever would do so is a warning, and so the build fails.
+* The search ranks guides first, and source files last. If Node.js is installed, a build runs the real search, and warns
+  of a standard term that does not find its guide.
 """
 
 from __future__ import annotations
 
 import ast
+import json
 import logging
 import os
 import re
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -42,6 +47,30 @@ API = {
 }
 """The pages about ``rpcnet``: title, and the modules that their names come from; the first one has all others."""
 
+SEARCHES = {
+    "structured concurrency": "trio",
+    "service discovery": "membership",
+    "graceful shutdown": "handlers",
+    "throughput": "troubleshooting",
+    "CORS": "gateway",
+    "mTLS": "security",
+    "key rotation": "security",
+    "consistent hashing": "balancing",
+    "schema evolution": "contract-versions",
+    "zero-downtime": "operations",
+    "peer-to-peer": "trio",
+    "simulator": "testing",
+    "JWT": "middleware",
+    "request id": "middleware",
+    "access log": "middleware",
+    "SQLAlchemy": "middleware",
+    "Sentry": "observability",
+    "canary": "operations",
+}
+"""Terms that readers search for, and the guide that must be among the first three results."""
+
+_SEARCH_BOOSTS = {"": 3, "source": 0.3}
+"""By top directory of the site."""
 _MODULE_OPTIONS = """\
     options:
       show_root_heading: false
@@ -152,8 +181,9 @@ def _in_order(place: str) -> tuple[int, str]:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Let links into the repository lead to the pages that stand for the files."""
+    """Let links into the repository lead to the pages that stand for the files, and set the page's search rank."""
     source = page.file.src_uri
+    page.meta["search"] = {"boost": _SEARCH_BOOSTS.get(source.partition("/")[0] if "/" in source else "", 1)}
     here = ROOT / source.removeprefix("source/") if source.startswith("source/") else DOCS / source
 
     def moved(link: re.Match[str]) -> str:
@@ -182,3 +212,16 @@ def on_post_page(output: str, page: Page, **_: object) -> str:
     for found in _ASKS_OTHERS.findall(output):
         _log.warning("%s asks another host: %s", page.file.src_uri, found)
     return output
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    """Warn of each term whose search misses its guide."""
+    node = shutil.which("node")
+    if node is None:
+        _log.info("The search is not checked, because Node.js is not installed")
+        return
+    command = [node, str(DOCS / "_site" / "search.js"), config.site_dir, *SEARCHES]
+    found = json.loads(subprocess.check_output(command, timeout=300))  # noqa: S603 - fixed arguments
+    for term, guide in SEARCHES.items():
+        if f"{guide}.html" not in (first := found[term][:3]):
+            _log.warning("A search for %r finds %s; put the term into a heading of %s.md", term, first, guide)
