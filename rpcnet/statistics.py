@@ -39,7 +39,7 @@ class NodeStatistics:
     membership: MembershipPortStatistics
     """Membership datagrams."""
     membership_seconds: float = 0.0
-    """Processor time that membership and the failure detector used, without that of reading and waking up."""
+    """CPU time that membership and the failure detector used, without that of reading and waking up."""
     sealing: SealingStatistics
     """Datagrams opened and rejected, by reason."""
     user: UserStatistics

@@ -57,7 +57,7 @@ class PortStatistics:
     network_errors: int = 0
     """Datagrams for which it reported another error, such as an unreachable host; counted on Linux."""
     segmentation_offload: bool = False
-    """Whether many datagrams are sent with one system call, which takes a third of the processor time.
+    """Whether many datagrams are sent with one system call, which takes a third of the CPU time.
 
     True with the native engine on Linux 4.18 or newer, unless the device or route of the last send did not support it.
     """
