@@ -1,0 +1,1 @@
+"""A shop of three services, with tokens, request ids, traces and error reports."""
