@@ -4,6 +4,7 @@ import re
 from collections import Counter
 
 from .caller_process import CALLERS
+from .plans import TOKEN
 from .work import SECRET
 
 STATUS_OF = {"declared": "FAILED_PRECONDITION", "other": "INTERNAL", "exit": "INTERNAL", "nested": "NOT_FOUND"}
@@ -77,6 +78,14 @@ def context_is_the_same_everywhere(scene, call):
         assert start.has_deadline == (plan.timeout is not None or CALLERS[scene.case.caller].is_http), "wrong deadline"
 
 
+def a_token_follows_only_its_own_call(scene, call):
+    follows = scene.stage.setup.propagates and not any(start.is_batched for start in call.starts)
+    nested = [entry.metadata for entry in scene.ledger.find("nested", call.plan.group, call=call.number)]
+    assert nested or call.plan.raises != "nested", "the nested call was not noted"
+    for metadata in nested:
+        assert metadata == ({TOKEN: call.plan.metadata[TOKEN]} if follows else {}), "wrong metadata in a nested call"
+
+
 def errors_keep_their_cause_and_hide_their_traceback(scene, call):
     plan, answer, is_http = call.plan, call.answer, CALLERS[scene.case.caller].is_http
     may_see = scene.stage.setup.has_tracebacks and scene.wants_tracebacks[call.caller] and not is_http
@@ -103,6 +112,7 @@ RULES_FOR_EACH_CALL = [
     streams_end_only_if_their_sender_ends_them,
     calls_run_at_most_once,
     context_is_the_same_everywhere,
+    a_token_follows_only_its_own_call,
     errors_keep_their_cause_and_hide_their_traceback,
 ]
 

@@ -1,5 +1,6 @@
 """``RpcConfig.propagate_metadata``: where a token goes, and where it never does."""
 
+import traceback
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
@@ -19,6 +20,10 @@ class Echo:
     @rpcnet.rpc(idempotent=True)
     async def seen(self, _: int = 0) -> dict[str, str]:
         return dict(rpcnet.current_call().metadata)
+
+    @rpcnet.rpc
+    async def refuse(self, data: bytes) -> None:
+        raise rpcnet.NotFound("nothing")
 
     @rpcnet.rpc
     async def stream(self) -> AsyncIterator[dict[str, str]]:
@@ -159,6 +164,19 @@ async def test_nothing_reaches_work_that_is_detached_or_outlives_its_call(ending
         with trio.CancelScope() as scope, suppress(rpcnet.NotFound):
             await inside(body)
     assert seen == [{}] * 3
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+async def test_the_variables_of_a_failed_nested_call_do_not_show_the_token(size):
+    async def body():
+        try:
+            await front.echo.refuse(bytes(size))
+        except rpcnet.NotFound as error:
+            frames = [frame for frame, _ in (*traceback.walk_tb(error.__traceback__), *traceback.walk_stack(None))]
+            return {frame.f_code.co_name: "" for frame in frames if "sesame" in repr(frame.f_locals)}
+
+    async with shop() as (_, front, inside):
+        assert await inside(body, "sesame") == {}
 
 
 @pytest.mark.parametrize("keys", ["token", [""], [1], ["x-*"], None])

@@ -17,7 +17,8 @@ if os.environ.get("WIRED_FORMAT"):
     log.warning("imported")
 if os.environ.get("WIRED_SENTRY"):
     import sentry_sdk
-    from sentry_sdk.integrations.logging import LoggingIntegration
+
+    from rpcnet.ext.sentry import RpcNetIntegration
 
     class ToFile(sentry_sdk.Transport):
         def capture_envelope(self, envelope):
@@ -28,7 +29,7 @@ if os.environ.get("WIRED_SENTRY"):
         "http://key@127.0.0.1/1",
         transport=ToFile,
         default_integrations=False,
-        integrations=[LoggingIntegration(event_level=logging.ERROR)],
+        integrations=[RpcNetIntegration()],
     )
 
 
