@@ -195,8 +195,8 @@ def observe(folder, address, monkeypatch, capfd):
         return await call_next()
 
     def connecting(connect):
-        def call(target, *, security):
-            seen.append(describe([target, security, trio.current_effective_deadline() < math.inf]))
+        def call(target, *, security, config=None):
+            seen.append(describe([target, security, config, trio.current_effective_deadline() < math.inf]))
             if target != address or security is not None:
                 raise rpcnet.ConfigError("stopped")
             return connect(target, middleware=[record])
