@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from rpcnet._handlers.serving_loop import is_asyncio_imported_late
+from rpcnet._services.late_asyncio import is_asyncio_imported_late
 from rpcnet.errors import ConfigError
 
 from .bridge import AsyncioBridge, BridgedTask

@@ -8,10 +8,10 @@ from typing import TypeVar
 import trio
 
 from rpcnet._services.definitions import asyncio_services
+from rpcnet._services.late_asyncio import without_asyncio
 from rpcnet._util.middleware import NEEDS_ASYNCIO
 
 T = TypeVar("T")
-_known_asyncio_services: trio.lowlevel.RunVar[int] = trio.lowlevel.RunVar("known asyncio services")
 
 
 def run_serving(main: Callable[[], Awaitable[T]], application: object, middleware: Sequence[object] = ()) -> T:
@@ -24,20 +24,10 @@ def run_serving(main: Callable[[], Awaitable[T]], application: object, middlewar
         middleware: middleware, or lists of it, which may need asyncio too.
     """
     if not (_needs_asyncio(application) or _is_for_asyncio(middleware)):
-        return trio.run(_without_asyncio, main)
+        return trio.run(without_asyncio, main)
     from rpcnet._asyncio.program import run_as_guest  # noqa: PLC0415 - Trio programs do not import asyncio
 
     return run_as_guest(main)
-
-
-async def _without_asyncio(main: Callable[[], Awaitable[T]]) -> T:
-    _known_asyncio_services.set(len(asyncio_services))
-    return await main()
-
-
-def is_asyncio_imported_late() -> bool:
-    """Return whether an asyncio service was declared after this run had been started without asyncio."""
-    return len(asyncio_services) > _known_asyncio_services.get(len(asyncio_services))
 
 
 def _is_for_asyncio(middleware: object) -> bool:
