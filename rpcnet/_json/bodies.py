@@ -43,4 +43,6 @@ def embed(text: bytes) -> bytes:
 
 def embedded(body: bytes) -> bytes | None:
     """Return the JSON text in a body; None if it is another kind of body."""
-    return bytes(body[len(_TEXT) + 4 :]) if body[: len(_TEXT)] == _TEXT else None
+    if body[:4] != _TEXT:
+        return None
+    return body[8:] if type(body) is bytes else bytes(body[8:])

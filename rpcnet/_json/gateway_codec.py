@@ -37,7 +37,7 @@ class Omitted(enum.Enum):
     OMITTED = "omitted"
 
 
-@attrs.frozen
+@attrs.define  # a frozen class is slower to create, and there is one for each token
 class JsonText:
     """A result as the node has written it."""
 

@@ -17,6 +17,7 @@ import json
 import re
 import reprlib
 from collections.abc import Callable
+from json.encoder import encode_basestring_ascii
 from typing import Any, cast
 
 import attrs
@@ -37,12 +38,14 @@ from .layouts import hidden_fields, may_hide
 from .libraries import serializer_of, unknown_value, whole_adapter
 from .readers import PydanticReader
 from .styles import Style
-from .text import json_text
+from .text import json_text, json_text_with_vectors
 from .values import is_deeper
 from .writers import Write, Writers
 
 _LONG_BYTES = 64 << 10
 """A longer result is not written in the event loop."""
+_SHORT_BYTES = 256
+"""A shorter result is not searched for vectors."""
 _MOST_GROWTH = 8
 """JSON is rarely so many times as long as CBOR."""
 _ENDS_LINES = re.compile("\x85|\u2028|\u2029".encode())
@@ -144,7 +147,7 @@ class NodeCodec(VariantCodec):
         """Encode the result, or one item of a result stream."""
         if self._is_plain_bytes:
             return super().encode_result(value, may_change=may_change, may_block=may_block)
-        size = len(super().encode_result(value, may_change=False, may_block=may_block))
+        size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
         if size > _LONG_BYTES and not may_block:
             raise Bulky
         if self._streams_bytes:
@@ -153,7 +156,10 @@ class NodeCodec(VariantCodec):
             return self._embedded(self._dump(value), "result")
         data = self._write(value)
         if size * _MOST_GROWTH < self._limit and not (size > _LONG_BYTES and self.returns_buffers):
-            return self._embedded(json_text(data, self._style), "result")
+            if type(data) is str:  # such as a token
+                return self._embedded(encode_basestring_ascii(data).encode(), "result")
+            to_text = json_text if size < _SHORT_BYTES else json_text_with_vectors
+            return self._embedded(to_text(data, self._style), "result")
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
 
