@@ -8,7 +8,8 @@ The rules of this file:
 * Arguments are converted in the other direction: views and their methods become the original objects, and an asyncio
   iterable becomes one that Trio can iterate.
 * Trio runs a turn later, so arguments that it is going to send are copied first.
-* An ordinary call of a stub is the exception: it is sent and awaited without a Trio task.
+* An ordinary call of a stub is the exception: it is sent and awaited without a Trio task. Reading a stream needs one
+  only for an error or a bulky value.
 * In a Trio task, the methods of a view are the original ones.
 """
 
@@ -18,7 +19,8 @@ import asyncio
 import enum
 import functools
 import inspect
-from collections.abc import AsyncIterable, Callable, Coroutine, Mapping
+import itertools
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
 
@@ -73,12 +75,53 @@ class View:
 
     async def __anext__(self) -> Any:
         """Return the next value of a stream. Yields to the loop at least every 64 values; cancelling loses none."""
-        if self.__left and isinstance(self.__target, ReceivedValues):
-            for value in self.__target.arrived():
-                self.__left -= 1
+        values, bridge = self.__target, self.__bridge
+        if isinstance(values, ReceivedValues):
+            if self.__left:
+                for value in values.arrived():
+                    self.__left -= 1
+                    return value
+            bridge.check()
+            await _wait_readable(values, bridge.loop)
+            self.__left = CHUNK - 1
+            for value in values.arrived():
                 return value
-        self.__left = CHUNK
-        return await self.__bridge.call(self.__target.__anext__)
+            if values.is_exhausted:
+                raise StopAsyncIteration
+        return await bridge.call(values.__anext__)
+
+
+async def next_values(stream: AsyncIterator[Any]) -> Iterable[Any] | None:
+    """Wait for a value of a stream, and return all that have arrived, to be decoded one by one; None after the last."""
+    values = _original(stream)
+    if isinstance(values, ReceivedValues):  # middleware may have wrapped it
+        await _wait_readable(values, asyncio.get_running_loop())
+        arrived = values.arrived()
+        for first in arrived:
+            return itertools.chain((first,), arrived)
+        if values.is_exhausted:
+            return None
+    try:
+        return (await anext(stream),)
+    except StopAsyncIteration:
+        return None
+
+
+async def _wait_readable(values: ReceivedValues[Any], loop: asyncio.AbstractEventLoop) -> None:
+    """Wait in asyncio until a value or the end has arrived. Always yields to the loop."""
+    readable: asyncio.Future[None] = loop.create_future()
+    if not values.watch(functools.partial(_wake, readable)):
+        await asyncio.sleep(0)
+        return
+    try:
+        await readable
+    finally:
+        values.unwatch()
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 def shown(value: Any, bridge: AsyncioBridge) -> Any:

@@ -109,10 +109,12 @@ class ReceiveWindow:
         Raises:
             ProtocolError: the sender had no credit left for the last one.
         """
-        before_last = self._allowed - sum(map(len, bodies[:-1])) - ITEM_OVERHEAD * (len(bodies) - 1)
-        if before_last <= 0:
-            raise ProtocolError("ITEM frame without credit")
-        self._allowed = before_last - cost(len(bodies[-1]))
+        allowed = self._allowed
+        for body in bodies:
+            if allowed <= 0:
+                raise ProtocolError("ITEM frame without credit")
+            allowed -= cost(len(body))
+        self._allowed = allowed
         self._waiting += bodies
 
     def pop(self) -> bytes | None:

@@ -156,17 +156,24 @@ class Forwarder:
         """Pass values on in both directions, until the worker process has ended the call."""
         has_requests = self._method.shape.streams_requests
         caller = call.open_stream(self._config.stream_window_bytes if has_requests else 0)
-        failure: RpcNetError | None = None
-        async with trio.open_nursery() as nursery:
-            if has_requests:
-                nursery.start_soon(_relay_requests, caller, callee)
-            try:
-                await _copy(callee, caller)
-            except RpcNetError as error:  # raised again below, outside the nursery and its group
-                failure = error
-            nursery.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
+        callee.passes_to = caller
+        try:
+            await (_copy_both_ways if has_requests else _copy)(callee, caller)
+        finally:
+            callee.passes_to = None
+
+
+async def _copy_both_ways(callee: CallStream, caller: CallStream) -> None:
+    failure: RpcNetError | None = None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_relay_requests, caller, callee)
+        try:
+            await _copy(callee, caller)
+        except RpcNetError as error:  # raised again below, outside the nursery and its group
+            failure = error
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
 
 
 async def _relay_requests(caller: CallStream, callee: CallStream) -> None:
@@ -180,7 +187,10 @@ async def _relay_requests(caller: CallStream, callee: CallStream) -> None:
 
 async def _copy(source: CallStream, sink: CallStream) -> None:
     count = 0
-    while (body := await source.receive()) is not None and await sink.send(bytes(body)):
+    while (body := source.receive_nowait()) is not None or (body := await source.receive()) is not None:
+        body = bytes(body)
+        if not sink.send_nowait(body) and not await sink.send(body):
+            return
         count += 1
         if count % CHUNK == 0:
             await trio.lowlevel.checkpoint()

@@ -25,6 +25,7 @@ import trio
 from rpcnet._core.calls.flow import GrowthBudget
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, encode_head
 from rpcnet._core.codec.typed_arrays import strings_of
+from rpcnet._net.host_loop import HostLoop, host_loop
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._util.hidden import Hidden
 
@@ -124,6 +125,8 @@ class ProcessSocket:
         self._reader = FrameReader(_MAX_FRAME_BYTES)
         self._output: deque[bytes | memoryview] = deque()
         self._sender = trio.lowlevel.ParkingLot()
+        self._host: HostLoop | None = None
+        """The asyncio loop around Trio, whose callbacks cost less than waking the sending task."""
         self.unsent_bytes = 0
         """What was written and has not been sent."""
         self.has_ended = False
@@ -168,9 +171,12 @@ class ProcessSocket:
 
     def write(self, _stream_id: int, data: bytes, /) -> None:
         """Queue bytes; they are sent in the next turn of the scheduler, together with others."""
+        if not self._output:  # otherwise, sending is already due
+            if self._host is None:
+                self._sender.unpark()
+            else:
+                self._host.call_soon(self.write_out)
         self._queue(data)
-        if self._sender:
-            self._sender.unpark()
 
     def _queue(self, data: bytes) -> None:
         self._output.append(data)
@@ -203,6 +209,7 @@ class ProcessSocket:
     @trio.lowlevel.enable_ki_protection
     async def keep_sending(self) -> None:
         """Send what :meth:`write` has queued, and what the socket did not take, until cancelled."""
+        self._host = host_loop.get()
         while True:
             self.write_out()
             if self._output:

@@ -2,7 +2,8 @@
 
 The rules of this file:
 
-* Each direction has at most one waiting task, which is woken directly by rescheduling it.
+* Each direction has at most one waiting task, which is woken directly by rescheduling it. A reader that is not a Trio
+  task gets a callback instead.
 * Values end normally only if their sender has ended them, or for a caller that has left its block without an error.
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
@@ -27,6 +28,7 @@ from rpcnet.errors import CallCancelled, RpcNetError, StatusError
 
 LARGE_BYTES = 4096
 """Larger data is sent separately: copying it into one buffer with its neighbours costs more than another call."""
+_IS_BEING_READ = "another task is receiving from this stream"
 
 
 class Backlog(Protocol):
@@ -94,6 +96,7 @@ class CallStream:
         "_owner",
         "_receiver",
         "_sender",
+        "_watcher",
         "_watermark",
         "_window",
         "call_id",
@@ -101,6 +104,7 @@ class CallStream:
         "is_over",
         "may_send",
         "on_end",
+        "passes_to",
         "requests_failed",
         "result",
         "stream_id",
@@ -117,6 +121,7 @@ class CallStream:
         self._window = ReceiveWindow(window, owner.growth)
         self._watermark = watermark
         self._receiver: Task | None = None
+        self._watcher: Callable[[], object] | None = None
         self._sender: Task | None = None
         self._accepted = False
         self._ended = False
@@ -133,6 +138,8 @@ class CallStream:
         """The result that ended the call, at the client."""
         self.on_end: Callable[[], None] | None = None
         """Called when the other end's values are complete, so that a task that still sends may stop."""
+        self.passes_to: CallStream | None = None
+        """The stream on which the reader sends every value. While it waits, small values go there without waking it."""
 
     @property
     def has_ended(self) -> bool:
@@ -262,9 +269,21 @@ class CallStream:
         if not self._accepted and self.error is not None:
             raise without_traceback(self.error)
 
+    def watch(self, on_change: Callable[[], object]) -> bool:
+        """Call a function when values or their end arrive, until :meth:`unwatch`; False if they have already."""
+        if self._receiver is not None or self._watcher is not None:
+            raise trio.BusyResourceError(_IS_BEING_READ)
+        if self._ended or self.is_over or self._window:
+            return False
+        self._watcher = on_change
+        return True
+
+    def unwatch(self) -> None:
+        self._watcher = None
+
     async def _wait(self) -> None:
-        if self._receiver is not None:
-            raise trio.BusyResourceError("another task is receiving from this stream")
+        if self._receiver is not None or self._watcher is not None:
+            raise trio.BusyResourceError(_IS_BEING_READ)
         self._receiver = current_task()
         await wait_task_rescheduled(self._abort_receiver)
 
@@ -292,8 +311,16 @@ class CallStream:
         self._window.put(*bodies)
         if self.is_over:
             self._window.clear()
-        elif self._receiver is not None:
+        elif self.passes_to is None or self._receiver is None or not self._pass_on(bodies, self.passes_to):
             self._wake_receiver()
+
+    def _pass_on(self, bodies: tuple[bytes, ...], sink: CallStream) -> bool:
+        """Send the only unread values on another stream, until one would wait or fail; return whether none did."""
+        for body in bodies:
+            if len(body) > LARGE_BYTES or len(body) > sink._owner.message_limit or not sink.send_nowait(body):
+                return False
+            self.receive_nowait()
+        return True
 
     def grant(self, credit: int) -> None:
         """Add credit; the first credit also means that the call was accepted."""
@@ -352,6 +379,8 @@ class CallStream:
         if self._receiver is not None:
             task, self._receiver = self._receiver, None
             reschedule(task)
+        elif self._watcher is not None:
+            self._watcher()
 
     def _wake_sender(self) -> None:
         if self._sender is not None:

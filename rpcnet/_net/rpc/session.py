@@ -49,6 +49,7 @@ MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_CANCELLED = 1024
 _MAX_STALLS = 3
+_CREDIT = FrameKind.CREDIT
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
 _LASTING = (_CONTROL, StreamKind.LANE)
 
@@ -403,6 +404,8 @@ class Session(ABC):
         if reader.buffered_bytes != stream.counted:  # before a complete request is counted
             self.count_partial(stream, reader.buffered_bytes)
         if stream.call_stream is not None:
+            if frames and frames[0].kind == _CREDIT:  # the first values often arrive with the acceptance of the call
+                take(stream_id, stream, frames.pop(0))
             frames = stream.call_stream.take_values(frames)
         for frame in frames:
             take(stream_id, stream, frame)

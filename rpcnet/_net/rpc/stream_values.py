@@ -117,10 +117,24 @@ class ReceivedValues(Generic[T]):
         while (body := self._next_light()) is not None:
             yield self._decode(body)
 
+    def watch(self, on_change: Callable[[], object]) -> bool:
+        """Call a function when there is something to read, until :meth:`unwatch`; False if there is already."""
+        return self._bulky is None and self._stream.watch(on_change)
+
+    def unwatch(self) -> None:
+        self._stream.unwatch()
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the sender has ended the values without an error, and all have been read."""
+        stream = self._stream
+        is_complete = stream.has_ended and stream.error is None and not stream.is_over
+        return is_complete and self._bulky is None and not stream.unread_bytes
+
     def _next_light(self) -> bytes | None:
         """Return the next value if it has arrived and can be decoded in the event loop."""
         body = self._stream.receive_nowait() if self._bulky is None else None
-        return None if body is None or self._defer(body) else body
+        return None if body is None or (len(body) > BULKY_BYTES and self._defer(body)) else body
 
     def _defer(self, body: bytes) -> bool:
         """Keep a bulky value for :meth:`_receive`; return whether it is one."""

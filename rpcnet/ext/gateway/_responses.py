@@ -18,16 +18,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from starlette.responses import Response
 from starlette.types import Scope, Send
 
-from rpcnet._asyncio.views import View, passed
+from rpcnet._asyncio.views import next_values
 from rpcnet._core.schemas.schema import MethodSchema
-from rpcnet._net.rpc.stream_values import ReceivedValues
 from rpcnet.errors import Internal
 from rpcnet.service import Shape
 
@@ -160,31 +159,16 @@ class OutgoingResponse:
                 await self._write(data)
 
     async def _send_events(self, method: Method, call: StreamCall) -> None:
-        """Send events, and comments from another task: a timeout around ``anext`` could lose a value."""
-        loop, writing = asyncio.get_running_loop(), asyncio.Lock()
-        comment_at = loop.time() + HEAD_AFTER
-
-        async def write(event: bytes, *, is_last: bool = False) -> None:
-            nonlocal comment_at
-            async with writing:
-                await self._start(EVENTS, _UNBUFFERED)
-                await self._write(event, is_last=is_last)
-            comment_at = loop.time() + KEEP_ALIVE_INTERVAL
-
-        async def keep_alive() -> None:
-            with contextlib.suppress(OSError):  # some servers raise it when the client has disconnected
-                while True:
-                    await asyncio.sleep(comment_at - loop.time())
-                    if loop.time() >= comment_at:
-                        await write(b":\n\n")
-
+        events = _Events(method, self._write_events)
         async with call as results:
-            comments = asyncio.create_task(keep_alive())
-            try:
-                await _write_events(method, results, write)
-            finally:
-                comments.cancel()
-        await write(b"event: end\ndata: {}\n\n", is_last=True)
+            await events.write_all(results)
+        await self._start(EVENTS, _UNBUFFERED)
+        await self._write(b"event: end\ndata: {}\n\n", is_last=True)
+
+    async def _write_events(self, events: bytes) -> None:
+        if self.content_type is None:
+            await self._start(EVENTS, _UNBUFFERED)
+        await self._send({"type": "http.response.body", "body": events, "more_body": True})
 
     async def _start(self, content_type: str, *more: tuple[bytes, bytes]) -> None:
         """Send the head, once."""
@@ -198,31 +182,68 @@ class OutgoingResponse:
         self.is_complete = is_last
 
 
-async def _write_events(method: Method, results: AsyncIterator[Any], write: Callable[[bytes], Awaitable[None]]) -> None:
-    source = passed(results) if isinstance(results, View) else results
-    arrived = source.arrived if isinstance(source, ReceivedValues) else tuple  # middleware may have wrapped the stream
-    events = bytearray()
+class _Events:
+    """Writes the values of a stream as events, and comments while there are none.
 
-    def flush() -> Awaitable[None]:
-        data = bytes(events)
-        events.clear()
-        return write(data)
+    A timer starts the comments, because a timeout around ``anext`` could lose a value. Two writes never overlap.
+    """
 
-    async for first in results:
+    _timer: asyncio.TimerHandle
+
+    def __init__(self, method: Method, write: Callable[[bytes], Awaitable[None]]) -> None:
+        self._method, self._write = method, write
+        self._loop = asyncio.get_running_loop()
+        self._unwritten = bytearray()
+        self._comment: asyncio.Task[None] | None = None
+        self._comment_at = self._loop.time() + HEAD_AFTER
+        """Infinity while events are written."""
+
+    async def write_all(self, results: AsyncIterator[Any]) -> None:
+        method, unwritten = self._method, self._unwritten
+        self._timer = self._loop.call_at(self._comment_at, self._on_timer)
         try:
-            for value in itertools.chain([first], arrived()):
-                if events and method.is_large(value):
-                    await flush()
-                events += _EVENT % await _encode(method, value)
-                if len(events) >= _WRITE_BYTES:
-                    await flush()
-                    await asyncio.sleep(0)  # so that other requests go on
+            while (values := await next_values(results)) is not None:
+                for value in values:
+                    if method.is_large(value):
+                        await self._flush()
+                        unwritten += _EVENT % await _encode(method, value)
+                    else:
+                        unwritten += _EVENT % method.result_json(value)
+                    if len(unwritten) >= _WRITE_BYTES:
+                        await self._flush()
+                        await asyncio.sleep(0)  # so that other requests go on
+                await self._flush()
         except Exception:
-            if events:  # they come before the error
-                await flush()
+            await self._flush()  # these come before the error
             raise
-        if events:
-            await flush()
+        finally:
+            self._timer.cancel()
+            if self._comment is not None:
+                self._comment.cancel()
+                self._comment = None
+
+    async def _flush(self) -> None:
+        if self._unwritten:
+            events, self._comment_at = bytes(self._unwritten), math.inf
+            self._unwritten.clear()
+            if self._comment is not None:
+                await self._comment
+            await self._write(events)
+            self._comment_at = self._loop.time() + KEEP_ALIVE_INTERVAL
+
+    def _on_timer(self) -> None:
+        now = self._loop.time()
+        if now >= self._comment_at:
+            self._comment_at = now + KEEP_ALIVE_INTERVAL
+            self._comment = self._comment or self._loop.create_task(self._write_comment())
+        self._timer = self._loop.call_at(min(self._comment_at, now + KEEP_ALIVE_INTERVAL), self._on_timer)
+
+    async def _write_comment(self) -> None:
+        try:
+            with contextlib.suppress(OSError):  # some servers raise it when the client has disconnected
+                await self._write(b":\n\n")
+        finally:
+            self._comment = None
 
 
 def _checked(method: Method, block: object) -> bytes:

@@ -181,3 +181,26 @@ async def test_a_closed_stream_sends_nothing_and_raises() -> None:
     stream.finish()
     assert not await stream.send(b"late")
     assert (owner.queued, owner.written) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("credit", "limit", "second"),
+    [(1, WINDOW, b"2"), (WINDOW, 1, b"22"), (WINDOW, WINDOW, bytes(LARGE_BYTES + 1))],
+    ids=["no credit", "above the limit", "large"],
+)
+async def test_values_are_passed_on_directly_until_one_needs_the_reader(credit, limit, second, nursery) -> None:
+    owner, read = Owner(message_limit=limit), []
+    source, _ = open_stream(Owner(owner.link))
+    source.passes_to = CallStream(owner, 0, 1, credit=credit, window=WINDOW, watermark=WINDOW)
+
+    async def keep_reading() -> None:
+        while True:
+            read.append(await source.receive())
+
+    nursery.start_soon(keep_reading)
+    await trio.testing.wait_all_tasks_blocked()
+    source.put(b"1", second)
+    source.put(b"3")  # must not overtake
+    await trio.testing.wait_all_tasks_blocked()
+    assert [frame[-1:] for frame in owner.queued] == [b"1"]
+    assert read == [second, b"3"]
