@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -172,7 +172,7 @@ def gateway(
     try:
         code = server.run(
             functools.partial(connect_cluster, seeds, security=security, config=config, middleware=middleware),
-            beside=_metrics(application, options.metrics),
+            beside=_metrics(application, options.metrics, middleware),
             started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
             waiting=lambda line: typer.echo(printable(line), err=True),
         )
@@ -214,13 +214,13 @@ def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]
 
 
 @asynccontextmanager
-async def _metrics(application: Gateway, bind: str | None) -> AsyncGenerator[None, None]:
+async def _metrics(application: Gateway, bind: str | None, middleware: Sequence[object]) -> AsyncGenerator[None, None]:
     if bind is None:
         yield
         return
     with needing_prometheus("--metrics"):
         from rpcnet.ext.prometheus._gateway import serving_metrics  # noqa: PLC0415 - an extra
-    async with serving_metrics(application, "--metrics", bind) as url:
+    async with serving_metrics(application, "--metrics", bind, middleware) as url:
         typer.echo(f"metrics at {url}", err=True)
         yield
 
