@@ -5,7 +5,7 @@ The rules of this file:
 * Nothing is recorded in advance. Trio tasks and threads belong to the call that their context serves. Python 3.11 hides
   the context of an asyncio task, so those are found by following what a coroutine awaits.
 * A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
-* This may run in a thread beside the event loop. It changes nothing, and copies each collection in one step.
+* This may run in a thread while the event loop is blocked. It copies each collection in one step.
 * Before Python 3.13, ``f_locals`` leaves a copy of the variables in its frame. So it is only read from frames that end
   with one call, and coroutines are searched with ``gc.get_referents``.
 """
@@ -56,16 +56,14 @@ class StackFinder:
         self._parts = defaultdict[object, list[Any]](list)
         """Coroutines and the frames of threads, by the call or the ``concurrent.futures.Future`` that they work for."""
         self._in_loop: _Frames = ()
-        threads = sys._current_frames()  # noqa: SLF001 - documented
-        del threads[get_ident()]  # this frame would refer to itself
-        for thread, innermost in threads.items():
-            frames = tuple(_callers(innermost))[::-1]
+        for thread, frames in _other_threads().items():
             self._add_thread(frames)
             if thread == loop_thread:
                 self._in_loop = frames
         tasks = [root]
         for task in tasks:
-            tasks += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
+            for nursery in task.child_nurseries:
+                tasks += getattr(nursery, "child_tasks", ())  # the event loop may be in the middle of creating it
             for call in _served_in(task.context):
                 self._parts[call].append(task.coro)
 
@@ -104,16 +102,32 @@ class StackFinder:
                 futures += filter(_is_future, [awaited, *variables])
                 awaited = next((each for each in variables if type(each) in _ATTRIBUTES), None)
                 continue
-            frame, awaited = (getattr(awaited, name) for name in _ATTRIBUTES[type(awaited)])
+            own_frame, inner = _ATTRIBUTES[type(awaited)]
+            frame = getattr(awaited, own_frame)
             if frame is None or frame in frames:
                 break
             if frame in self._in_loop:  # it is running
                 return [*frames, *self._in_loop[self._in_loop.index(frame) :]]
             frames.append(frame)
+            awaited = getattr(awaited, inner)
             futures += _tasks_among(variables, is_waiting=_package_of(frame) == "asyncio")
             if frame.f_code is drive.__code__:
                 awaited = next((each.coroutine for each in variables if type(each) is RunningCall), None)
         return frames
+
+
+def _other_threads() -> dict[int, _Frames]:
+    # Python 3.11 collects garbage while it allocates a frame, and a finalizer could let that frame's thread continue.
+    pauses = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses:
+        gc.disable()
+    try:
+        threads = sys._current_frames()  # noqa: SLF001 - documented
+        del threads[get_ident()]  # this frame would refer to itself
+        return {thread: tuple(_callers(innermost))[::-1] for thread, innermost in threads.items()}
+    finally:
+        if pauses:
+            gc.enable()
 
 
 def _callers(frame: FrameType | None) -> Iterator[FrameType]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import ctypes
+import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 
@@ -144,3 +145,9 @@ async def in_asyncio(call, proceed):
 
 kinds = [InTrio, InThread, InAsyncio]
 layers = [in_asyncio, in_trio]
+
+
+def restless():
+    """Return the services, in a process whose threads interrupt each other all the time."""
+    sys.setswitchinterval(1e-5)
+    return [kind() for kind in kinds]

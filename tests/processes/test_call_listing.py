@@ -126,10 +126,10 @@ async def test_a_worker_that_holds_the_gil_is_listed_and_its_late_response_is_di
             await node.stub(app.Blocking).block(waits_first=False)
 
     async with stuck([rpcnet.ProcessPool("_stuck_app:Blocking", workers=1)]) as (node, nursery):
-        monkeypatch.setattr(call_listing, "PROCESS_TIMEOUT", 0.2)
+        monkeypatch.setattr(call_listing, "PROCESS_TIMEOUT", 0.5)
         with gil_held():
             nursery.start_soon(node.stub(app.Blocking).hold_gil)
-            for _ in range(3):
+            for _ in range(2):
                 [call] = await listed(node, lambda calls: [call.state for call in calls] == ["unresponsive"])
             assert (call.method, [call.pid], call.stacks) == ("Blocking.hold_gil", pids(node), [])
         monkeypatch.setattr(call_listing, "PROCESS_TIMEOUT", PATIENCE)
@@ -178,4 +178,21 @@ async def test_stacks_are_bounded_and_run_no_code_of_the_application(monkeypatch
         calls = await listed(node, lambda calls: [list(map(len, call.stacks[1:])) for call in calls] == lengths)
         monkeypatch.setattr(call_listing, "MAX_STACK_BYTES", len(str(calls[0].stacks)))
         assert [bool(call.stacks) for call in await listed(node, bool)] == [True, False, False]
+        nursery.cancel_scope.cancel()
+
+
+@needs_workers
+async def test_calls_that_start_and_end_during_a_listing_are_not_disturbed(caplog):
+    async def keep_calling(method):
+        while True:
+            await method("")
+
+    (folder() / "release").touch()
+    async with stuck([rpcnet.ProcessPool("_stuck_app:restless", workers=1)], max_threads=2) as (node, nursery):
+        in_trio, in_thread, in_asyncio = map(node.stub, app.kinds)
+        for method in (in_trio.child, in_trio.batch, in_thread.plain, in_asyncio.group, in_asyncio.to_thread) * 4:
+            nursery.start_soon(keep_calling, method)
+        for _ in range(30):
+            await listed(node, bool)
+        assert [record for record in caplog.records if record.levelname == "ERROR"] == []
         nursery.cancel_scope.cancel()

@@ -101,7 +101,7 @@ export class Charts {
       height: 170,
       padding: [8, 8, 0, 0],
       cursor: { y: false, points: { size: 7 }, drag: { x: false, y: false } },
-      legend: { markers: { width: 2, dash: (_, at) => (lines[at - 1]?.dash ? "dashed" : "solid") } },
+      legend: { markers: { width: 2 } },
       scales: { x: { time: true }, y: { ...scale } },
       axes: [
         { ...axis, grid: { show: false }, space: 70, values: (_, times, __, ___, step) => times.map((time) => (step < 60 ? clock(time) : clock(time).slice(0, 5))) },

@@ -2,8 +2,9 @@
 
 The rules of this file:
 
-* A thread of the worker process answers, because the most interesting call is one that blocks the event loop. The
+* A thread of the worker process responds, because the most interesting call is one that blocks the event loop. The
   thread sleeps in ``recv`` until it is asked.
+* The event loop computes the response, so that its tasks stand still. Only if it is blocked, the thread does.
 * A worker process that holds the GIL cannot answer. It gets no further request until it has, so nothing accumulates.
 """
 
@@ -14,6 +15,7 @@ import logging
 import socket
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -21,6 +23,7 @@ import trio
 
 log = logging.getLogger("rpcnet.node")
 _READ_BYTES = 64 << 10
+_BLOCKED_AFTER = 0.3
 
 
 class Inspector:
@@ -62,16 +65,36 @@ class Inspector:
 
 def answer_in_thread(descriptor: int, answer: Callable[..., object]) -> None:
     """Start the thread that passes the arguments of each request to a function, and sends its result."""
+    token, is_loop_free = trio.lowlevel.current_trio_token(), threading.Event()
+    is_loop_free.set()
 
-    def respond(request: bytes) -> bytes:
+    def compute(request: bytes) -> bytes:
         try:
             return _line(answer(*json.loads(request)))
         except Exception:
             log.exception("the calls of this worker process could not be inspected")
             return _line(None)
 
+    def compute_in_loop(request: bytes, response: Future[bytes]) -> None:
+        is_loop_free.set()
+        if response.set_running_or_notify_cancel():
+            response.set_result(compute(request))
+
+    def respond(request: bytes) -> bytes:
+        if not is_loop_free.is_set():  # it has not even got to an earlier request
+            return compute(request)
+        is_loop_free.clear()
+        response = Future[bytes]()
+        token.run_sync_soon(compute_in_loop, request, response)
+        wait([response], _BLOCKED_AFTER)
+        return compute(request) if response.cancel() else response.result()
+
     def serve() -> None:
-        with suppress(OSError), socket.socket(fileno=descriptor) as sock, sock.makefile("rb") as requests:
+        with (
+            suppress(OSError, trio.RunFinishedError),
+            socket.socket(fileno=descriptor) as sock,
+            sock.makefile("rb") as requests,
+        ):
             sock.settimeout(None)  # the application may have set a default
             for request in requests:
                 sock.sendall(respond(request))

@@ -185,7 +185,7 @@ class ProcessServer:
                 self._send_counters()
 
     def _inspect(self, local: LocalCalls, asked: list[tuple[int, str]], stacks: bool) -> list[object]:  # noqa: FBT001
-        """Give calls the ids that the node shows, and return the details of each, or None. Runs in a thread."""
+        """Give calls the ids that the node shows, and return the details of each, or None. May run in a thread."""
         calls = {}
         for number, log_id in asked:
             if (call := self._calls.get(number)) is not None:
