@@ -63,6 +63,6 @@ class NodeStatistics:
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
     """The values of the methods with ``@loaded``, by method."""
     client: ClientStatistics
-    """The node's default client."""
+    """The node's default client, together with those of its worker processes."""
     processes: tuple[ProcessStatistics, ...] = ()
     """The worker processes of its pools."""
