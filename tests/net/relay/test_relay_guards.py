@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import socket
+import struct
 
 import attrs
 import pytest
@@ -339,6 +341,33 @@ async def test_a_close_frame_is_answered_before_and_after_the_proof():
                 assert await other.stub(Echo).echo(b"x") == ("a", b"x")
             with pytest.raises(TunnelError, match="ended with code 1000"):
                 await next_frames(tunnel)
+
+
+@pytest.mark.slow
+async def test_a_name_gets_its_place_back_however_its_tunnel_ends_amid_other_traffic():
+    async def keep_calling():
+        while True:
+            assert await other.stub(Echo).echo(b"x" * 5000) == ("a", b"x" * 5000)
+            assert await response_to(url, "HEAD /livez") == (200, b"")
+            calls.release()
+
+    calls, close = trio.Semaphore(0), b"\x88\x82\0\0\0\0\x03\xe8"
+    endings = [b"", close[:1], close[:-1], close, close * 2, b"\x89\x80\0\0\0\0" + close + b"junk", b"\xff" * 20]
+    async with node("a") as a, relay_of(a, max_clients_per_name=1) as (relay, url), connect_cluster(url) as other:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_calling)
+            for ending, resets in itertools.product(endings, (0, 1)):
+                async with tunnel_to(url) as tunnel:
+                    with pytest.raises(TunnelError, match="with this name"):
+                        async with tunnel_to(url):
+                            pass
+                    await calls.acquire()
+                    tunnel._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+                    tunnel.send([encode_frame(FIND)])  # its response meets the closed connection
+                    tunnel.write(ending)
+                await eventually(lambda: relay.counters.clients == 1)
+            nursery.cancel_scope.cancel()
+        assert relay.counters.connections["accepted"] == 1 + 2 * len(endings)
 
 
 async def test_a_silent_client_loses_its_place(monkeypatch):
