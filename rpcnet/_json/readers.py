@@ -4,6 +4,7 @@ The rules of this file:
 
 * Fields are accepted by name and by alias, and a member of a union also as ``[name, value]``.
 * A field must not come under both its name and an alias: middleware in another process may have checked the first.
+* If a recursive union would take pydantic too long, its members are chosen by their literals, from the inside out.
 * pydantic builds sets and dicts from any numbers, so those that were chosen to have one hash are refused first.
 """
 
@@ -17,11 +18,11 @@ from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
 from rpcnet._core.codec.scalars import Mismatch
-from rpcnet._types.annotations import Annotation, Form, describe, parts, root_of, union_tags
+from rpcnet._types.annotations import Annotation, Form, describe, parts, root_of, sent_literal, union_tags
 from rpcnet._types.core_schemas import containers_in, schema_parts
 from rpcnet._types.iterables import with_lists
 from rpcnet._types.models import explain, is_root_model
-from rpcnet._types.union_work import with_work_limit
+from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
@@ -48,6 +49,8 @@ class PydanticReader:
         classes = (part for part in found if part.form is Form.CLASS and not is_root_model(part.type))
         self._aliases = {pair for part in classes for pair in _aliases_in(self._layout(part))}
         self._of_member = functools.cache(lambda member: _validator(adapter_of(member)))
+        is_limited = self._validator != adapter.validator.validate_python
+        self._make = with_shared_limit(self._made) if is_limited else self._made
         omit = pydantic().OnErrorOmit
         self._hashed = [
             (part.form, _validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
@@ -67,9 +70,7 @@ class PydanticReader:
                 self._check_hashes(data)
             if self._aliases and any(_given_twice(one, self._aliases) for one in containers_in(data)):
                 self._check_aliases(data, self._described)
-            if self._names and any(map(self._is_named, containers_in(data))):
-                data = self._with_members(data, self._described)
-            made = _validate(self._validator, data)
+            made = self._make(data)
             return with_lists(made) if self._is_lazy else made
         except Mismatch:
             raise
@@ -78,6 +79,16 @@ class PydanticReader:
         except Exception as error:  # noqa: BLE001 - validators are code of the application
             place, problem = explain(error)
             raise Mismatch(problem, place) from None
+
+    def _made(self, data: Any) -> Any:
+        try:
+            if self._names and any(map(self._is_named, containers_in(data))):
+                data = self._with_members(data, self._described, by_literals=False)
+            return _validate(self._validator, data)
+        except Mismatch as mismatch:
+            if TOO_DEEP not in mismatch.problem:
+                raise
+        return _validate(self._validator, self._with_members(data, self._described, by_literals=True))
 
     def _check_hashes(self, data: Any) -> None:
         """Check every long container: validators and aliases may move it to any place."""
@@ -112,19 +123,19 @@ class PydanticReader:
     def _is_named(self, value: Any) -> bool:
         return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
 
-    def _with_members(self, data: Any, described: Annotation) -> Any:
-        """Replace each ``[name, value]`` by the object, so that pydantic takes it as that member."""
+    def _with_members(self, data: Any, described: Annotation, *, by_literals: bool) -> Any:
+        """Replace each ``[name, value]`` by its object, and optionally each dict whose literals fit only one member."""
         if type(data) not in (list, dict):
             return data
         if described.form is Form.UNION:
-            return self._member(data, described)
+            return self._member(data, described, by_literals=by_literals)
         if described.form is Form.CLASS and is_root_model(described.type):
-            return self._with_members(data, describe(root_of(described)))
+            return self._with_members(data, describe(root_of(described)), by_literals=by_literals)
         annotation_at = self._annotations(described, type(data))
         for step, inner in list(data.items() if type(data) is dict else enumerate(data)):
             if type(inner) in (list, dict) and (annotation := annotation_at(step)) is not None:
                 try:
-                    data[step] = self._with_members(inner, describe(annotation))
+                    data[step] = self._with_members(inner, describe(annotation), by_literals=by_literals)
                 except Mismatch as mismatch:
                     raise mismatch.inside(f".{step:.40}" if type(step) is str else f"[{step}]") from None
         return data
@@ -140,12 +151,30 @@ class PydanticReader:
         fits = described.form is Form.DICT if kind is dict else described.form in (Form.LIST, Form.SET, Form.RUN)
         return lambda _: arguments[-1] if fits else None
 
-    def _member(self, data: Any, union: Annotation) -> Any:
+    def _member(self, data: Any, union: Annotation, *, by_literals: bool) -> Any:
         member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
-        if member is None:
-            containers = [one for one in map(describe, union.arguments) if one.form in _HOLDING[type(data)]]
-            return self._with_members(data, containers[0]) if len(containers) == 1 else data
-        return _validate(self._of_member(member), self._with_members(data[1], describe(member)))
+        if member is not None:
+            data = data[1]
+        else:
+            fitting = [one for one in union.arguments if describe(one).form in _HOLDING[type(data)]]
+            if len(fitting) == 1:
+                return self._with_members(data, describe(fitting[0]), by_literals=by_literals)
+            fitting = [one for one in fitting if by_literals and self._fits_literals(data, describe(one))]
+            if len(fitting) != 1:
+                return data
+            member = fitting[0]
+        return _validate(self._of_member(member), self._with_members(data, describe(member), by_literals=by_literals))
+
+    def _fits_literals(self, data: Any, member: Annotation) -> bool:
+        if member.form is not Form.CLASS or is_root_model(member.type):
+            return True
+        return all(
+            data[key] in map(sent_literal, literal.arguments)
+            for name, one in self._layout(member).fields.items()
+            if (literal := describe(one.field.annotation)).form is Form.LITERAL
+            for key in (name, *one.aliases)
+            if key in data
+        )
 
 
 _HOLDING: dict[type, tuple[Form, ...]] = {

@@ -27,7 +27,7 @@ from .aliases import QUALIFIERS, is_alias, without_alias
 from .arrays import is_array
 from .core_schemas import containers_in, schema_parts
 from .fields import Delegate, Field, Model
-from .iterables import has_raw_iterator, is_raw_iterator
+from .iterables import has_raw_iterator
 from .pydantic_classes import class_parts
 from .union_work import with_work_limit
 
@@ -133,10 +133,9 @@ def delegated(cls: Any, field: Field) -> Field:
     by_class = _has_field_serializer(cls, name)
     is_inside = by_class and not getattr(cls, "__pydantic_root_model__", False)
     kinds = {part["type"] for part in found}
-    may_be_endless = has_raw_iterator if "generator" in kinds else is_raw_iterator
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
-        if may_be_endless(value := getattr(owner, name)):
+        if has_raw_iterator(value := getattr(owner, name)):
             raise ValueError("it has a generator; assign a list")
         serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
         data = serializer.to_python(

@@ -20,14 +20,14 @@ _LEAST_BYTES = 128
 _SCALARS = frozenset((int, float, str, bytes, bool, complex, type(None)))
 
 
-def is_raw_iterator(value: Any) -> bool:
-    """Return whether a value is a generator that was assigned without validation; pydantic would read all of it."""
-    return hasattr(value, "__next__") and type(value).__module__ in ("builtins", "itertools")
-
-
 def has_raw_iterator(value: Any) -> bool:
-    """Return whether a value has such a generator at any depth."""
-    return is_raw_iterator(value) or any(has_raw_iterator(one) for one in _inside(value) if type(one) not in _SCALARS)
+    """Return whether a value has, at any depth, a generator that was not validated; pydantic would read all of it."""
+    if hasattr(type(value), "__next__"):
+        return type(value).__module__ in ("builtins", "itertools")
+    inside = _inside(value)
+    if _SCALARS.issuperset(map(type, inside)):
+        return False
+    return any(has_raw_iterator(one) for one in inside if type(one) not in _SCALARS)
 
 
 def _inside(value: Any) -> Iterable[Any]:
@@ -37,7 +37,9 @@ def _inside(value: Any) -> Iterable[Any]:
         return value
     if isinstance(value, dict):
         return (*value, *value.values())
-    names: Any = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "__dataclass_fields__", None)
+    if hasattr(cls, "__pydantic_fields_set__"):
+        return (*map(vars(value).get, cls.__pydantic_fields__), getattr(value, "__pydantic_extra__", None))
+    names: Any = getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
     stored = getattr(value, "__dict__", None)  # reading a deprecated field would warn
     return [stored.get(name) if stored else getattr(value, name, None) for name in names]

@@ -323,6 +323,11 @@ def validator_of(cls: Any) -> Callable[..., Any]:
     return with_work_limit(cls.__pydantic_validator__.validate_python, class_parts(cls))
 
 
+def has_work_limit(cls: Any) -> bool:
+    """Return whether a class is one of pydantic's, and some data would take its validator exponential time."""
+    return hasattr(cls, "__pydantic_validator__") and validator_of(cls) != cls.__pydantic_validator__.validate_python
+
+
 def _has_code(cls: Any) -> bool:
     """Return whether validating an object runs functions that are not pydantic's own."""
     return any(

@@ -7,6 +7,7 @@ The rules of this file:
 
 * The steps are counted in advance, in linear time, and only for schemas that have such a union.
 * A step is a value, or a piece of a text, with one schema. The limit is on how often steps are repeated.
+* A quick estimate from the keys of the data accepts most of it. Only the exact count, which is slow, refuses any.
 * The count assumes that every member is tried, and that validators of the application keep the shape of the data.
 """
 
@@ -15,76 +16,158 @@ from __future__ import annotations
 import collections
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from .core_schemas import input_paths, parsed_text, schema_parts
 
 _Schema = Mapping[str, Any]
 _MAX_REPEATS = 1000
-"""How often the average step may be repeated. A message can have many small objects."""
+"""How often the average step may be repeated."""
 _MAX_LARGE_REPEATS, _FREE_STEPS = 32, 250_000
-"""The same for large data, apart from some steps that take a fraction of a second."""
+"""The same for large data, apart from some steps for each message, which take a fraction of a second."""
+_free_steps: ContextVar[list[int]] = ContextVar("rpcnet free steps of a message")
+_SCALARS = frozenset((int, float, bool, type(None)))
+_EVERY_KEY = object()
 _STEP_CHARACTERS = 256
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _CONTAINERS = (dict, *_SEQUENCES)
 _CLASSES = ("model", "dataclass")
 _WRAPPED = ("schema", "python_schema", "lax_schema")
-_TOO_DEEP = "it nests too deep for a recursive union of which pydantic tries each member; use Field(discriminator=...)"
+TOO_DEEP = "it nests too deep for a recursive union of which pydantic tries each member; use Field(discriminator=...)"
 
 
 def with_work_limit(validate: Callable[..., Any], parts: Sequence[_Schema]) -> Callable[..., Any]:
     """Return a validator that raises ``ValueError`` for such data, given the :func:`schema_parts` of its schema."""
-    named = {part["ref"]: part for part in parts if "ref" in part}
-    if not _has_branching_union(parts, named):
+    branches = _Branches(parts)
+    if not branches.refs:
         return validate
-    has_plain_input = not any(part["type"] == "json" or _reads_objects(part) for part in parts)
+    estimate, parses_text = branches.estimate, any(part["type"] == "json" for part in parts)
 
     def limited(data: Any, **options: Any) -> Any:
         given = (data.kwargs or {}) if "self_instance" in options else data  # the arguments of a dataclass
-        if not (has_plain_input and _is_flat(given)):
-            counter = _StepCounter(named)
-            steps = counter.steps(parts[0], _Place(given))
-            if steps > min(_MAX_REPEATS * counter.distinct, _FREE_STEPS + _MAX_LARGE_REPEATS * counter.distinct):
-                raise ValueError(_TOO_DEEP)
+        if parses_text or not _spend(*estimate(given)):
+            counter = _StepCounter(branches.named)
+            if not _spend(counter.steps(parts[0], _Place(given)), counter.distinct):
+                raise ValueError(TOO_DEEP)
         return validate(data, **options)
 
     return limited
 
 
-def _is_flat(data: Any) -> bool:
-    """Recognize the usual fields of a tree of models, whose inner objects the codec has already created."""
-    if type(data) is not dict:
-        return False
-    for value in data.values():
-        for inner in value if type(value) is list else (value,):
-            if isinstance(inner, _CONTAINERS):
-                return False
+def with_shared_limit(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a function that reads a message, all of whose objects share the free steps."""
+
+    def limited(message: Any) -> Any:
+        token = _free_steps.set([_FREE_STEPS])
+        try:
+            return read(message)
+        finally:
+            _free_steps.reset(token)
+
+    return limited
+
+
+def _spend(steps: int, distinct: int) -> bool:
+    """Return whether some steps are within the limits, and if so, charge them to the message."""
+    excess = steps - _MAX_LARGE_REPEATS * distinct
+    if excess > 0:
+        free = _free_steps.get([_FREE_STEPS])
+        if excess > free[0] or steps > _MAX_REPEATS * distinct:
+            return False
+        free[0] -= excess
     return True
 
 
 # --- schemas
 
 
-def _has_branching_union(parts: Sequence[_Schema], named: Mapping[str, _Schema]) -> bool:
-    """Return whether two members of a union take the same kind of container, and lead back to the union."""
-    inside = functools.cache(lambda ref: list(schema_parts(named.get(ref))))
-    refs_in = functools.cache(lambda ref: _refs(inside(ref)))
+class _Branches:
+    """Knows the keys at which several members of a union lead back to it."""
 
-    def leads_to(ref: str, found: set[str]) -> bool:
-        new = found
-        while new and ref not in found:
-            new = set().union(*map(refs_in, new)) - found
+    def __init__(self, parts: Sequence[_Schema]) -> None:
+        self._parts = parts
+        self.named = {part["ref"]: part for part in parts if "ref" in part}
+        inside = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
+        self._refs_in = functools.cache(lambda ref: _refs(inside(ref)))
+        self._readers_of = functools.lru_cache(maxsize=1024)(self._most_readers)
+        self.refs = {ref for ref in _refs(parts) if any(self._branches(part, ref) for part in inside(ref))}
+        """The definitions that have such a union."""
+
+    def estimate(self, value: Any) -> tuple[int, int]:
+        """Return the steps for a value if each key belonged to the worst union, and how many of them are distinct."""
+        kind: type = type(value)
+        if (found := self._readers_of(kind)) is None:
+            return 1, 1
+        readers, others, most = found
+        items = value.items() if isinstance(value, dict) else self._items_of(value)
+        own, steps, distinct = 1, 0, 0
+        for key, inner in items:
+            own += 1
+            if (kind := type(inner)) is str or kind is bytes:
+                own += len(inner) // _STEP_CHARACTERS
+            elif kind not in _SCALARS and self._readers_of(kind):
+                inner_steps, inner_distinct = self.estimate(inner)
+                steps += inner_steps * readers.get(key, others)
+                distinct += inner_distinct
+        return steps + own * most, distinct + own * most
+
+    def _items_of(self, value: Any) -> Iterable[tuple[Any, Any]]:
+        if isinstance(value, _SEQUENCES):
+            return enumerate(value)
+        return [item for item in getattr(value, "__dict__", {}).items() if item[0] in self._keys]
+
+    @functools.cached_property
+    def _keys(self) -> set[str]:
+        """The attributes that pydantic may read. Others may form cycles."""
+        return {path[0] for part in self._parts for field in _fields(part).items() for path in input_paths(*field)}
+
+    def _most_readers(self, kind: type) -> tuple[dict[Any, int], int, int] | None:
+        """Return how many members may read each key of a type, any other key, and the maximum; None if none does."""
+        places = [one for part in self._parts for one in (*_fields(part).values(), *_elements(part))]
+        found = collections.Counter[Any]()
+        for place in places:
+            found |= self._readers(place, kind, self.refs)
+        if not found and not issubclass(kind, _CONTAINERS):
+            return None
+        others = found.pop(_EVERY_KEY, 0)
+        readers = {key: count + others for key, count in found.items()}
+        return readers, others or 1, max(readers.values(), default=others or 1)
+
+    def _branches(self, part: _Schema, ref: str) -> bool:
+        found = (self._readers(part, kind, {ref}) for kind in (dict, list) if part["type"] == "union")
+        return any(readers.pop(_EVERY_KEY, 0) + max(readers.values(), default=0) > 1 for readers in found)
+
+    def _readers(
+        self, schema: _Schema, kind: type, refs: set[str], above: tuple[int, ...] = ()
+    ) -> collections.Counter[Any]:
+        """Count how often a schema passes each key of a value to one that leads to some definitions."""
+        found = collections.Counter[Any]()
+        if id(schema) in above or not _enters(schema, kind):
+            return found
+        wrapped = _wrapped(schema, self.named)
+        if inner := [wrapped] if wrapped else list(_tried(schema, kind, self.named)):
+            counts = (self._readers(one, kind, refs, (*above, id(schema))) for one in inner)
+            return functools.reduce(operator.or_ if schema["type"] == "tagged-union" else operator.add, counts)
+        if issubclass(kind, _SEQUENCES):
+            others = _items(schema)
+        else:
+            others = [schema.get("values_schema"), schema.get("extras_schema")] if issubclass(kind, dict) else []
+            for name, field in _fields(schema).items():
+                if self._leads_to(refs, field):
+                    found.update({path[0] for path in input_paths(name, field)})
+        if self._leads_to(refs, others):
+            found[_EVERY_KEY] = 1
+        return found
+
+    def _leads_to(self, refs: set[str], schema: Any) -> bool:
+        new = found = _refs(list(schema_parts(schema)))
+        while new and refs.isdisjoint(found):
+            new = set().union(*map(self._refs_in, new)) - found
             found = found | new
-        return ref in found
-
-    for ref in _refs(parts):
-        for union in (part for part in inside(ref) if part["type"] == "union"):
-            recursive = [one for one in _members(union) if leads_to(ref, _refs(list(schema_parts(one))))]
-            kinds = [kind for one in recursive for kind in _kinds(one, named)]
-            if len(kinds) > len(set(kinds)):
-                return True
-    return False
+        return not refs.isdisjoint(found)
 
 
 def _refs(parts: Sequence[_Schema]) -> set[str]:
@@ -106,25 +189,37 @@ def _wrapped(schema: _Schema, named: Mapping[str, _Schema]) -> _Schema | None:
     return next((schema[key] for key in _WRAPPED if key in schema), None)
 
 
-def _kinds(schema: _Schema, named: Mapping[str, _Schema]) -> tuple[type, ...]:
-    seen = set()
-    while id(schema) not in seen and (inner := _wrapped(schema, named)) is not None:
-        seen.add(id(schema))
-        schema = inner
-    if "items_schema" in schema:
-        return (list,)
-    is_dict = "values_schema" in schema or schema["type"] in ("typed-dict", "model-fields", "dataclass-args")
-    return (dict,) if is_dict else (list,) if schema["type"] == "chain" else (dict, list)
+def _tried(schema: _Schema, kind: type, named: Mapping[str, _Schema]) -> Iterator[_Schema]:
+    """Yield the members that get a value of some type. An exact match ends the search."""
+    for member in _members(schema):
+        yield member
+        found = named.get(member.get("schema_ref", ""), member)
+        if found["type"] in _CLASSES and found["cls"] is kind and not _reads_objects(found, is_own=True):
+            break
 
 
-def _reads_objects(schema: _Schema, *, is_own: bool | None = None) -> bool:
-    """Return whether a class validates the attributes of its own objects, of other ones, or of either."""
+def _items(schema: _Schema) -> list[Any]:
+    """Return the schemas for the items of a sequence; the last one also stands for further items."""
+    if schema["type"] in ("named-tuple", "arguments"):
+        return list(_fields(schema).values())
+    items = schema.get("items_schema", [])
+    return [items] if isinstance(items, dict) else items
+
+
+def _elements(schema: _Schema) -> list[_Schema]:
+    return [*_items(schema), *(schema[key] for key in ("values_schema", "extras_schema") if key in schema)]
+
+
+def _reads_objects(schema: _Schema, *, is_own: bool) -> bool:
+    """Return whether a class validates the attributes of its own objects, or of other ones."""
     config = schema.get("config", {})
     again = schema.get("revalidate_instances", config.get("revalidate_instances")) == "always"
-    return (again and is_own is not False) or (bool(config.get("from_attributes")) and not is_own)
+    return bool(again if is_own else config.get("from_attributes"))
 
 
 def _fields(schema: _Schema) -> dict[str, _Schema]:
+    if schema["type"] in ("dataclass", "call"):  # the schema that they wrap has the fields
+        return {}
     found = schema.get("fields") or schema.get("arguments_schema", ())
     return found if isinstance(found, dict) else {one["name"]: one for one in found}
 
@@ -167,7 +262,7 @@ class _StepCounter:
 
     def steps(self, schema: _Schema, place: _Place) -> int:
         """Return the steps of validating a place, including the repeated ones."""
-        while (wrapped := _wrapped(schema, self._named)) is not None and _enters(schema, place.value):
+        while (wrapped := _wrapped(schema, self._named)) is not None and _enters(schema, type(place.value)):
             schema, place = wrapped, place.parsed if schema["type"] == "json" else place
         if id(schema) not in place.steps:
             value = place.value
@@ -179,21 +274,17 @@ class _StepCounter:
         return place.steps[id(schema)]
 
     def _next(self, schema: _Schema, place: _Place) -> Iterator[tuple[_Schema, _Place]]:
-        for member in _members(schema):
-            yield member, place
-            found = self._named.get(member.get("schema_ref", ""), member)
-            if found.get("cls") is type(place.value) and not _reads_objects(found, is_own=True):
-                break  # an exact match ends the search
+        yield from ((member, place) for member in _tried(schema, type(place.value), self._named))
         yield from _inner_steps(schema, place)
 
 
-def _enters(schema: _Schema, value: Any) -> bool:
-    """Return whether a schema passes a value to the one that it wraps."""
-    if value is None:
+def _enters(schema: _Schema, kind: type) -> bool:
+    """Return whether a schema passes the values of a type to the one that it wraps."""
+    if kind is type(None):
         return False
-    if schema["type"] not in _CLASSES or isinstance(value, dict):
+    if schema["type"] not in _CLASSES or issubclass(kind, dict):
         return True
-    is_own = schema["cls"] in type(value).__mro__
+    is_own = schema["cls"] in kind.__mro__
     return _reads_objects(schema, is_own=is_own) or (bool(schema.get("root_model")) and not is_own)
 
 
@@ -203,10 +294,7 @@ _ANY: _Schema = {"type": "any"}
 def _inner_steps(schema: _Schema, place: _Place) -> Iterator[tuple[_Schema, _Place]]:
     kind, value = schema["type"], place.value
     if isinstance(value, _SEQUENCES):
-        items: Any = (
-            list(_fields(schema).values()) if kind in ("named-tuple", "arguments") else schema.get("items_schema")
-        )
-        items = [items] if isinstance(items, dict) else items
+        items = _items(schema)
         yield from ((items[min(at, len(items) - 1)], one) for at, one in (place.inner.items() if items else ()))
     elif isinstance(value, dict) or kind in ("model-fields", "dataclass-args"):
         fields = _fields(schema)

@@ -21,6 +21,7 @@ from typing import Any, cast
 
 import attrs
 
+from rpcnet._types.union_work import with_shared_limit
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition
 
@@ -56,6 +57,8 @@ class Method:
     """How many values a body may have."""
     has_buffers: bool
     """Whether its values may keep the memory of a long body."""
+    has_work_limit: bool
+    """Whether its values have a union for which pydantic may take exponential time."""
 
 
 class ValueCodec(ABC):
@@ -73,6 +76,8 @@ class ValueCodec(ABC):
     ) -> None:
         self._method, self._native, self._conversion, self._for_bulky = method, native, conversion, for_bulky
         self._name, self._sizer, self._max_bytes = method.definition.full_name, method.sizer, method.max_bytes
+        if method.has_work_limit:
+            self.decode = with_shared_limit(self.decode)  # type: ignore[method-assign, assignment]
 
     def encode(self, value: object, may_block: bool = True, may_change: bool = True) -> bytes:  # noqa: FBT001, FBT002 - keyword-only parameters make every call slower
         """Encode a value, or raise the error of the subclass.

@@ -1,5 +1,6 @@
 """Values that would make pydantic take endless time, or show what a class hides."""
 
+import enum
 import itertools
 import json
 from collections import deque
@@ -19,7 +20,7 @@ from typing_extensions import TypeAliasType, TypedDict
 from rpcnet._core.codec.copies import COPIER
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._json.readers import PydanticReader
-from rpcnet._types import iterables
+from rpcnet._types import iterables, union_work
 from rpcnet._types.core_schemas import schema_parts
 from rpcnet._types.union_work import with_work_limit
 from rpcnet.errors import InvalidArgument
@@ -153,10 +154,55 @@ def test_many_values_that_are_each_acceptable_share_the_limit():
         limited(list[And | Or])([nested(12)] * 30)
 
 
+def test_the_objects_of_a_message_share_the_limit(monkeypatch):
+    monkeypatch.setattr(union_work, "_FREE_STEPS", 2000)
+    cls, one = model(And | Or), {"it": nested(9, lambda inner: ["Or", inner])}
+    with pytest.raises(InvalidArgument, match=TOO_DEEP):
+        received(list[cls], [one] * 20)
+    with pytest.raises(Mismatch, match=TOO_DEEP):
+        from_json(list[cls | Query], [["Model", {"it": nested(9)}] for _ in range(20)])
+    assert received(list[cls], [one]) == [cls(it=nested(9))]
+
+
+@pytest.mark.parametrize("config", [{}, {"from_attributes": True}])
+def test_deep_json_is_read_if_literals_tell_the_models_apart(config):
+    union = models("list[A | B]", **config)
+    data = nested(25, lambda fields: [fields])
+    assert from_json(list[union], data) == nested(25, lambda fields: [union.__args__[1](**fields)])
+    with pytest.raises(Mismatch) as caught:
+        from_json(list[union], nested(25, lambda fields: [{"inner": 1} | fields]))
+    assert caught.value.path == "[0].inner" * 25
+    with pytest.raises(Mismatch, match=TOO_DEEP):
+        from_json(list[union], nested(LEVELS, lambda fields: [fields | {"op": "neither"}]))
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+@pytest.mark.parametrize("config", [{}, {"from_attributes": True}])
+def test_ordinary_trees_do_not_need_the_slow_count(config, monkeypatch):
+    monkeypatch.delattr(union_work, "_StepCounter")
+    union = models("tuple[A | B, dict[str, Color]]", **config)
+    value, _ = nested(20, lambda fields: (union.__args__[1](**fields), {"color": Color.RED}))
+    assert round_trip(union, value) == value
+    assert from_json(union, nested(6, lambda fields: [fields, {}])[0]).op == "or"
+
+
+class Negation(BaseModel):
+    operand: "Negation | Sum | int"
+
+
+class Sum(BaseModel):
+    terms: "list[Negation | Sum | int]"
+
+
 Data = TypeAliasType("Data", Union[dict[str, "Data"], Sequence["Data"], int])  # noqa: UP007
 
 
-@pytest.mark.parametrize("annotation", [Data, models("Annotated[A | B, Field(discriminator='op')]"), models("A | int")])
+@pytest.mark.parametrize(
+    "annotation", [Data, Sum, models("Annotated[A | B, Field(discriminator='op')]"), models("A | int")]
+)
 def test_unions_that_take_linear_time_are_not_checked(annotation):
     assert with_work_limit(print, list(schema_parts(TypeAdapter(annotation).core_schema))) is print
 
@@ -250,6 +296,21 @@ def test_a_generator_that_was_assigned_is_refused_unread(annotation):
     with pytest.raises(InvalidArgument, match=r"p0\.it: .*generator"):
         sent(value)
     assert next(value.it) == 0
+
+
+@pytest.mark.parametrize(
+    ("annotation", "wrap"),
+    [
+        (list[list[complex]], lambda inner: [inner]),
+        (tuple[complex, Any], lambda inner: (1j, {"key": inner})),
+        (tuple[complex, Any], lambda inner: (1j, model(int, extra="allow")(it=1, other=inner))),
+    ],
+)
+def test_so_is_one_deep_inside_a_field_that_pydantic_converts(annotation, wrap):
+    numbers = (number for number in range(10))
+    with pytest.raises(InvalidArgument, match=r"p0\.it: .*generator"):
+        sent(model(annotation).model_construct(it=wrap(numbers)))
+    assert next(numbers) == 0
 
 
 @pytest.mark.parametrize("function", [int, {}.__getitem__])
