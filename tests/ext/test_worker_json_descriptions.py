@@ -1,16 +1,20 @@
 """A worker process describes the JSON of a large service only on demand."""
 
+import asyncio
+import functools
 import os
 import signal
 
 import pytest
 import trio
 from _gateway_processes import posix, slow
+from _sites import call, in_asyncio, site
 
 import rpcnet
 from _stepping import PATIENCE
 from rpcnet._handlers.processes import json_descriptions
 from rpcnet._handlers.processes.described import describe
+from rpcnet.ext.gateway import _catalog
 from rpcnet.service import definition_of
 
 pytestmark = [slow, posix]
@@ -21,6 +25,7 @@ in_main_thread = []
 
 class Base(pydantic.BaseModel):
     name: str = pydantic.Field(alias="ALIAS")
+    chip: str = pydantic.Field("", exclude=True)
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema, handler):
@@ -31,6 +36,10 @@ Pet = pydantic.create_model("Pet", __base__=Base, **{f"f{n}": (typing.Literal[n]
 
 @rpcnet.service
 class Pets:
+    @rpcnet.rpc
+    async def find(self) -> Pet:
+        return Pet(ALIAS="Rex", chip="hunter2")
+
     @rpcnet.rpc
     async def greet(self, pet: Pet) -> None: ...
 
@@ -83,6 +92,29 @@ async def test_another_worker_process_responds_if_one_is_blocked(monkeypatch):
                 assert "petName" in await described(node, style)
             finally:
                 os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.usefixtures("file")
+@in_asyncio
+async def test_the_gateway_refuses_requests_until_it_knows_what_is_hidden(monkeypatch):
+    pool = rpcnet.ProcessPool("large_pets:Pets", workers=1)
+    monkeypatch.setattr(_catalog, "_RETRY_INTERVAL", 0)
+    monkeypatch.setattr(_catalog, "_DESCRIBE_TIMEOUT", 0.3)
+    take, late = json_descriptions.JsonDescriptions.take, []
+
+    def delay(*response):
+        late.append(functools.partial(trio.lowlevel.current_trio_token().run_sync_soon, take, *response))
+
+    monkeypatch.setattr(json_descriptions.JsonDescriptions, "take", delay)
+    async with site(pool, "rpcnet", ["Pets"]) as (http, _), asyncio.timeout(PATIENCE):
+        while True:
+            assert (await http.post("/Pets/find", json={})).status_code == 503
+            if late:
+                break
+        monkeypatch.setattr(_catalog, "_DESCRIBE_TIMEOUT", PATIENCE)
+        late.pop()()
+        shown = str(await call(http, "/Pets/find"))
+        assert ("Rex" in shown, "hunter2" in shown) == (True, False)
 
 
 @pytest.mark.usefixtures("file")
