@@ -92,14 +92,13 @@ class _Branches:
         self.named = {part["ref"]: part for part in parts if "ref" in part}
         inside = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
         self._refs_in = functools.cache(lambda ref: _refs(inside(ref)))
-        self._readers_of = functools.lru_cache(maxsize=1024)(self._most_readers)
+        self._readers_of: Callable[[type], Any] = functools.lru_cache(maxsize=1024)(self._most_readers)
         self.refs = {ref for ref in _refs(parts) if any(self._branches(part, ref) for part in inside(ref))}
         """The definitions that have such a union."""
 
     def estimate(self, value: Any) -> tuple[int, int]:
         """Return the steps for a value if each key belonged to the worst union, and how many of them are distinct."""
-        kind: type = type(value)
-        if (found := self._readers_of(kind)) is None:
+        if (found := self._readers_of(type(value))) is None:
             return 1, 1
         readers, others, most = found
         items = value.items() if isinstance(value, dict) else self._items_of(value)
