@@ -13,6 +13,7 @@ import concurrent.futures
 import importlib.metadata
 import pkgutil
 import random
+import statistics
 import sys
 import time
 import timeit
@@ -71,13 +72,13 @@ def classes(package: str, sample: int | None) -> None:
 
 
 def cost(package: str, annotation: Any, value: Any) -> None:
-    """Print the row of an object."""
+    """Print the row of an object: the medians of alternating runs, because the speed of a machine varies."""
     adapter, send = pydantic.TypeAdapter(annotation), transports(annotation)[0]
-    ours, theirs = (
-        min(timeit.repeat(run, timer=time.process_time, number=5, repeat=7)) / 5
-        for run in (lambda: send(value), lambda: adapter.validate_json(adapter.dump_json(value, by_alias=True)))
-    )
-    print(f"| {package} | {type(value).__name__} | {ours * 1e6:,.0f} | {theirs * 1e6:,.0f} | {ours / theirs:.1f} |")
+    runs = (lambda: send(value), lambda: adapter.validate_json(adapter.dump_json(value, by_alias=True)))
+    pairs = [[timeit.timeit(run, timer=time.process_time, number=20) / 20 * 1e6 for run in runs] for _ in range(41)]
+    ours, theirs = map(statistics.median, zip(*pairs, strict=True))
+    ratio = statistics.median(one / other for one, other in pairs)
+    print(f"| {package} | {type(value).__name__} | {ours:,.0f} | {theirs:,.0f} | {ratio:.1f} |")
 
 
 def start(framework: str) -> float:
