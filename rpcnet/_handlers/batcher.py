@@ -40,6 +40,7 @@ from rpcnet._services.binding import with_own_defaults
 from rpcnet._services.definitions import Kind, MethodDefinition
 from rpcnet._services.keys import key_text
 from rpcnet._util.context import served_call, serving_run
+from rpcnet._util.error_copies import copy_of_error
 from rpcnet._util.instruments import BatchTracer, served_span
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
@@ -193,6 +194,8 @@ class Batcher:
             raise DeadlineExceeded("the deadline passed before the batch had ended")
         if isinstance(member.outcome, Failed):
             note_failure()
+            # A shared error would collect the frames, and so the variables, of the middleware of other callers.
+            member.outcome.error = copy_of_error(member.outcome.error, member.outcome.error.__traceback__)
         return member.outcome
 
     async def _wait_for_turn(self, member: _Member) -> None:
