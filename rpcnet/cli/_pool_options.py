@@ -40,9 +40,7 @@ KillAfterOption = Annotated[
 ]
 MaxCallsOption = Annotated[
     int | None,
-    typer.Option(
-        "--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Recycle a worker process after N calls."
-    ),
+    typer.Option("--max-calls", envvar="RPCNET_MAX_CALLS", metavar="N", help="Recycle a worker process after N calls."),
 ]
 MaxCallsJitterOption = Annotated[
     int | None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from typing import Annotated, Any
 
@@ -9,11 +10,30 @@ import attrs
 import typer
 
 from rpcnet._util.text import split_words
+from rpcnet.errors import ConfigError
+
+from ._unused import source_of, warn_unused
 
 
 def items_of(texts: Iterable[str] | None) -> tuple[str, ...]:
     """Return the items of an option that can be repeated, or separated by commas."""
     return tuple(item for text in texts or () for item in split_words(text))
+
+
+def check_middleware_sources(context: typer.Context) -> None:
+    """Report an empty name, and middleware that an option or a variable overrides: it may authenticate callers.
+
+    Raises:
+        ConfigError: a name is empty, as with an unset variable of the shell.
+    """
+    for name in ("middleware", "client_middleware"):
+        given, source = context.params.get(name) or (), source_of(context, name)
+        if not all(map(split_words, given)):
+            raise ConfigError(f"{source}: a name is empty; write MODULE:NAME")
+        others = [os.environ.get(f"RPCNET_{name.upper()}", ""), *(context.default_map or {}).get(name, ())]
+        for each in items_of(others) if source else ():
+            if each not in items_of(given):
+                warn_unused(f"the middleware {each}", f"{source} replaces the whole list")
 
 
 @attrs.frozen

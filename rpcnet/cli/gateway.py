@@ -37,7 +37,13 @@ from ._options import (
     split_seeds,
 )
 from ._outcomes import printable, report_error
-from ._request_options import AccessLogOption, ClientMiddlewareOption, LogMetadataOption, items_of
+from ._request_options import (
+    AccessLogOption,
+    ClientMiddlewareOption,
+    LogMetadataOption,
+    check_middleware_sources,
+    items_of,
+)
 from ._unused import warn_of_other_variables, warn_of_unused_secret, warn_unused
 
 if TYPE_CHECKING:
@@ -162,6 +168,7 @@ def gateway(
     if options.hosts and read_variable(TOKEN_VARIABLE):
         warn_unused("--allow-host", "a gateway with a token answers to every host name")
     context.call_on_close(set_default_log(standard_error_handler()))
+    check_middleware_sources(context)
     middleware = _middleware(options)
     start_default_log()
     configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup

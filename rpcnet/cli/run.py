@@ -57,6 +57,7 @@ from ._request_options import (
     MiddlewareOption,
     PropagateMetadataOption,
     RequestOptions,
+    check_middleware_sources,
 )
 from ._running import receive_signals
 from ._serving import run_until_signal, serve
@@ -120,6 +121,7 @@ def run(
     source = ArgumentSource(options.file, words)
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
     limits["max_memory_bytes"] = max_memory
+    check_middleware_sources(context)
     requests = RequestOptions(middleware, client_middleware, propagate_metadata, log_metadata, access_log)
     in_table = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
     configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
