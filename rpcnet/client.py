@@ -197,6 +197,10 @@ class ClusterClient:
         )
         return cast("T", make_stub(self._caller, service, self._host.config, target))
 
+    async def _call_without_middleware(self, method: Any, *args: object) -> Any:
+        """Call a unary method of a stub for rpcnet itself. Middleware might ask for a user's token, or add one."""
+        return await self._caller.call(method.target.changed(is_inside_layers=True), *args)
+
     def open_nursery(
         self,
         *,

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Coroutine, Iterable, Mapping
+from contextvars import copy_context
 from typing import Any, NamedTuple
 
 import attrs
@@ -95,6 +96,7 @@ class Catalog:
 
     def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure, style: Style) -> None:
         self._style = style
+        self._context = copy_context()
         self._has_warned = False
         self._cluster = cluster
         self._registry: rpcnet.NodeRegistry = passed(cluster.registry)  # each request reads it, and a view is slow
@@ -207,7 +209,7 @@ class Catalog:
         self._sort_versions()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(work, context=self._context.copy())  # it belongs to no request
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -235,10 +237,11 @@ class Catalog:
 
     async def _describe(self, worker: _Worker) -> _Version:
         async with rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
-            reflection = self._cluster.stub(rpcnet.Reflection, node=worker.node_id)
-            description = await reflection.describe(worker.service)
+            reflection = passed(self._cluster).stub(rpcnet.Reflection, node=worker.node_id)
+            call = self._cluster._call_without_middleware  # noqa: SLF001 - a part of the same package
+            description = await call(reflection.describe, worker.service)
             try:
-                json = await reflection.describe_json(worker.service, self._style.value)
+                json = await call(reflection.describe_json, worker.service, self._style.value)
             except rpcnet.Unimplemented:
                 json = None
                 self._warn_of_older_node(worker)
