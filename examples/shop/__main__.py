@@ -20,6 +20,7 @@ NODE = ("run", "examples.shop.app:services", "--workers", "2", "--config", str(P
 GATEWAY = (
     *("gateway", "--expose", "Billing", "--access-log", "--log-metadata", "x-request-id"),
     *("--forward-header", "authorization", "--forward-header", "x-request-id"),
+    *("--client-middleware", "examples.shop.glue:gateway_middleware"),
 )
 
 

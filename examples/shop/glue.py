@@ -11,9 +11,9 @@ import sentry_sdk
 import rpcnet
 from rpcnet.ext.sentry import RpcNetIntegration
 
-JWT_KEY = os.environ["SHOP_JWT_KEY"]
 FIELDS = ("created", "levelname", "name", "method", "trace_id", "x_request_id")
 user: ContextVar[str] = ContextVar("user", default="")
+gateway_middleware = ()  # importing this gives the gateway the log format and Sentry
 
 
 @rpcnet.hook
@@ -25,7 +25,7 @@ def authenticate(call: rpcnet.ServerCall) -> None:
         return
     token = call.metadata.get("authorization", "").removeprefix("Bearer ")
     try:
-        user.set(jwt.decode(token, JWT_KEY, ["HS256"], options={"require": ["sub", "exp"]})["sub"])
+        user.set(jwt.decode(token, os.environ["SHOP_JWT_KEY"], ["HS256"], options={"require": ["sub", "exp"]})["sub"])
     except jwt.InvalidTokenError:
         raise rpcnet.Unauthenticated("the token is missing, invalid or expired") from None
     sentry_sdk.set_user({"id": user.get()})

@@ -124,11 +124,12 @@ def check_log(users, lines):
     for user in users:
         own = [each for each in records if each["x_request_id"] == user.request]
         assert own == [each for each in records if each["trace_id"] == user.trace]
-        assert {each["user"] for each in own if each["name"] != "rpcnet.access"} == {user.name}
+        assert {each["user"] for each in own if each["name"] not in ("rpcnet.access", "rpcnet.gateway")} == {user.name}
         assert [each["method"] for each in own if "Traceback" in each["text"]] == ([user.bug] if user.bug else [])
         said = [each["text"] for each in own if each["name"].startswith("shop.")]
         assert said == [f"checkout of {user.item}", f"order of {user.item}"][: 1 if user.bug else 2]
-        assert [each["method"] for each in own if each["name"] == "rpcnet.access"].count("Billing.checkout") == 1
+        accesses = [each["text"] for each in own if each["name"] == "rpcnet.access"]
+        assert [sum(name in text for text in accesses) for name in ("/Billing/checkout", "Billing.checkout")] == [1, 1]
     batches = [each for each in records if each["name"] == "shop.pricing"]
     assert {(each["user"], each["x_request_id"], len(each["trace_id"])) for each in batches} == {("", "", 32)}
 
