@@ -60,10 +60,10 @@ def _check() -> None:
         raise NoNetwork("network namespaces need root")
 
 
-def leave_network() -> None:
+def leave_network(mtu: int = 1500) -> None:
     """Move this process, and the children that it starts from now on, into a network namespace of their own.
 
-    It contains one host with an MTU of 1500 and disappears with the last process in it.
+    It contains one host, and disappears with the last process in it.
 
     Raises:
         NoNetwork: this needs Linux, root and iproute2.
@@ -73,7 +73,7 @@ def leave_network() -> None:
         raise NoNetwork(f"a network namespace cannot be created: {os.strerror(ctypes.get_errno())}")
     try:
         run("ip", "address", "add", f"{PRIVATE_IP}/24", "dev", "lo")
-        run("ip", "link", "set", "lo", "mtu", "1500", "up")
+        run("ip", "link", "set", "lo", "mtu", str(mtu), "up")
     except LabError as error:
         raise NoNetwork(str(error)) from error
 
