@@ -6,8 +6,6 @@ The rules of this file:
   compute for 50 ms each would stop the node for five seconds: it would neither refuse a call nor answer a probe.
 * After a long step of a handler, the next step of a method that has just had one first gives the port a few turns of
   the scheduler. Such handlers wait for each other in the order in which they woke. Other methods never wait.
-* After some short steps in a row, no further handler joins the queue. It passes one step in each turn of the scheduler,
-  so with hundreds of streams it would never empty, and one garbage collection would slow them down for good.
 """
 
 from __future__ import annotations
@@ -23,7 +21,6 @@ SLICE_SECONDS = 0.01
 SLICE_CALLS = 256
 """Calls after which it pauses."""
 _PAUSE_TURNS = 4
-_SHORT_STEPS = 16
 
 
 async def pause() -> None:
@@ -40,12 +37,11 @@ class Turns:
         """The kinds of steps before which a handler must call :meth:`wait`: the first or later ones of a method."""
         self._lock = trio.StrictFIFOLock()
         self._needs_pause = False
-        self._turns_since_long_step = 0
 
     def on_long_step(self, kind: Hashable) -> None:
         """Record that a step of a handler has occupied the event loop for longer than ``LONG_STEP``."""
         self.steps.add(kind)
-        self._needs_pause, self._turns_since_long_step = True, 0
+        self._needs_pause = True
 
     async def wait(self) -> None:
         """Wait until a handler may take its next step. It cannot be cancelled."""
@@ -57,9 +53,3 @@ class Turns:
                 if self._needs_pause:
                     await pause()
                     self._needs_pause = False
-        self._count_turn()
-
-    def _count_turn(self) -> None:
-        self._turns_since_long_step += 1
-        if self._turns_since_long_step > _SHORT_STEPS:
-            self.steps.clear()
