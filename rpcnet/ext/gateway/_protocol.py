@@ -30,12 +30,15 @@ import socket
 import struct
 import sys
 from collections import deque
+from contextvars import copy_context
 from typing import Any, cast
 from urllib.parse import unquote
 
 import httptools
 from starlette.types import ASGIApp, Message, Scope
 from uvicorn.server import ServerState
+
+from rpcnet._util.app_context import copier_of
 
 from ._errors import ResponseAborted, log
 
@@ -145,6 +148,8 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, app: ASGIApp, server: ServerState, state: dict[str, Any]) -> None:
         self.loop = asyncio.get_running_loop()
         self._app, self._server, self._state = app, server, state
+        self._new_context = copier_of(copy_context())
+        """A request may start in the task of the previous one, whose user it must not inherit."""
         self._unanswered: deque[_Request] = deque()
         """The first one runs, and the others wait."""
         self._incoming: _Request | None = None
@@ -359,7 +364,7 @@ class HttpConnection(asyncio.Protocol):
     # --- responses
 
     def _start(self, request: _Request) -> None:
-        request.task = self.loop.create_task(self._answer(request))
+        request.task = self.loop.create_task(self._answer(request), context=self._new_context())
         self._server.tasks.add(request.task)
 
     async def _answer(self, request: _Request) -> None:
