@@ -67,6 +67,8 @@ class Message(enum.IntEnum):
     """To a node that moves keys: for how many seconds each method with ``@loaded`` has had room, or None."""
     THRASHING = 13
     """To a node that moves keys: a method with ``@loaded``, the slot of a key, and the seconds between two loads."""
+    TRACE = 14
+    """To a node with an access log: the id of a call, and that of its trace."""
     DESCRIBE_JSON = 20
     """To the worker process: a service and a style. To the node: the same, and the description or an error's name."""
 
