@@ -9,9 +9,13 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import rpcnet
+from rpcnet._asyncio.views import passed
+from rpcnet._clients.stubs import RemoteMethod
+from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._core.schemas.contracts import described_service
 from rpcnet._core.schemas.schema import MethodSchema
 from rpcnet._json.gateway_codec import JSON_FIELDS, JsonText, json_contract
@@ -59,22 +63,25 @@ class Method:
         self.arguments_from_body = reader.from_body
         self.arguments_from_query = reader.from_query
         self.item_from_line = reader.from_line
-        self._cluster = cluster
         if self.is_of_older_node:
             self._contract = described_service(data)
         else:
             parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
             self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
-        self._without_metadata = self._function({})
+        self._without_metadata: partial[Any] = getattr(cluster.stub(self._contract), description.name)
 
     def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
-        """Return the method of a stub that sends this metadata."""
-        return self._function(metadata) if metadata else self._without_metadata
-
-    def _function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
-        stub: object = self._cluster.stub(self._contract, metadata=metadata)
-        function: Callable[..., Any] = getattr(stub, self.description.name)
-        return function
+        """Return the method of a stub that sends this metadata. A new stub would slow down every traced request."""
+        if not metadata:
+            return self._without_metadata
+        method = passed(self._without_metadata)
+        target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
+        if method is self._without_metadata:  # an asyncio service can use a client without a view
+            return RemoteMethod.of(method.caller, target, method.config)
+        bridge = self._without_metadata.args[0]
+        if method.has_layers:
+            return partial(RemoteMethod.of(method.caller, target, method.config).from_asyncio, bridge)
+        return partial(method.caller.call_from_asyncio, target, bridge)
 
     def is_large(self, result: object) -> bool:
         """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""
