@@ -32,6 +32,10 @@ sys.path.insert(0, str(BENCHMARKS.parent))  # for examples/embeddings
 
 LOOPBACK_MTU = 65536
 WARM_UP_SECONDS = 0.1
+SKIPPED = {
+    "litserve": ("plain",),  # it has one endpoint for each stream, with the kind of generator that suits it
+    "ray-tuned-json": ("echo", "burst", "paced", "plain"),  # it differs only for floats
+}
 
 
 def measure(candidate: str, workload: str, seconds: float) -> Turn:
@@ -56,8 +60,7 @@ def measure(candidate: str, workload: str, seconds: float) -> Turn:
 def run_round(options: argparse.Namespace, failures: list[str]) -> Iterator[Turn]:
     """Give each candidate its turn. A failure ends that turn, and is added to the list."""
     for candidate in options.candidates:
-        # LitServe has one endpoint for each stream, with the kind of generator that suits it.
-        skipped = ("plain",) if candidate == "litserve" else ()
+        skipped = SKIPPED.get(candidate, ())
         try:
             with running(candidate, options.peers.resolve()):
                 run_wrk("echo", 8, options.seconds)  # some processes are still starting after the first response

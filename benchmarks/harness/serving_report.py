@@ -38,6 +38,7 @@ CANDIDATES = {
     "rpcnet": "rpcnet",
     "rpcnet-worker": "with a worker process",
     "ray-tuned": "Ray Serve, tuned",
+    "ray-tuned-json": "tuned, with fast JSON",
     "ray": "Ray Serve",
     "litserve": "LitServe",
 }

@@ -43,7 +43,7 @@ def install_peers(environment: Path) -> None:
 def _commands(candidate: str, peers: Path) -> list[list[str]]:
     framework, _, variant = candidate.partition("-")
     if framework != "rpcnet":
-        return [[str(peers / "bin/python"), str(BENCHMARKS / f"peers/serving_{framework}.py")]]
+        return [[str(peers / "bin/python"), str(BENCHMARKS / f"peers/serving_{framework}.py"), variant]]
     rpcnet = [sys.executable, "-m", "rpcnet"]
     return [
         [*rpcnet, "run", "peers.serving_rpcnet:Models", *(["--workers=1"] if variant else [])],
@@ -54,7 +54,7 @@ def _commands(candidate: str, peers: Path) -> list[list[str]]:
 def _environment(candidate: str, home: Path) -> dict[str, str]:
     # Without this file, Ray queries the metadata services of clouds, even if usage reporting is off.
     (home / "ray_bootstrap_config.yaml").write_text("{}")
-    is_tuned = str(int(candidate == "ray-tuned"))
+    is_tuned = str(int("tuned" in candidate))
     inherited = ("PATH", "RPCNET_ENGINE", "HF_HOME", "HF_HUB_CACHE", "XDG_CACHE_HOME")
     return {
         "XDG_CACHE_HOME": str(Path.home() / ".cache"),  # it has the model
