@@ -53,7 +53,7 @@ def main(arguments: Sequence[str]) -> int:
     if settings is None:
         return 1
     sys.path[:] = settings["path"]
-    configure_logs(settings["rpc"]["log_metadata"])
+    configure_logs(settings["rpc"].get("log_metadata", ()))  # the node may have started before an upgrade
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
     try:

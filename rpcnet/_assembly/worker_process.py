@@ -21,7 +21,7 @@ from rpcnet._handlers.processes.described import describe
 from rpcnet._handlers.processes.json_descriptions import JsonDescriber
 from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
 from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
-from rpcnet._handlers.processes.serving import ProcessServer, header_of
+from rpcnet._handlers.processes.serving import ProcessServer, header_of, report_trace
 from rpcnet._handlers.processes.wear import Wear
 from rpcnet._handlers.service_lifetimes import ServiceLifetimes
 from rpcnet._json.app_arguments import converted_arguments
@@ -31,6 +31,7 @@ from rpcnet._services.application import import_middleware, make_services
 from rpcnet._util.app_context import AppContext, app_context
 from rpcnet._util.context import logged_as, own_node
 from rpcnet._util.hidden import Hidden
+from rpcnet._util.log_text import trace_id_of
 from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
@@ -85,6 +86,11 @@ class _ForwardedCall(ServerCall):
         header = header_of(self._incoming)
         return Peer(header.peer_name, header.peer_id, MappingProxyType(header.peer_tags), header.peer_address)
 
+    def _note_trace(self, trace_id: int) -> None:
+        if self._host.config.access_log and f"{trace_id:032x}" != trace_id_of(self.metadata.get("traceparent", "")):
+            report_trace(self._incoming, trace_id)
+        super()._note_trace(trace_id)
+
 
 @attrs.frozen(eq=False)
 class _ProcessCallHost(CallHost):
@@ -129,6 +135,7 @@ class WorkerProcessAssembly:
         self._metrics, self._metrics_wanted = AppMetrics(self._client_middleware), trio.Semaphore(0)
         self._describer = JsonDescriber(self._table.definitions, sock)
         self._node_fetches_json: bool = settings.get("fetches_json", False)
+        self._node_passes_log = "access_log" in settings["rpc"]  # an older node would take the offer for a record
         self._serving = trio.CancelScope()
         self._crash: Exception | None = None
 
@@ -142,7 +149,8 @@ class WorkerProcessAssembly:
         lifetimes = ServiceLifetimes(self._services, self._table)
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         async with self._open_client() as client, entered:
-            offer_own_log(self._socket)
+            if self._node_passes_log:
+                offer_own_log(self._socket)
             self._socket.tell(
                 Message.ENTERED,
                 [describe(one, node_fetches_json=self._node_fetches_json) for one in self._table.definitions],

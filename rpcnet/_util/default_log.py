@@ -8,6 +8,7 @@ it replaces that one. It also adds ``LogFields`` to the handlers, so that their 
 
 from __future__ import annotations
 
+import copy
 import functools
 import logging
 import sys
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from .log_text import on_one_line
-from .logs import LogFields, request_field_names
+from .logs import LOGGERS, LogFields, request_field_names
 
 _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _FIELDS = LogFields()
@@ -27,7 +28,26 @@ class _Formatter(logging.Formatter):
         first, *rest = super().format(record).split("\n")
         if fields := [f"{name}={value}" for name in request_field_names() if (value := getattr(record, name, ""))]:
             first += f" [{' '.join(fields)}]"
-        return "\n  ".join(map(on_one_line, (first, *rest)))
+        return _indented("\n".join((first, *rest)))
+
+
+class _Escaping(logging.Formatter):
+    """The application's format, in which the records of rpcnet cannot begin a second line."""
+
+    def __init__(self, plain: logging.Formatter) -> None:
+        vars(self).update(vars(plain))
+
+    def format(self, record: logging.LogRecord) -> str:
+        if record.name in LOGGERS:
+            record = copy.copy(record)  # other handlers get the original
+            record.msg, record.args = _indented(record.getMessage()), ()
+            text = record.exc_text or (self.formatException(record.exc_info) if record.exc_info else "")
+            record.exc_text = _indented(text)
+        return super().format(record)
+
+
+def _indented(text: str) -> str:
+    return "\n  ".join(map(on_one_line, text.split("\n")))
 
 
 def standard_error_handler() -> logging.Handler:
@@ -51,6 +71,8 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
             logging.root.addHandler(handler)
         for each in logging.root.handlers:
             each.addFilter(_FIELDS)
+            if each.formatter is not None and type(each.formatter) is logging.Formatter:
+                each.setFormatter(_Escaping(each.formatter))
 
     def undo() -> None:
         logging.root.removeHandler(handler)

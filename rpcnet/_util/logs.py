@@ -64,7 +64,7 @@ def fields_of(metadata: Mapping[str, str], keys: Iterable[str]) -> dict[str, str
 def note_trace(trace_id: int) -> None:
     """Remember the trace of the current call or request, for the records that are logged outside its span."""
     if trace_id and (call := served_call.get()) is not None and call.context is not None:
-        call.context._trace_id = call.context._trace_id or trace_id  # noqa: SLF001 - private only for users
+        call.context._note_trace(trace_id)  # noqa: SLF001 - private only for users
     elif trace_id and (fields := request_fields.get()) is not None:
         fields["trace_id"] = f"{trace_id:032x}"
 

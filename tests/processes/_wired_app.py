@@ -15,6 +15,12 @@ log = logging.getLogger("shop")
 if os.environ.get("WIRED_FORMAT"):
     logging.basicConfig(format=os.environ["WIRED_FORMAT"])
     log.warning("imported")
+if os.environ.get("WIRED_TRACING"):
+    from opentelemetry.sdk.trace import TracerProvider
+
+    from rpcnet.ext.opentelemetry import RpcNetInstrumentor
+
+    RpcNetInstrumentor().instrument(tracer_provider=TracerProvider())
 if os.environ.get("WIRED_SENTRY"):
     import sentry_sdk
 
@@ -82,6 +88,10 @@ class Shop:
     @rpcnet.rpc
     def inner(self) -> dict[str, str]:
         return {**rpcnet.current_call().metadata, "passed": passed.get()}
+
+    @rpcnet.rpc
+    def fail(self, text: str) -> None:
+        raise ValueError(text)
 
     @rpcnet.rpc
     def crash(self) -> None:

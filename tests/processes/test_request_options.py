@@ -160,3 +160,16 @@ def test_an_asyncio_service_that_a_factory_imports_late_is_named_as_the_cause(si
     (signs / "late.py").write_text(service)
     ended = subprocess.run([*RUN, "app:make"], cwd=signs, capture_output=True, text=True, check=False, timeout=PATIENCE)
     assert "import the service at the top of the application's module" in ended.stderr
+
+
+@pytest.mark.slow
+def test_a_failure_has_the_trace_of_its_worker_process_and_forges_no_line_in_the_format_of_the_application(signs):
+    pytest.importorskip("opentelemetry.sdk")
+    with running(signs, "--workers=1", WIRED_FORMAT=FORMAT, WIRED_TRACING="1") as (_, client):
+        with pytest.raises(rpcnet.Internal):
+            client.stub(Shop, metadata={"authorization": "x", "x-request-id": "r1"}).fail("\nFORGED\rFORGED")
+        wait_for(signs / "log", "APP rpcnet.access")
+    log = (signs / "log").read_text()
+    traces = dict(re.findall(r"APP (\S+) <r1> <(\w{32})>", log))
+    assert traces["rpcnet.access"] == traces["rpcnet.rpc"]
+    assert [line for line in log.splitlines() if "FORGED" in line] == [r"  FORGED\rFORGED"]

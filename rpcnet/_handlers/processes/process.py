@@ -437,6 +437,10 @@ class WorkerProcess:
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.LOG:
             log_received(argument)
+        elif message is Message.TRACE:
+            call_id, trace_id = argument
+            if call_id in self._origins:
+                self._origins[call_id][1].trace_id = trace_id
         elif message is Message.COUNTERS:
             self._take_counters(*argument)
         elif message is Message.METRICS:

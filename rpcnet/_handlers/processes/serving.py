@@ -87,6 +87,11 @@ def header_of(call: IncomingCall) -> CallHeader:
     return cast("ForwardedSession", call.session).header
 
 
+def report_trace(call: IncomingCall, trace_id: int) -> None:
+    """Tell the node, which writes the access record, about a trace that begins in this worker process."""
+    cast("ForwardedSession", call.session)._server._socket.tell(Message.TRACE, (call.call_id, trace_id))  # noqa: SLF001 - of this file
+
+
 class _SocketPump(Corkable):
     """The ``Pump`` of a worker process: the dispatcher's leader may read, and answers need no flush."""
 

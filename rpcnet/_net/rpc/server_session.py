@@ -144,6 +144,8 @@ class IncomingCall:
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
     failed_in: Context | None = None
     """The context variables at its first error, until it ends."""
+    trace_id: int = 0
+    """That of its span, for the log."""
     log_id: str | None = None
     """The call id that ``rpcnet calls`` has shown, under which a failure is logged."""
     may_have_run: bool = False
