@@ -484,7 +484,7 @@ async def test_only_listed_headers_become_metadata():
     async with site(headers=["X-ID", "traceparent"]) as at:
         assert (await at.http.post("/Store/about", json={}, headers=sent)).json()["metadata"] == {"x-id": "1, 2"}
         assert (await at.call("/Store/about"))["metadata"] == {}
-        assert (await at.http.post("/Store/about", json={}, headers={"x-id": "1" * 9000})).status_code == 429
+        assert (await at.http.post("/Store/about", json={}, headers={"x-id": "1" * 9000})).status_code == 431
 
 
 # --- time
