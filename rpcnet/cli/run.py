@@ -114,7 +114,6 @@ def run(
     if reload:
         release_hangup()
         run_until_signal(partial(_run_and_reload, [word for word in sys.argv[1:] if word != "--reload"]))
-
     if ends_with is not None:
         _end_with(ends_with)
 
