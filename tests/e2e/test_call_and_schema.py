@@ -5,7 +5,6 @@ Most commands run in the test process, on its own descriptors; those that are in
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import secrets
@@ -346,8 +345,8 @@ def test_arguments_are_read_from_a_file_or_from_standard_input(
     assert run(*text, "--data", f"@{file}").value["id"] == 7
     file.write_text(json.dumps({"job": {"id": 7, "words": [large] * 2}}))
     with monkeypatch.context() as patch:
-        limited = functools.partial(rpcnet.connect, config=rpcnet.RpcConfig(max_message_bytes=4 << 20))
-        patch.setattr(rpcnet, "connect", limited)
+        connect, limited = rpcnet.connect, {"config": rpcnet.RpcConfig(max_message_bytes=4 << 20)}
+        patch.setattr(rpcnet, "connect", lambda address, **options: connect(address, **options | limited))
         refused = run(*text, "--data", f"@{file}")
     assert (refused.code, refused.complained.count("\n")) == (2, 1)
     assert "the arguments have 6000" in refused.complained
