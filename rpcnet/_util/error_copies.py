@@ -5,12 +5,13 @@ Each ``raise`` of the same object adds to its traceback, which then shows the fr
 
 from __future__ import annotations
 
+import copy
 from contextlib import suppress
 from types import MemberDescriptorType, TracebackType
 
 
 def copy_of_error(error: BaseException, traceback: TracebackType | None) -> BaseException:
-    """Return a shallow copy of an error with a traceback; the error itself if only an extension can create its kind.
+    """Return a shallow copy of an error with a traceback; the error itself if it cannot be copied.
 
     ``copy.copy`` would call ``__init__`` with ``args``, which fails or changes the message for many classes.
     """
@@ -19,6 +20,8 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
     try:
         copied = builtin.__new__(kind, *error.args)
     except (TypeError, ValueError):
+        copied = _copy_by_extension(error)
+    if copied is error:
         return error.with_traceback(traceback)
     for name in ("args", "__cause__", "__context__"):
         vars(BaseException)[name].__set__(copied, getattr(error, name))  # the class may be frozen
@@ -30,3 +33,12 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
     if isinstance(notes := vars(error).get("__notes__"), list):
         vars(copied)["__notes__"] = notes.copy()
     return copied.with_traceback(traceback)
+
+
+def _copy_by_extension(error: BaseException) -> BaseException:
+    """Copy an error that only an extension can create, like pydantic's; return it if the copy would differ."""
+    with suppress(Exception):
+        copied = copy.copy(error)
+        if type(copied) is type(error) and str(copied) == str(error):
+            return copied
+    return error

@@ -3,6 +3,7 @@
 import logging
 import traceback
 
+import pydantic
 import pytest
 import trio
 
@@ -13,8 +14,10 @@ import rpcnet
 class Shop:
     @rpcnet.rpc
     @rpcnet.batched(max_size=2, max_wait=600)
-    async def pair(self, is_grouped: list[bool]) -> list[int]:
-        raise ExceptionGroup("of a nursery", [KeyError()]) if is_grouped[0] else KeyError()
+    async def pair(self, kind: list[str]) -> list[int]:
+        if kind[0] == "of an extension":
+            pydantic.TypeAdapter(int).validate_python("many")
+        raise ExceptionGroup("of a nursery", [KeyError()]) if kind[0] == "grouped" else KeyError()
 
     @rpcnet.rpc
     async def nested(self, size: int) -> None:
@@ -46,8 +49,8 @@ async def failing(method, argument):
         await method(argument)
 
 
-@pytest.mark.parametrize("is_grouped", [False, True])
-async def test_each_call_of_a_failed_batch_has_only_the_frames_of_its_own_middleware(reports, is_grouped):
+@pytest.mark.parametrize("kind", ["plain", "grouped", "of an extension"])
+async def test_each_call_of_a_failed_batch_has_only_the_frames_of_its_own_middleware(reports, kind):
     failed = {"user-a": trio.Event(), "user-b": trio.Event()}
 
     async def rolling_back(call, proceed):
@@ -64,7 +67,7 @@ async def test_each_call_of_a_failed_batch_has_only_the_frames_of_its_own_middle
 
     async with rpcnet.Node(services=[Shop()], middleware=[rolling_back] * 2) as node, trio.open_nursery() as nursery:
         for user in failed:
-            nursery.start_soon(failing, node.stub(Shop, metadata={"user": user}).pair, is_grouped)
+            nursery.start_soon(failing, node.stub(Shop, metadata={"user": user}).pair, kind)
     assert sorted([user for user in failed if user in text] for text in reports) == [["user-a"], ["user-b"]]
 
 
