@@ -22,12 +22,17 @@ _SCALARS = frozenset((int, float, str, bytes, bool, complex, type(None)))
 
 def has_raw_iterator(value: Any) -> bool:
     """Return whether a value has, at any depth, a generator that was not validated; pydantic would read all of it."""
-    if hasattr(type(value), "__next__"):
-        return type(value).__module__ in ("builtins", "itertools")
-    inside = _inside(value)
-    if _SCALARS.issuperset(map(type, inside)):
-        return False
-    return any(has_raw_iterator(one) for one in inside if type(one) not in _SCALARS)
+    left = [value]
+    seen: dict[int, object] = {}  # there may be cycles that a serializer does not follow
+    while left:
+        one = left.pop()
+        if hasattr(type(one), "__next__"):
+            if type(one).__module__ in ("builtins", "itertools"):
+                return True
+        elif id(one) not in seen and not _SCALARS.issuperset(map(type, inside := _inside(one))):
+            seen[id(one)] = one
+            left += [each for each in inside if type(each) not in _SCALARS]
+    return False
 
 
 def _inside(value: Any) -> Iterable[Any]:
