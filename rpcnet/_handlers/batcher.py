@@ -55,7 +55,7 @@ T = TypeVar("T")
 _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 _MAX_ASIDE = 100
-"""Each of these batches may have a thread. A further one waits without stepping aside."""
+"""Each of these batches may have a thread. With a further one, no batch starts until one has returned."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments where the handler belongs, and returns its result."""
@@ -180,7 +180,7 @@ class Batcher:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
         try:
-            if self._leader is None and key not in self._aside:
+            if self._leader is None and key not in self._aside and len(self._aside) <= _MAX_ASIDE:
                 self._leader = member
             else:
                 self._shorten_wait(member)
@@ -232,6 +232,8 @@ class Batcher:
             self._leader = batch.members[0]
             del self._aside[self._leader.key]
             self._returning.pop(batch).set()
+        elif len(self._aside) > _MAX_ASIDE:
+            self._leader = None
         else:
             self._leader = next((member for member in self._waiting if member.key not in self._aside), None)
             if self._leader is not None:
@@ -240,7 +242,7 @@ class Batcher:
     @asynccontextmanager
     async def stepping_aside(self, batch: _Batch) -> AsyncIterator[None]:
         """Let batches of other keys run during a block. Its end waits for the running one, even if it is cancelled."""
-        if self._running is batch and len(self._aside) < _MAX_ASIDE:
+        if self._running is batch:  # even above the limit: those that are aside may hold all values
             self._aside[batch.members[0].key], self._running = batch, None
             self._pass_lead()
         try:

@@ -31,9 +31,9 @@ async def serving(kind, *, interleave=True):
     class Models:
         @rpcnet.loaded(max_items=3, interleave=interleave)
         def model(self, name):
-            if name == "cold":
+            if name.startswith("cold"):
                 log.append("load")
-                gates[name].wait(PATIENCE)
+                gates["cold"].wait(PATIENCE)
             return name
 
         @rpcnet.rpc
@@ -107,3 +107,13 @@ async def test_nothing_runs_in_the_middle_of_a_handler_by_default_or_above_the_l
         nursery.start_soon(ask, "warm")
         await until(lambda: queue._waiting)
     assert log == ["load", "start cold", "end cold", "start warm", "end warm"]
+
+
+@pytest.mark.parametrize("kind", ["plain_batch", "batch", IN_ASYNCIO])
+async def test_a_batch_above_the_limit_does_not_block_those_whose_values_it_waits_for(kind, monkeypatch):
+    monkeypatch.setattr(batcher, "_MAX_ASIDE", 3)
+    async with serving(kind) as (ask, nursery, log, queue, _):
+        for number in range(6):
+            nursery.start_soon(ask, f"cold {number}")
+        await until(lambda: log.count("load") == 3 and len(queue._waiting) == 2)
+    assert log.count("load") == 6
