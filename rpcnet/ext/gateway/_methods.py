@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import rpcnet
 from rpcnet._asyncio.views import passed
@@ -68,12 +68,12 @@ class Method:
         else:
             parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
             self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
-        self._without_metadata: partial[Any] = getattr(cluster.stub(self._contract), description.name)
+        self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
 
     def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
         """Return the method of a stub that sends this metadata. A new stub would slow down every traced request."""
         if not metadata:
-            return self._without_metadata
+            return cast("Callable[..., Any]", self._without_metadata)
         method = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
         if method is self._without_metadata:  # an asyncio service can use a client without a view
