@@ -19,7 +19,7 @@ from typing import Any
 import trio
 
 from rpcnet._core.codec.bulky import Bulky
-from rpcnet._net.rpc.call_stream import CallStream
+from rpcnet._net.rpc.call_stream import FLUSH_INTERVAL, CallStream
 from rpcnet._net.rpc.codec_threads import prepare_encoding
 from rpcnet._net.rpc.stream_values import CHUNK, SMALL_BYTES, Encode, check_complete, send_values
 from rpcnet._services.direct import CLOSE_TIMEOUT, close_iterator
@@ -38,6 +38,8 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
         await bridge.call(send_values, stream, values, encode)
         return
     iterator, left = aiter(values), CHUNK
+    clock = trio.lowlevel.current_clock().current_time
+    flush_at = clock() + FLUSH_INTERVAL
     try:
         async for value in iterator:
             try:
@@ -46,6 +48,8 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
                 body = await bridge.call(prepare_encoding(encode, value))
             if not stream.send_nowait(body) and not await bridge.call(stream.send, body):
                 return
+            if clock() > flush_at:
+                flush_at = stream.flush(clock())
             left -= 1 + len(body) // SMALL_BYTES
             if left <= 0:
                 left = CHUNK

@@ -3,7 +3,9 @@
 import asyncio
 import random
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
 import rpcnet
 
@@ -13,6 +15,25 @@ def tokens_of(seed: int) -> list[str]:
     rng = random.Random(seed)
     sizes = rng.choices([0, 4000, 5000, 100_000], [60, 30, 5, 1], k=rng.choice([0, 1, 70, 600]))
     return [f"{seed}.{number}" + "x" * size for number, size in enumerate(sizes)]
+
+
+def computed(folder: str) -> Iterator[int]:
+    """Block before each token, and after it until its reader has created a file."""
+    until = time.monotonic() + 30
+    for number in range(3):
+        time.sleep(0.01)
+        yield number
+        while not Path(folder, str(number)).exists():
+            assert time.monotonic() < until
+            time.sleep(0.01)
+
+
+@rpcnet.service
+class TrioTokens:
+    @rpcnet.rpc
+    async def computing(self, folder: str) -> AsyncIterator[int]:
+        for number in computed(folder):
+            yield number
 
 
 @rpcnet.service(asyncio=True)
@@ -56,3 +77,11 @@ class Tokens:
     @rpcnet.rpc
     async def acknowledge(self) -> None:
         self.seen.release()
+
+    @rpcnet.rpc
+    async def computing(self, folder: str) -> AsyncIterator[int]:
+        for number in computed(folder):
+            yield number
+
+
+services = [Tokens, TrioTokens]

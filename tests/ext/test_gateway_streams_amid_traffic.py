@@ -20,17 +20,17 @@ HEADERS = {"authorization": f"Bearer {TOKEN}", "content-type": "application/json
 
 @pytest.fixture(scope="module", params=[(), ("--workers=1",)], ids=["node", "worker process"])
 def site(request):
-    with started("run", "_tokens_app:Tokens", "--bind=127.0.0.1:0", "--json", *request.param) as (node, line):
+    with started("run", "_tokens_app:services", "--bind=127.0.0.1:0", "--json", *request.param) as (node, line):
         lines = map(json.loads, itertools.chain([line], node.stdout))
         address = next(each["address"] for each in lines if each["event"] == "ready")
-        with gateway(address, "--expose=Tokens") as (_, url):
+        with gateway(address, "--expose=Tokens", "--expose=TrioTokens") as (_, url):
             yield SimpleNamespace(host=urlsplit(url).netloc, port=int(address.rpartition(":")[2]))
 
 
 @contextmanager
-def posted(site, method, **arguments):
+def posted(site, method, service="Tokens", **arguments):
     with closing(HTTPConnection(site.host, timeout=60)) as connection:
-        connection.request("POST", f"/Tokens/{method}", json.dumps(arguments), HEADERS)
+        connection.request("POST", f"/{service}/{method}", json.dumps(arguments), HEADERS)
         with connection.getresponse() as response:
             yield response
 
@@ -77,4 +77,14 @@ def test_no_token_waits_for_a_later_one(site, method):
         for number in range(3):
             assert next(received) == number
             call(site, "acknowledge")
+        assert list(received) == ["end"]
+
+
+@pytest.mark.parametrize("service", ["Tokens", "TrioTokens"])
+def test_no_token_waits_for_an_async_generator_that_blocks_the_event_loop(site, service, tmp_path):
+    with posted(site, "computing", service, folder=str(tmp_path)) as response:
+        received = events(response)
+        for number in range(3):
+            assert next(received) == number
+            (tmp_path / str(number)).touch()
         assert list(received) == ["end"]

@@ -134,6 +134,7 @@ class ProcessSocket:
         self.has_ended = False
         """Whether the other side has closed its end, and everything before that was read."""
         self.growth = GrowthBudget(0)
+        self.next_flush = float("-inf")
 
     # --- for the streams; see ``StreamOwner``
 
@@ -153,6 +154,10 @@ class ProcessSocket:
 
     async def wait_for_turn(self) -> None:
         """Return at once, for the same reason."""
+
+    def flush(self) -> None:
+        """Send all queued output now."""
+        self.write_out()
 
     def open_stream(self, call_id: int, *, credit: int, window: int) -> CallStream:
         """Return this side's end of a call."""

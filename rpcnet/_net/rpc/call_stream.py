@@ -28,6 +28,8 @@ from rpcnet.errors import CallCancelled, RpcNetError, StatusError
 
 LARGE_BYTES = 4096
 """Larger data is sent separately: copying it into one buffer with its neighbours costs more than another call."""
+FLUSH_INTERVAL = 0.002
+"""Seconds after which a sender flushes itself. Until then, values share packets; see :meth:`CallStream.flush`."""
 _IS_BEING_READ = "another task is receiving from this stream"
 
 
@@ -46,6 +48,8 @@ class StreamOwner(Protocol):
     """The largest body that both sides accept."""
     growth: GrowthBudget
     """Limits the growth of the connection's windows."""
+    next_flush: float
+    """The earliest time at which one of its streams calls :meth:`flush` again."""
 
     @property
     def peer_name(self) -> str | None:
@@ -70,6 +74,9 @@ class StreamOwner(Protocol):
 
     def write_out(self) -> None:
         """Pass all queued output to QUIC."""
+
+    def flush(self) -> None:
+        """Send all queued output now."""
 
 
 class CallStream:
@@ -203,6 +210,16 @@ class CallStream:
             self._sender = current_task()
             await wait_task_rescheduled(self._abort_sender)
         return True
+
+    def flush(self, now: float) -> float:
+        """Send the queued values, unless another stream has just done so; return when to call this again.
+
+        The event loop would send them, but a generator that computes without awaiting does not let it run.
+        """
+        if now >= self._owner.next_flush:
+            self._owner.next_flush = now + FLUSH_INTERVAL
+            self._owner.flush()
+        return self._owner.next_flush
 
     def send_end(self) -> None:
         if self.may_send:

@@ -101,6 +101,7 @@ class Session(ABC):
 
     def __init__(self, pump: PortPump, config: RpcConfig, hello: Hello) -> None:
         self._pump = pump
+        self.next_flush = float("-inf")
         self._config = config
         self._hello = hello
         self._link: QuicLink | None = None
@@ -226,6 +227,10 @@ class Session(ABC):
                     send(stream_id, part)
             else:
                 send(stream_id, b"".join(parts))
+
+    def flush(self) -> None:
+        """Send all queued output now."""
+        self._pump.flush()
 
     def write_last(self, stream_id: int, *parts: bytes) -> None:
         """Send bytes, without joining the parts into one copy, and close the sending half of a stream."""

@@ -41,7 +41,7 @@ from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import Aborted, RpcNetError
 from rpcnet.files import FileBlocks, blocks_of, opened_file
 
-from .call_stream import CallStream
+from .call_stream import FLUSH_INTERVAL, CallStream
 from .codec_threads import decode_in_thread, encode_in_thread
 
 T = TypeVar("T")
@@ -234,6 +234,8 @@ async def send_from_thread(
 
 async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
     left = CHUNK
+    clock = trio.lowlevel.current_clock().current_time
+    flush_at = clock() + FLUSH_INTERVAL
     async with iterating(values) as iterator:
         async for value in iterator:
             try:
@@ -242,6 +244,8 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
                 body = await encode_in_thread(encode, value)
             if not stream.send_nowait(body) and not await stream.send(body):
                 return
+            if clock() > flush_at:
+                flush_at = stream.flush(clock())
             left -= 1 + len(body) // SMALL_BYTES
             if left <= 0:
                 left = CHUNK

@@ -33,6 +33,7 @@ class Owner:
     written: list[bytes] = attrs.field(factory=list)
 
     round_trip: float = 0.0
+    next_flush: float = float("inf")
 
     def is_congested(self) -> bool:
         return self.senders.is_full(self.link)
