@@ -65,14 +65,18 @@ LONG_RUNS = {"large", "packages", "realnet"}
 LONG_TIMEOUT = 3600
 """Seconds for a test in ``LONG_RUNS``, or one marked ``release``. pyproject.toml has the limit for all others."""
 CORE = Path(__file__).with_name("core")
-WITHOUT_ENGINE = {Path(__file__).with_name(name) for name in ("services", "simulator", "tasks", "util")}
 SIMULATIONS = Path(__file__).with_name("sim")
+ABOVE_THE_ENGINE = {
+    *(Path(__file__).with_name(name) for name in ("services", "simulator", "tasks", "util")),
+    *(SIMULATIONS / name for name in ("balancing", "handlers", "membership", "nodes", "simulator")),
+}
+"""Folders whose subject does not depend on the QUIC engine."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--short", action="store_true", help="leave out slow tests, and most seeds and examples")
     parser.addoption("--release", action="store_true", help="also run the tests that are marked `release`")
-    parser.addoption("--after-short", action="store_true", help="leave out short tests that use no QUIC engine")
+    parser.addoption("--after-short", action="store_true", help="leave out short tests that are not about an engine")
     parser.addoption("--native-simulations", action="store_true", help="run tests/sim on the native engine, if built")
 
 
@@ -103,9 +107,9 @@ def mark_further_seeds(items: list[pytest.Item]) -> None:
 
 
 def repeats_the_short_run(item: pytest.Item) -> bool:
-    """Return whether the short run has done all that a test does, even with the other engine and fewer programs."""
+    """Return whether the short run has done what a test does; a simulation has then only run on aioquic."""
     differs = any(map(item.get_closest_marker, ("slow", "skipif", "hypothesis")))
-    return item.path.parent in WITHOUT_ENGINE and not differs
+    return item.path.parent in ABOVE_THE_ENGINE and not differs
 
 
 def draw_fewer_examples(test: object) -> None:
@@ -148,6 +152,14 @@ def pytest_collection() -> Generator[None, object, object]:
 def leave_out(config: pytest.Config, items: list[pytest.Item], is_left_out: Callable[[pytest.Item], bool]) -> None:
     config.hook.pytest_deselected(items=[item for item in items if is_left_out(item)])
     items[:] = [item for item in items if not is_left_out(item)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_afterwards() -> Generator[None]:
+    """Hide what a file has imported from the garbage collector too, because many tests call that."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -35,8 +35,8 @@ def turn(name, count, cell=CELLS[0], clients=1):
 @pytest.mark.parametrize(
     "name",
     [
-        *("asyncio", "trio", "blocking", "grpc.aio", "grpc", "fastapi", "limit"),
-        *(pytest.param(name, marks=pytest.mark.release) for name in RIVALS),
+        *("asyncio", "trio", "blocking"),
+        *(pytest.param(name, marks=pytest.mark.release) for name in ("grpc.aio", "grpc", "fastapi", "limit", *RIVALS)),
     ],
 )
 def test_a_candidate_answers_every_workload(name, tmp_path):

@@ -8,7 +8,7 @@ import pytest
 from .soak import Soak
 from .test_combinations import HAS_NATIVE, SEED
 
-pytestmark = [pytest.mark.untraced, pytest.mark.slow]
+pytestmark = [pytest.mark.untraced, pytest.mark.release]
 
 SECONDS = float(os.environ.get("COMBINATIONS_SOAK_SECONDS", "20"))
 
