@@ -161,7 +161,7 @@ _CONNECTIONS = Workload(
 
 _FILE = Workload(
     part="data",
-    name="file of 200 MB, blocks of 256 KiB",
+    name="stream of 200 MB, blocks of 256 KiB",
     load="client_stream",
     peers=("rpcnet", NATIVE, "grpc.aio"),
     unit="blocks",
