@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import logging
+import sys
+import threading
+from traceback import walk_stack, walk_tb
 from typing import TYPE_CHECKING
 
 import sentry_sdk
 from sentry_sdk.integrations import Integration
 from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import add_global_event_processor
+from sentry_sdk.utils import walk_exception_chain
 
 from rpcnet._util.context import call_maker, served_call
 from rpcnet._util.instruments import instruments
@@ -66,6 +70,7 @@ def _process(event: Event, hint: Hint) -> Event | None:
         return None
     if not _is_enabled():
         return event
+    _hide_other_threads(event, hint)
     call, make = served_call.get(), call_maker.get()
     if call is not None and make is not None:
         event.setdefault("transaction", make(call).method)
@@ -75,3 +80,18 @@ def _process(event: Event, hint: Hint) -> Event | None:
         for raised in event.get("exception", {}).get("values", ())[-1:]:
             raised["mechanism"].update(type="rpcnet", handled=False)
     return event
+
+
+def _hide_other_threads(event: Event, hint: Hint) -> None:
+    """Remove the variables of frames that still run in another thread, which may work for another user by now."""
+    if not hint.get("exc_info"):
+        return
+    threads = sys._current_frames()  # noqa: SLF001 - documented
+    threads.pop(threading.get_ident(), None)
+    running = {frame for top in threads.values() for frame, _ in walk_stack(top)}
+    raised = (entry for _, _, traceback in walk_exception_chain(hint["exc_info"]) for entry in walk_tb(traceback))
+    hidden = {(frame.f_code.co_name, line) for frame, line in raised if frame in running}
+    for value in event.get("exception", {}).get("values", ()):
+        for shown in value.get("stacktrace", {}).get("frames", ()):
+            if (shown.get("function"), shown.get("lineno")) in hidden:
+                shown.pop("vars", None)
