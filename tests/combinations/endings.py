@@ -182,6 +182,8 @@ def periodic_run(scene):
     find = scene.ledger.find
     scene.finish(scene.hold())
     scene.stage.drain()
+    scene.wait_for("the node drains", lambda: scene.stage.report().draining)
+    scene.ledger.note("draining")  # if the run ended earlier, a third one could begin
     scene.wait_for("the drain ends", lambda: find("drained"))
     assert [(run.peer, run.tags["role"], run.is_periodic) for run in find("run")] == [("server", "server", True)] * 2
     assert [ended.at < find("drained")[0].at for ended in find("run_ended")] == [True, True]

@@ -85,11 +85,11 @@ def ticker(runtime_name):
 
     def in_thread(self):
         with running():
-            runtime.until(lambda: shared().find("order", verb="drain"))
+            runtime.until(lambda: shared().find("draining"))
 
     async def in_task(self):
         with running():
-            await runtime.until(lambda: shared().find("order", verb="drain"))
+            await runtime.until(lambda: shared().find("draining"))
 
     tick = rpcnet.periodic(every=0.05)(in_thread if runtime is Thread else in_task)
     return rpcnet.service(asyncio=runtime_name == "asyncio")(type("Ticker", (), {"tick": tick}))()
