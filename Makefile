@@ -44,7 +44,7 @@ NATIVE := $(BIN)/python -c 'import rpcnet._net.quic._native' 2>/dev/null
 NATIVE_FILE := rpcnet/_net/quic/native_endpoint.py
 # Some slow tests measure time, so fewer of them share the cores.
 ALL := -m pytest -n 3 --dist worksteal --native-simulations
-test-all: prepare $(VENV)/.installed-interop $(VENV)/.installed-generators ## Run all tests; with COVERAGE=1, also check the coverage
+test-all: prepare $(VENV)/.installed-interop $(if $(filter --release,$(ARGS)),$(VENV)/.installed-generators) ## Run all tests; with COVERAGE=1, also check the coverage
 ifdef COVERAGE
 	$(BIN)/python -m coverage erase
 	@$(MAKE) --no-print-directory --jobs 1 --keep-going cover-core cover-rest

@@ -23,7 +23,7 @@ step() {
 # which they leave a core idle. It must not measure time. `finish_background` waits for it and prints its output.
 step_in_background() {
     started=$((started + 1))
-    step nice "$@" >"$records/$started.log" 2>&1 </dev/null &
+    step nice -n "${NICENESS:-10}" "$@" >"$records/$started.log" 2>&1 </dev/null &
     processes[started]=$!
 }
 

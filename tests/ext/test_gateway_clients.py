@@ -113,6 +113,7 @@ def output_of_typescript(url: str, folder: Path) -> str:
 
 
 @needs_program("node")
+@pytest.mark.release
 def test_a_client_from_openapi_typescript(site, tmp_path):
     style, url = site
     shutil.copy(SOURCES / "client.ts", tmp_path)
@@ -121,6 +122,7 @@ def test_a_client_from_openapi_typescript(site, tmp_path):
 
 
 @needs_program("node")
+@pytest.mark.release
 def test_the_typescript_client_in_the_manual(tmp_path):
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE))
     (tmp_path / "accounts.py").write_text(blocks["python"])
@@ -189,6 +191,7 @@ print(json.dumps({{
 """
 
 
+@pytest.mark.release
 def test_a_client_from_openapi_python_client(site, tmp_path):
     generate = tool("openapi-python-client", "bin")
     style, url = site

@@ -246,6 +246,7 @@ def test_an_outer_copy_shares_only_the_elements_of_long_containers() -> None:
     assert (copy.sheet.version, len(copy.sheet.rows), copy.names) == (1, 1001, {"keys": [{1}]})
 
 
+@pytest.mark.untraced
 @pytest.mark.slow
 def test_an_outer_copy_ends_however_the_value_is_nested() -> None:
     circle: list[Any] = []

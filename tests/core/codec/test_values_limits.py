@@ -181,6 +181,7 @@ def test_encoding_stops_when_a_value_exceeds_the_limit(annotation: Any, value: A
             tracemalloc.stop()
 
 
+@pytest.mark.untraced
 @pytest.mark.slow
 def test_a_large_value_within_the_limit_arrives() -> None:
     for annotation, value in LARGE[1:4]:

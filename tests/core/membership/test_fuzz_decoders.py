@@ -56,6 +56,7 @@ def test_any_cbor_item_is_decoded_or_rejected(decoder: Decoder, value: object, f
     decoder.survive(bytes([first]) + cbor2.dumps([value, value]))
 
 
+@pytest.mark.untraced
 @pytest.mark.slow
 @each
 def test_decoders_never_use_much_more_memory_than_the_input(decoder: Decoder) -> None:

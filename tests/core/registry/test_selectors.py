@@ -133,6 +133,7 @@ TERMS = st.one_of(
 )
 
 
+@pytest.mark.untraced
 @settings(deadline=None, max_examples=150)
 @given(st.lists(TERMS, max_size=4), st.dictionaries(KEYS, VALUES, max_size=4))
 def test_the_canonical_text_parses_to_an_equal_selector(terms: list[Term], tags: dict[str, str]) -> None:
