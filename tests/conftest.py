@@ -2,7 +2,7 @@
 
 ``make test`` passes ``--short``, which has to stay near five minutes on two cores. It leaves out
 
-* tests marked ``slow``. Mark a test that takes more than 0.2 s of CPU time, or one set of its parameters with
+* tests marked ``slow``. Mark a test that takes more than 0.12 s of CPU time, or one set of its parameters with
   ``pytest.param(..., marks=pytest.mark.slow)``, unless nothing faster covers the same feature;
 * all but the first ``SHORT_SEEDS`` values of a parameter named ``seed``;
 * all but the first ``SHORT_EXAMPLES`` examples of each Hypothesis test.

@@ -59,6 +59,7 @@ class Work:
         self.steps.append("drained")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["child of a handler", "background task", "loader"])
 def test_ctrl_c_in_a_task_of_a_service_drains_the_node(where: str) -> None:
     async def serve(work: Work, caller: rpcnet.Node, calls: trio.Nursery) -> None:

@@ -223,6 +223,7 @@ def test_a_wrong_argument_is_named(started, words, message):
     assert message in started(*words.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["", "1" * 400], ids=["short", "long"])
 @pytest.mark.parametrize(
     "line",

@@ -163,6 +163,7 @@ async def test_a_missing_extra_is_reported_in_one_line(missing: str) -> None:
     assert done.stderr == f"rpcnet: the command line needs {missing}: pip install typer rich\n".encode()
 
 
+@pytest.mark.slow
 async def test_help_names_the_commands() -> None:
     done = await trio.run_process([sys.executable, "-m", "rpcnet", "--help"], capture_stdout=True)
     assert b"demo" in done.stdout

@@ -111,6 +111,7 @@ def test_totals_do_not_depend_on_the_order_of_reports(reports: list[FileReport],
     assert merge(by_path(shuffled)) == merge(by_path(reports))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(REPORTS.filter(bool))
 def test_a_difference_in_one_report_changes_the_totals(reports: list[FileReport]) -> None:

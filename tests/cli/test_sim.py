@@ -49,6 +49,7 @@ def test_the_list_names_every_scenario() -> None:
     assert [json.loads(line)["name"] for line in lines] == [scenario.name for scenario in SCENARIOS]
 
 
+@pytest.mark.slow
 def test_a_run_shows_requirements_and_measured_values(fast: str) -> None:
     shown = invoke("run", fast, "--seeds", "2", "--jobs", "1")
     assert shown.exit_code == 0

@@ -6,8 +6,17 @@ from random import Random
 
 from .table import Case, exists
 
-_COSTS = {("place", "worker"): 0.5}
-"""Where it makes no difference, the pairs avoid a value that takes long to start."""
+_SLOW = {
+    "caller": ["gateway", "fastapi_style"],
+    "client_middleware": ["times_out"],
+    "server_middleware": ["times_out"],
+    "place": ["worker"],
+    "value": ["large_array", "large_in_object", "many_objects", "any"],
+    "settings": ["relay"],
+    "engine": ["aioquic"],
+}
+"""Where it makes no difference, the pairs avoid these values. The random sample does not."""
+_COSTS = {(name, value): 0.5 for name, values in _SLOW.items() for value in values}
 
 
 def covering_all_pairs(dimensions, given=()):

@@ -53,6 +53,7 @@ def test_what_alerts_and_dashboard_ask_for_exists(expression: str) -> None:
         assert set(values.split("|")) <= set(Status.__members__)
 
 
+@pytest.mark.slow
 def test_promtool_understands_alerts_and_dashboard(tmp_path: Path) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:

@@ -113,6 +113,7 @@ def play(scenario: Callable[[Printing, rpcnet.Node, rpcnet.Node], Coroutine[Any,
     run_program(main())
 
 
+@pytest.mark.slow
 def test_calls_and_streams_of_all_shapes_work_from_asyncio() -> None:
     async def scenario(_: Printing, __: rpcnet.Node, office: rpcnet.Node) -> None:
         printing = office.stub(Printing)

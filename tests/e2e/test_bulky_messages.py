@@ -252,6 +252,7 @@ async def test_a_bulky_error_is_sent_as_it_was_raised_or_is_reported(caplog: pyt
     assert "Full.table.marks[0]" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_bulky_error_counts_as_a_running_handler() -> None:
     @rpcnet.service
     class Counting:
@@ -296,6 +297,7 @@ class Changing:
         yield emptied_soon()
 
 
+@pytest.mark.slow
 def test_asyncio_sends_a_bulky_value_as_it_was_before_other_tasks_ran() -> None:
     async def main() -> list[int]:
         async with asyncio.timeout(PATIENCE), aio.Server([Changing()]) as server, aio.connect(server.address) as client:
@@ -317,6 +319,7 @@ async def reading(call: rpcnet.ServerCall, proceed: Any) -> object:
     return await proceed()
 
 
+@pytest.mark.slow
 async def test_middleware_reads_a_copy_of_bulky_arguments_in_a_thread(watch: Watch) -> None:
     with trio.fail_after(PATIENCE):
         async with rpcnet.Server([Tables()], middleware=[reading]) as server, rpcnet.connect(server.address) as client:
@@ -383,6 +386,7 @@ async def test_plain_data_arrives_intact() -> None:
         assert await connection.stub(Tables).anything({"numbers": NUMBERS}) == {"numbers": NUMBERS}
 
 
+@pytest.mark.slow
 async def test_a_call_that_is_being_decoded_delays_no_other_and_can_be_cancelled(watch: Watch) -> None:
     service = Tables()
     async with connected(service, method_limits={"Tables.swap": 1}) as connection:

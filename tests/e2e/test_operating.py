@@ -125,6 +125,7 @@ def test_events_are_printed_one_per_line(pair: Pair, run: Runner) -> None:
     assert re.fullmatch(rf"\d\d:\d\d:\d\d NodeJoined a at {pair.a.address}\n", run("monitor", "--count", "1").said)
 
 
+@pytest.mark.slow
 def test_a_benchmark_makes_calls_for_a_while_and_counts_them(run: Runner) -> None:
     result = run("bench", "--seconds", "0.05", "--concurrency", "2", "--json").value
     assert result["calls"] > 0
@@ -159,6 +160,7 @@ def on_a_terminal(pair: Pair, monkeypatch: pytest.MonkeyPatch, *arguments: str) 
     return sent.decode()
 
 
+@pytest.mark.slow
 def test_a_live_view_is_refreshed_in_place(pair: Pair, run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     sent = on_a_terminal(pair, monkeypatch, "top", "--count", "2", "--interval", "0.1")
     drawn = re.findall(r"a at (\S+) sees 2 alive, 0 suspect, 0 failed, 0 left; whole, writable", sent)

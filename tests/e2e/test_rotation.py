@@ -120,6 +120,7 @@ def ring(node: rpcnet.Node) -> list[int]:
     return [key.key_id for key in node._running.endpoint.keys.ring_sync.ring.list()]
 
 
+@pytest.mark.slow
 async def test_gossip_keys_changed_in_one_nodes_file_are_adopted_by_all_nodes(tmp_path: Path) -> None:
     authority, new = root(), base64.b64encode(bytes(range(100, 132))).decode()
     old_id, new_id = (GossipKey.of(base64.b64decode(line)).key_id for line in (GOSSIP_KEY, new))
@@ -185,6 +186,7 @@ async def test_nodes_with_different_gossip_keys_ignore_each_other(tmp_path: Path
     assert statistics().opened == 0
 
 
+@pytest.mark.slow
 async def test_a_certificate_alone_does_not_grant_access_to_gossip_keys(tmp_path: Path) -> None:
     authority = root()
     client_files = write(tmp_path, authority, "client")

@@ -242,6 +242,7 @@ def test_lifetimes_are_durations_or_timestamps() -> None:
     assert {exptime: lifetime(exptime, now) for exptime in cases} == cases
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_requests_may_be_split_at_any_byte(data: st.DataObject) -> None:
     text = "".join(said for said, _ in CONVERSATION if len(said) < 1000).encode()
@@ -250,6 +251,7 @@ def test_requests_may_be_split_at_any_byte(data: st.DataObject) -> None:
     assert parse(*chunks) == parse(text)
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40) | st.sampled_from([b"set a 0 0 3", b"\r\n", b"\n", b" ", b"get a", b"cas a"])))
 def test_invalid_requests_are_rejected_without_an_exception(chunks: list[bytes]) -> None:
     for request in parse(*chunks):

@@ -90,6 +90,7 @@ def test_hints_for_nodes_that_have_left_are_discarded() -> None:
     assert hints.take_due(100) == ["b"]
 
 
+@pytest.mark.slow
 @given(st.sets(st.text(max_size=4), min_size=2, max_size=6), st.text(max_size=8))
 def test_removing_a_node_moves_only_the_keys_it_held(node_ids: set[str], key: str) -> None:
     ranked = ranking(key, node_ids)

@@ -196,6 +196,7 @@ async def test_a_stream_waits_for_credit_and_sends_bulky_values_and_files(tmp_pa
             assert b"".join([block async for block in blocks]) == b"x" * 300_000
 
 
+@pytest.mark.slow
 @in_loops("asyncio", "simulation")
 async def test_requests_from_a_generator_keep_their_order_and_wait_for_credit() -> None:
     async def words() -> AsyncIterator[str]:

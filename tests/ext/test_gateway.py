@@ -131,6 +131,7 @@ class Connection:
 # --- values
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_arguments_and_results_are_json():
     async with site() as at:
@@ -206,6 +207,7 @@ INVALID = [
 ]
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_invalid_arguments_get_an_error_that_names_the_field_or_the_limit():
     async with site() as at:
@@ -436,6 +438,7 @@ async def test_a_second_header_cannot_hide_the_first_or_be_hidden_by_it():
                 assert (await http.get("/", headers=[(name, value) for value in values])).status_code == 403
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_pages_of_other_origins_must_be_listed():
     listed, token = "https://app.example", {"authorization": f"Bearer {TOKEN}"}
@@ -520,6 +523,7 @@ async def test_a_deadline_that_the_gateway_has_set_names_its_limit():
         assert error_of(response)[2] == "the deadline has passed: the gateway's stream_timeout is 0.25 s"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["body", "disconnect", "LINGER_TIMEOUT", "_SILENCE_TIMEOUT"])
 @in_asyncio
 async def test_a_refusal_is_sent_at_once_but_ends_only_with_its_upload_or_a_time_limit(end, monkeypatch):
@@ -538,6 +542,7 @@ async def test_a_refusal_is_sent_at_once_but_ends_only_with_its_upload_or_a_time
         assert not (await connection.outgoing.get()).get("more_body")
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_client_that_disconnects_within_its_body_causes_no_call():
     async with site(limits=GatewayLimits(timeout=3600)) as at:
@@ -548,6 +553,7 @@ async def test_a_client_that_disconnects_within_its_body_causes_no_call():
         assert (await at.call("/Store/history"), connection.task.cancelling()) == ([], 0)
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_the_end_of_a_drain_cancels_the_calls_and_tells_their_clients():
     async with site(limits=GatewayLimits(timeout=3600)) as at:
@@ -558,6 +564,7 @@ async def test_the_end_of_a_drain_cancels_the_calls_and_tells_their_clients():
         await until(lambda: at.store.log == ["waiting", "cancelled"])
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_body_that_never_ends_runs_into_the_time_limit():
     async with site(limits=GatewayLimits(timeout=0.05, stream_timeout=0.05)) as at:

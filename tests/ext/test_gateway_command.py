@@ -447,6 +447,7 @@ def refusal(monkeypatch):
         yield refusal
 
 
+@pytest.mark.slow
 def test_mistakes_are_reported_before_anything_is_served(refusal, monkeypatch, tmp_path):
     assert "--expose" in refusal()
     assert "built-in services cannot be exposed" in refusal("--expose", "rpcnet.Admin")

@@ -75,6 +75,7 @@ async def check_batches(http, node):
         await stub.log_in("locked")
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("check", [check_results, check_streams, check_errors, check_document])
 @in_asyncio
@@ -83,6 +84,7 @@ async def test_what_models_hide_is_hidden(style, check):
         await check(http)
 
 
+@pytest.mark.slow
 @in_both_styles
 @pytest.mark.parametrize("place", ["node", pytest.param("worker", marks=[pytest.mark.slow, with_processes])])
 @in_asyncio
@@ -146,6 +148,7 @@ async def test_a_result_that_middleware_has_kept_from_a_python_caller_is_not_sen
     assert (response.status_code, HIDDEN in response.text) == (500, False)
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_every_default_works(style):
@@ -175,6 +178,7 @@ class People:
         return ANN
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_client_cannot_choose_a_node_that_hides_nothing_by_its_arguments(monkeypatch):
     describe_json = ReflectionService.describe_json
@@ -195,6 +199,7 @@ async def test_a_client_cannot_choose_a_node_that_hides_nothing_by_its_arguments
         assert "no parameter 'name'" in await refusal(http, "/People/find", name="ann")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", [False, True])
 @in_asyncio
 async def test_a_new_gateway_uses_no_older_node_before_all_have_described_themselves(monkeypatch, caplog, fails):

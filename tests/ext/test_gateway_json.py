@@ -243,6 +243,7 @@ async def test_structs_have_the_json_of_msgspec_in_the_style_of_fastapi(style):
     assert width in document["components"]["schemas"]["Catalog.Circle"]["properties"].values()
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_values_arrive_unchanged(style):
@@ -280,6 +281,7 @@ async def test_a_query_has_text_and_lines_have_json(style):
             assert (await upload("name=", line))["code"] == "invalid_argument"
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_numbers_that_were_chosen_to_have_one_hash_do_not_reach_a_model(style):
@@ -292,6 +294,7 @@ async def test_numbers_that_were_chosen_to_have_one_hash_do_not_reach_a_model(st
             assert "same hash" in await refusal(http, "/Catalog/count", numbers={"distinct": [*map(str, numbers)]})
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_results_are_checked_and_limited_as_for_any_caller(style):
@@ -330,6 +333,7 @@ async def test_requests_nest_no_deeper_than_the_node_allows(style):
             assert (await http.post("/Chains/many", content=text, headers=LINES)).status_code == status
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_the_document_has_docstrings_descriptions_and_constraints(style, caplog):
@@ -373,6 +377,7 @@ def item_service(name, /, **fields):
     return rpcnet.service(type(name, (), {"both": rpcnet.rpc(both)}))()
 
 
+@pytest.mark.slow
 @in_both_styles
 @in_asyncio
 async def test_classes_of_the_same_name_have_schemas_and_titles_of_their_own(style):
@@ -449,6 +454,7 @@ BAD_BODIES = [
 ]
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_an_invalid_json_call_ends_only_itself(monkeypatch, caplog):
     caplog.set_level(logging.WARNING)

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterable
 from typing import Annotated, Literal
 
+import pytest
 from _sites import call, in_asyncio, in_both_styles, refusal, site
 from pydantic import BaseModel, Field, PlainSerializer, SecretStr, create_model
 from typing_extensions import TypedDict
@@ -70,6 +71,7 @@ async def test_they_arrive_and_hide_what_pydantic_hides(style):
         assert "4711" not in document
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_class_is_compiled_once_and_described_once_in_a_thread(monkeypatch):
     big = create_model("Big", **{f"field{number}": (Literal[number], ...) for number in range(30)})

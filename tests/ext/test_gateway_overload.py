@@ -128,6 +128,7 @@ NO_OVERLOAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize(("threads", "work", "rate", "patience"), NO_OVERLOAD.values(), ids=NO_OVERLOAD)
 def test_disconnects_alone_cause_hardly_any_refusal(seed, threads, work, rate, patience):

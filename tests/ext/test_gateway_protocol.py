@@ -247,6 +247,7 @@ def test_an_upload_that_breaks_off_does_not_look_complete(url, end):
         wait_for_history(url, "broken")
 
 
+@pytest.mark.slow
 def test_http_1_0_gets_no_chunks_and_gets_a_download_as_it_arrives(url):
     with Client(url, request("/Store/news", version="1.0", count=1, then="end")) as client:
         assert client.answer()[1].replace(b":\n\n", b"") == b"data: 0\n\nevent: end\ndata: {}\n\n"

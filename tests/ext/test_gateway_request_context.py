@@ -39,6 +39,7 @@ async def posting(node_limit=8192, middleware=(), **options):
         yield lambda headers, path="/Echo/seen", verb="POST": http.request(verb, path, json={}, headers=headers)
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_valid_trace_context_is_passed_on_unless_that_is_switched_off():
     context = {"traceparent": PARENT, "tracestate": "a=b"}

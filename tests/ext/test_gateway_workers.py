@@ -30,6 +30,7 @@ def _only_events_end_a_wait(monkeypatch):
     monkeypatch.setattr(_waiting, "_RETRY_INTERVAL", 2 * PATIENCE)
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_requests_wait_for_the_cluster_and_then_for_each_new_worker():
     gateway = Gateway(["Store"], wait_for_worker=3600, limits=GatewayLimits(timeout=3600))
@@ -63,6 +64,7 @@ async def test_a_wait_ends_at_its_own_limit_or_that_of_the_request(wait, limit, 
         assert at.gateway.statistics().waiting == {"Missing": 0}
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_a_call_that_has_run_or_does_not_exist_is_not_tried_again():
     async with site(wait_for_worker=3600) as at:
@@ -76,6 +78,7 @@ def test_the_wait_must_be_a_duration(seconds):
         Gateway(["Store"], wait_for_worker=seconds)
 
 
+@pytest.mark.slow
 @in_asyncio
 async def test_every_request_is_counted_and_clients_choose_no_label():
     async with site(limits=GatewayLimits(max_requests=1)) as at:

@@ -111,6 +111,7 @@ def test_the_number_of_series_does_not_depend_on_the_cluster_size() -> None:
     assert series(0) == series(4)
 
 
+@pytest.mark.slow
 def test_promtool_accepts_the_metrics() -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
@@ -131,6 +132,7 @@ async def on_loopback(use: Callable[[rpcnet.Server, trio.Nursery], Awaitable[Non
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_the_endpoint_serves_only_the_metrics_of_a_server() -> None:
     async def use(server: rpcnet.Server, nursery: trio.Nursery) -> None:
         url = await nursery.start(serve_metrics, server, "127.0.0.1:0")

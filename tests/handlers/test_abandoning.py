@@ -132,6 +132,7 @@ async def test_shields_are_removed_after_the_timeout(method: str, caplog: pytest
     assert service.seen == ["unshielded"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["catch_everything", "catch_everything_in_a_child"])
 async def test_a_task_that_catches_every_cancellation_is_stopped(method: str) -> None:
     service = Stubborn()

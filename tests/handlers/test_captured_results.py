@@ -104,6 +104,7 @@ async def waiting(_call, proceed):
         await trio.sleep(0.001)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("middleware", [[], [waiting]], ids=["bare", "middleware"])
 @pytest.mark.parametrize("service", [Plain, InTrio, InAsyncio])
 def test_each_caller_gets_its_own_result_or_error(service, middleware):

@@ -54,6 +54,7 @@ class Tenants:
             self.may_end.wait(PATIENCE)
 
 
+@pytest.mark.slow
 async def test_any_thread_can_use_values_and_none_sees_a_closed_one():
     async def call(first):
         assert await connection.stub(Tenants).use_in_own_threads([(first + step) % 5 for step in range(20)])

@@ -153,6 +153,7 @@ async def test_calls_that_are_cancelled_while_they_move_to_a_task_notice_it(monk
         assert [type(answer) for answer in await server.answers(calls)] == [rpcnet.CallCancelled] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("together")
 async def test_idle_tasks_do_not_keep_the_calls_that_moved_to_them():
     release = threading.Event()

@@ -45,6 +45,7 @@ def test_a_pool_checks_its_arguments(arguments, message):
         rpcnet.ProcessPool(**{"app": "shop:Orders", **arguments})
 
 
+@pytest.mark.slow
 def test_a_simulated_cluster_runs_the_handlers_in_the_node(signs):
     async def scenario(cluster):
         pool = pool_of(2, middleware="_worker_apps:middleware")

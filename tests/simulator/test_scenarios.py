@@ -62,6 +62,7 @@ def test_an_idle_cluster_costs_little_whatever_its_size() -> None:
     assert large.value("bytes.mean") <= 1.5 * small.value("bytes.mean")
 
 
+@pytest.mark.slow
 def test_a_missed_requirement_is_reported() -> None:
     hasty = shipped("killed-10", faults=(HostGone(at=5, node=5),), seconds=12)
     rows = {row.measure: row for row in run(hasty).rows()}

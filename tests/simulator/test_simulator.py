@@ -415,6 +415,7 @@ def test_a_run_is_drawn_as_well_formed_svg(scenario: Scenario) -> None:
     assert len(colours) >= 4
 
 
+@pytest.mark.slow
 def test_a_run_without_recorded_states_cannot_be_drawn() -> None:
     with pytest.raises(ValueError, match="keeps_beliefs"):
         plot(simulate(SMALL, keeps_beliefs=False))

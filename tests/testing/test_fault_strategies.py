@@ -32,6 +32,7 @@ GONE = (HostGone, ProcessKilled, Leave)
 FAST = settings(database=None, derandomize=True, deadline=None, max_examples=2000)
 
 
+@pytest.mark.slow
 @given(data=st.data(), nodes=st.integers(1, 5), most=st.integers(0, 6), survivors=st.integers(0, 2))
 def test_all_faults_are_over_in_time_and_some_nodes_stay(
     data: st.DataObject, nodes: int, most: int, survivors: int
@@ -61,6 +62,7 @@ def test_one_fault_is_left_of_many_at_once_and_on_the_first_nodes(simplest: Part
     assert found == FaultSchedule(3, [simplest])
 
 
+@pytest.mark.slow
 @given(number=st.integers(0, len(SIMPLEST_FIRST) - 1), data=st.data())
 def test_every_kind_can_be_drawn_alone(number: int, data: st.DataObject) -> None:
     kind = SIMPLEST_FIRST[number]

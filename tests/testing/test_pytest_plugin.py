@@ -269,6 +269,7 @@ def test_a_test_that_does_not_repeat_fails_when_that_is_checked(
     assert f"The same again: {command}" in said(run_pytest(source))
 
 
+@pytest.mark.slow
 def test_what_cannot_run_in_a_cluster_is_refused_with_its_reason(run_pytest: Run) -> None:
     result = run_pytest(
         """

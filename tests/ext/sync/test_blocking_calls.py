@@ -139,6 +139,7 @@ def test_middleware_sees_the_context_of_the_calling_thread(with_middleware):
     assert context.run(with_middleware.call, Shop.who)[2] == {"tenant": "acme"}
 
 
+@pytest.mark.slow
 def test_threads_share_a_client_from_its_first_call(address):
     before = client_threads()
     with sync.connect_cluster([address]) as cluster, ThreadPoolExecutor(8) as pool:

@@ -81,6 +81,7 @@ async def test_a_chosen_or_native_engine_is_not_reported(
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("not_built")
 def test_a_simulation_is_not_told(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -33,6 +33,7 @@ class Echo:
 # --- real sockets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bind", ["127.0.0.1:0", "0.0.0.0:0"])
 async def test_a_large_message_arrives_in_small_datagrams(bind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(UdpPort, "max_datagram_bytes", lambda _port, _host: 1200)
@@ -89,6 +90,7 @@ def transfer_time(pair: Pair) -> float:
     return pair.now - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "link"), [(1400, 1472), (8900, 8972)])
 def test_datagrams_grow_to_what_the_path_carries(quic_engine: str, path: int, link: int) -> None:  # noqa: F811
     pair = Pair()
@@ -161,6 +163,7 @@ def test_a_path_that_reorders_datagrams_stays_fast(quic_engine: str) -> None:  #
     assert transfer_time(with_delay(lambda: rng.uniform(0.009, 0.011))) < 1.5 * in_order
 
 
+@pytest.mark.slow
 def test_a_path_that_loses_one_datagram_in_a_hundred_stays_usable() -> None:
     rng = Random(1)
     assert transfer_time(Pair(drop=lambda *_: rng.random() < 0.01)) < 2.0

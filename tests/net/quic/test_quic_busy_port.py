@@ -230,6 +230,7 @@ async def test_simultaneous_handshakes_each_keep_their_own_name_and_kind(network
         network.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["a", "b"])
 @pytest.mark.parametrize("turns", range(1, 4))
 async def test_no_ticket_outlives_the_trust_in_its_authority(

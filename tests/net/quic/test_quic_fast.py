@@ -198,6 +198,7 @@ def test_a_constantly_active_stream_leaves_bandwidth_for_a_large_one() -> None:
     assert len(wire.heard[1][chatty].data) > 200_000
 
 
+@pytest.mark.slow
 def test_large_streams_share_the_bandwidth_evenly() -> None:
     wire = Wire(window_bytes=8 << 20)
     streams = [send(wire, 0, bytes(100_000)) for _ in range(10)]
@@ -361,6 +362,7 @@ def test_lost_bytes_are_resent_before_new_ones() -> None:
 # --- differences between versions of aioquic
 
 
+@pytest.mark.slow
 def test_a_long_transfer_continues_with_constant_flow_control_credit() -> None:
     wire = Wire(window_bytes=100_000)
     client, server = engines(wire)

@@ -36,6 +36,7 @@ SUITES = [
 ]
 
 
+@pytest.mark.slow
 @given(VARINTS, st.binary(max_size=9))
 def test_integers_are_encoded_and_decoded_as_in_aioquic(value: int, rest: bytes) -> None:
     written = write_varint(value)
@@ -61,6 +62,7 @@ def packet_ranges(draw: st.DrawFn) -> list[range]:
     return ranges
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(packet_ranges(), st.integers(0, 1 << 20))
 def test_an_acknowledgement_is_encoded_and_decoded_as_in_aioquic(ranges: list[range], delay: int) -> None:
@@ -75,6 +77,7 @@ def test_an_acknowledgement_is_encoded_and_decoded_as_in_aioquic(ranges: list[ra
     assert pull_ack_frame(buffer) == (RangeSet(ranges), delay)
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(packet_ranges(), st.integers(60, 400))
 def test_an_acknowledgement_without_enough_room_covers_the_newest_packets(ranges: list[range], room: int) -> None:
@@ -85,6 +88,7 @@ def test_an_acknowledgement_without_enough_room_covers_the_newest_packets(ranges
     assert found[0] == ranges[-len(found[0]) :]
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(packet_ranges())
 def test_a_truncated_acknowledgement_is_rejected(ranges: list[range]) -> None:
@@ -99,6 +103,7 @@ def test_an_acknowledgement_of_negative_packet_numbers_is_rejected() -> None:
     assert read_acknowledgement(b"\x02\x05\x00\x01\x05\x00\x00", 0) is None
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 60), st.integers(1, 8)), max_size=60))
 def test_packet_ranges_match_those_of_aioquic(steps: list[tuple[bool, int, int]]) -> None:
@@ -235,6 +240,7 @@ STEPS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(STEPS, max_size=60))
 def test_an_acknowledgement_has_the_same_effect_as_in_aioquic(steps: list[tuple[str, Any, Any]]) -> None:

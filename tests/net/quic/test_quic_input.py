@@ -64,6 +64,7 @@ def test_garbage_is_counted_and_gets_neither_memory_nor_an_answer(data: bytes) -
     assert pair.server._routes == {}
 
 
+@pytest.mark.slow
 @given(data=st.binary(max_size=64), first=st.integers(0x40, 0xFF), pad=st.booleans())
 @settings(deadline=None, max_examples=200)
 def test_no_datagram_raises_an_exception(data: bytes, first: int, pad: bool) -> None:

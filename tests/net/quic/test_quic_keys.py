@@ -14,6 +14,7 @@ from rpcnet._net.quic.python_engine.engine import Engine
 from rpcnet._net.quic.python_engine.fast_packets import PacketKeys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ours", ["both", "client", "server"])
 @pytest.mark.parametrize(("loss", "jitter"), [(0.0, 0.0), (0.05, 0.01)])
 def test_keys_are_updated_in_time_under_load(

@@ -76,6 +76,7 @@ def counter(name: str) -> int:
     return int(found[name]) + int(found[name.replace("p", "p6", 1)])
 
 
+@pytest.mark.slow
 def test_batching_returns_after_any_number_of_refused_batches() -> None:
     async def main() -> None:
         async with talking() as (port, stub):
@@ -105,6 +106,7 @@ def test_errors_of_other_peers_leave_batching_on() -> None:
     run_in_own_network(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bind", LOOPBACKS)
 def test_datagrams_shrink_with_the_mtu_instead_of_being_fragmented(bind: str) -> None:
     async def main() -> None:

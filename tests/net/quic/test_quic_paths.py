@@ -101,6 +101,7 @@ def test_bbr_keeps_its_rate_under_random_loss() -> None:
     assert Path(**lossy, config=RpcConfig(congestion_control="bbr")).goodput(4) > 70
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("native")
 @pytest.mark.parametrize("control", ["cubic", "bbr"])
 def test_a_bottleneck_is_filled_without_flooding_its_queue(control: str) -> None:

@@ -112,6 +112,7 @@ async def test_a_tunnel_that_has_gone_silent_is_replaced(monkeypatch):
             assert await client.stub(Echo).echo(b"x") == ("a", b"x")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_a_dial_begins_again_if_its_tunnel_ends_during_the_handshake(engine, monkeypatch):
     """QUIC allows no change of address during a handshake."""

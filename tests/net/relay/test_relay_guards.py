@@ -86,6 +86,7 @@ async def test_another_secret_is_refused_and_learns_nothing_about_the_cluster():
         assert relay.counters.connections == {"unauthenticated": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ed25519", "p256", "p384", "rsa2048"])
 async def test_certificates_prove_credentials_with_every_kind_of_key(kind, tmp_path):
     authority = root()

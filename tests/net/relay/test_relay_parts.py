@@ -205,6 +205,7 @@ async def test_another_kind_of_server_is_recognised(answer, why):
             await dialling.open_tunnel(check_relay("url", url), SECURITY, "client", dialling.RealEnvironment())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("decoder", RELAY_DECODERS.values(), ids=RELAY_DECODERS)
 def test_mutated_input_raises_only_the_documented_errors(decoder, seed):

@@ -49,6 +49,7 @@ def file_of(environment: Environment, path: str | Path = PATH, cluster: str = "p
 # --- the content
 
 
+@pytest.mark.slow
 @given(
     boot_id=st.integers(0, MAX_BOOT_ID - 1),
     incarnation=st.integers(0, 2**32 - 1),

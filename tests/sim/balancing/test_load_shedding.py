@@ -155,6 +155,7 @@ def test_a_new_worker_takes_queued_calls_immediately() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_call_queued_for_a_dead_worker_fails_or_waits_for_another_if_configured() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         field = await Field.make(cluster, 1)

@@ -274,6 +274,7 @@ def test_children_of_an_isolated_node_are_restarted_while_the_old_ones_run_until
 # --- start
 
 
+@pytest.mark.slow
 def test_start_returns_when_the_child_reports_that_it_has_started() -> None:
     async def scenario(shop: Shop) -> None:
         begun = trio.current_time()
@@ -303,6 +304,7 @@ def test_a_deadline_around_start_applies_only_until_the_child_has_started() -> N
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_error_before_a_child_has_started_is_raised_by_start() -> None:
     async def scenario(shop: Shop) -> None:
         async with shop.node.open_nursery() as nursery:
@@ -316,6 +318,7 @@ def test_an_error_before_a_child_has_started_is_raised_by_start() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_error_after_a_child_has_started_is_raised_by_the_nursery() -> None:
     async def scenario(shop: Shop) -> None:
         with pytest.RaisesGroup(pytest.RaisesExc(RuntimeError, match="yielded a second value")):
@@ -330,6 +333,7 @@ def test_an_error_after_a_child_has_started_is_raised_by_the_nursery() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_start_awaited_outside_the_block_raises_when_the_nursery_is_cancelled() -> None:
     async def scenario(shop: Shop) -> None:
         async with trio.open_nursery() as outer, shop.node.open_nursery() as nursery:
@@ -361,6 +365,7 @@ def test_a_result_can_be_awaited_within_the_block() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_task_in_the_block_that_waits_for_a_failing_child_is_cancelled() -> None:
     async def scenario(shop: Shop) -> None:
         with pytest.RaisesGroup(rpcnet.NotFound):

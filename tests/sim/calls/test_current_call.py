@@ -184,6 +184,7 @@ def test_metadata_and_deadline_are_empty_if_not_given() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_calls_itself_is_its_own_peer() -> None:
     async def scenario(three: Three) -> None:
         found = await three.stub(0, 0).look()
@@ -247,6 +248,7 @@ def test_a_running_handler_is_notified_when_its_node_drains() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_outside_a_handler_there_is_no_current_call() -> None:
     async def scenario(three: Three) -> None:
         await three.stub(0, 1).look()
@@ -378,6 +380,7 @@ def test_a_caller_without_matching_tags_is_rejected_with_the_rule_before_its_arg
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_permissions_follow_changes_of_tags() -> None:
     async def scenario(three: Three) -> None:
         await three.nodes[2].update_tags({"role": "admin"})
@@ -466,6 +469,7 @@ def test_a_peer_that_is_not_a_member_has_no_tags() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_peer_that_claims_the_id_of_another_member_has_no_tags() -> None:
     async def scenario(three: Three) -> None:
         async with open_raw_peer(three.cluster.security) as peer:

@@ -90,6 +90,7 @@ def test_methods_of_every_kind_can_be_called_with_plain_values() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_server_with_another_service_of_the_same_name_is_not_called() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await asker(cluster)

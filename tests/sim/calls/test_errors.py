@@ -169,6 +169,7 @@ def test_a_status_error_raised_by_a_handler_arrives_as_the_same_class(kind: type
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_status_error_raised_by_a_handler_is_not_mistaken_for_a_transport_error() -> None:
     """Otherwise a handler that says Unavailable for a reason of its own would be run again although it ran."""
 
@@ -180,6 +181,7 @@ def test_a_status_error_raised_by_a_handler_is_not_mistaken_for_a_transport_erro
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fail", "fail_later"])
 def test_an_undeclared_exception_is_internal_with_a_call_id_from_the_servers_log(
     method: str, caplog: pytest.LogCaptureFixture
@@ -253,6 +255,7 @@ def test_a_result_of_the_wrong_type_is_an_internal_error(method: str, caplog: py
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_rejected_before_anything_is_sent() -> None:
     async def scenario(pair: Pair) -> None:
         stub = pair.stub
@@ -311,6 +314,7 @@ def test_a_nested_call_without_a_worker_is_unavailable() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_request_above_the_limit_names_both_sizes_and_is_not_sent() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.ResourceExhausted, match=r"200\d\d\d .*100000") as caught:
@@ -322,6 +326,7 @@ def test_a_request_above_the_limit_names_both_sizes_and_is_not_sent() -> None:
     simulate(scenario, max_message_bytes=100_000)
 
 
+@pytest.mark.slow
 def test_a_result_above_the_limit_names_both_sizes() -> None:
     async def scenario(pair: Pair) -> None:
         with pytest.raises(rpcnet.ResourceExhausted, match=r"200\d\d\d .*100000") as caught:

@@ -76,6 +76,7 @@ def test_an_address_that_does_not_answer_is_reported_with_the_need_for_udp(seed:
     run(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_new_stream_of_events_dates_earlier_joins_to_their_time() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (first,) = await cluster.start(1)

@@ -82,6 +82,7 @@ def test_a_middleware_runs_around_a_call_and_sees_its_result(side: str) -> None:
     simulate_with(scenario, side, recorder)
 
 
+@pytest.mark.slow
 @sides
 def test_the_first_middleware_is_outermost(side: str) -> None:
     log: list[str] = []
@@ -185,6 +186,7 @@ def test_metadata_added_by_client_middleware_reaches_the_server_middleware() -> 
     simulate(scenario, middleware=[look])
 
 
+@pytest.mark.slow
 def test_metadata_above_the_limit_fails_the_call_before_it_is_sent() -> None:
     async def add(call: rpcnet.ClientCall, proceed: rpcnet.Proceed) -> object:
         call.metadata["large"] = "x" * 10_000
@@ -239,6 +241,7 @@ def test_the_return_value_of_a_middleware_becomes_the_result(side: str) -> None:
     simulate_with(cached, side, answer, shapes=["one", "requests"])
 
 
+@pytest.mark.slow
 def test_a_middleware_may_not_return_a_value_for_a_streaming_call(caplog: pytest.LogCaptureFixture) -> None:
     async def answer(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:
         return None
@@ -320,6 +323,7 @@ def test_errors_pass_unchanged_through_a_middleware_with_a_nursery(side: str) ->
     simulate_with(scenario, side, watch)
 
 
+@pytest.mark.slow
 @sides
 def test_a_cancel_scope_in_a_middleware_limits_the_call(side: str) -> None:
     async def hurry(call: rpcnet.Call, proceed: rpcnet.Proceed) -> object:

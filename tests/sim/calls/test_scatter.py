@@ -175,6 +175,7 @@ def test_errors_can_be_returned_in_place_of_results() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_an_error_of_the_item_iterator_is_raised_even_if_errors_are_returned() -> None:
     async def items() -> AsyncIterator[int]:
         yield 1
@@ -267,6 +268,7 @@ def test_an_undecodable_result_is_treated_like_any_other_error() -> None:
 # --- cancellation and deadlines
 
 
+@pytest.mark.slow
 def test_leaving_the_block_early_cancels_running_calls_and_closes_the_iterator() -> None:
     async def scenario(shop: Shop) -> None:
         is_closed = False
@@ -310,6 +312,7 @@ def test_a_deadline_around_the_block_applies_to_every_call_and_one_around_a_read
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_deadline_that_is_moved_applies_to_the_calls_that_follow() -> None:
     @rpcnet.service
     class Clock:
@@ -369,6 +372,7 @@ def test_calls_to_a_dead_node_are_retried_elsewhere_and_no_result_is_missing(ver
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_a_non_idempotent_call_fails_with_its_node() -> None:
     async def scenario(shop: Shop) -> None:
         async with rpcnet.scatter(workshop(shop).nap, [600.0] * 10) as results:
@@ -424,6 +428,7 @@ def test_calls_larger_than_a_packet_work_too() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_other_arguments_can_be_fixed() -> None:
     async def scenario(shop: Shop) -> None:
         stub = workshop(shop)
@@ -445,6 +450,7 @@ async def pass_on(call: rpcnet.ClientCall, proceed: Callable[[], Awaitable[objec
     return await proceed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_warm", [True, False])
 @pytest.mark.parametrize(
     "options",

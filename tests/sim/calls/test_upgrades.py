@@ -208,6 +208,7 @@ def test_if_no_version_is_compatible_the_error_lists_the_versions_of_all_workers
     mixed(scenario, new=0)
 
 
+@pytest.mark.slow
 def test_calls_can_wait_until_an_incompatible_worker_is_replaced() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         served: list[type] = [Old]
@@ -236,6 +237,7 @@ def test_calls_can_wait_until_an_incompatible_worker_is_replaced() -> None:
     run(scenario, limit=300)
 
 
+@pytest.mark.slow
 def test_an_incompatible_worker_is_not_penalised() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.start(1, services=lambda _: [Old()])

@@ -96,6 +96,7 @@ def test_if_no_seed_can_be_followed_the_error_names_each_with_its_answer() -> No
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["address", "both families", "unknown name", "empty source"])
 def test_a_client_that_joins_in_the_background_opens_before_its_cluster(how, caplog) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -161,6 +162,7 @@ def test_an_invalid_argument_is_rejected_immediately(make: Callable[[], object],
         make()
 
 
+@pytest.mark.slow
 def test_a_deadline_around_entering_does_not_end_the_subscription() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -263,6 +265,7 @@ def test_calls_to_a_failed_node_end_when_its_failure_is_reported() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_call_that_waits_for_a_connection_goes_elsewhere_when_the_node_has_failed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -286,6 +289,7 @@ def test_a_call_that_waits_for_a_connection_goes_elsewhere_when_the_node_has_fai
     run(scenario)
 
 
+@pytest.mark.slow
 def test_while_all_nodes_are_down_every_error_names_the_node_and_the_cause() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (node,) = await World(cluster).start(1)

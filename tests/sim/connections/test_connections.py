@@ -48,6 +48,7 @@ def test_a_call_around_the_idle_timeout_is_answered_without_delay(pause: float) 
     run(scenario)
 
 
+@pytest.mark.slow
 def test_concurrent_first_calls_share_one_connection() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -61,6 +62,7 @@ def test_concurrent_first_calls_share_one_connection() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_cancelling_one_dial_does_not_affect_other_callers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

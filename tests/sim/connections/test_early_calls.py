@@ -62,6 +62,7 @@ def test_a_non_idempotent_call_waits_for_the_handshake() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_several_calls_are_sent_early_together_and_each_is_answered() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, one, other = await two(cluster)
@@ -78,6 +79,7 @@ def test_several_calls_are_sent_early_together_and_each_is_answered() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_early_calls_to_a_restarted_node_are_sent_again() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, one, other = await two(cluster)

@@ -21,6 +21,7 @@ async def start_mixed(world: World, monkeypatch: pytest.MonkeyPatch, count: int)
     return nodes
 
 
+@pytest.mark.slow
 def test_a_mixed_cluster_works_and_is_deterministic(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

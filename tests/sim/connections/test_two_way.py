@@ -222,6 +222,7 @@ def test_a_reverse_call_around_the_idle_timeout_is_answered_without_delay(pause:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_draining_node_finishes_calls_in_both_directions() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -249,6 +250,7 @@ def test_a_draining_node_finishes_calls_in_both_directions() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dials_later", [False, True])
 def test_a_node_that_drains_tells_those_that_have_not_called_it_yet(dials_later: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -304,6 +306,7 @@ def test_a_caller_of_a_draining_node_stops_dialling_and_still_serves_its_calls()
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_reverse_call_on_a_closing_connection_uses_another() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)
@@ -383,6 +386,7 @@ def test_a_restarted_node_is_not_called_on_its_old_connection() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["raw", "n1"])
 def test_a_node_is_never_called_on_the_connection_of_an_impostor(name: str) -> None:
     """Who has the secret can say that it is any node, and can even have a certificate for its name."""
@@ -505,6 +509,7 @@ class EarlyConnection(Connection):
         raise AssertionError("the node takes what comes early")
 
 
+@pytest.mark.slow
 def test_reverse_calls_are_not_offered_before_the_handshake_is_complete(caplog: pytest.LogCaptureFixture) -> None:
     """What comes earlier may be a recording that somebody else plays back."""
 

@@ -245,6 +245,7 @@ async def test_each_caller_of_a_failed_load_gets_the_same_report_without_the_fra
     assert "EOFError: the cause" in report
 
 
+@pytest.mark.slow
 @simulated
 async def test_errors_that_no_call_reports_are_logged(caplog):
     async with serving(models()()) as (stub, _):

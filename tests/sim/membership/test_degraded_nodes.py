@@ -135,6 +135,7 @@ def test_an_application_is_told_that_its_node_is_degraded_and_how_much() -> None
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_paused_node_does_nothing_until_it_is_resumed_or_killed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await cluster.start(3)

@@ -107,6 +107,7 @@ def test_joining_in_the_background_keeps_trying() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_can_join_explicitly() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         (first,) = await cluster.start(1)
@@ -120,6 +121,7 @@ def test_a_node_can_join_explicitly() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_node_that_has_left_cannot_join_again() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         one, other = await cluster.start(2)

@@ -160,6 +160,7 @@ def test_events_are_neither_lost_nor_duplicated_when_the_delivering_task_fails(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_cancelled_publish_does_not_delay_others() -> None:
     config = rpcnet.NodeConfig(gossip=rpcnet.GossipConfig(max_waiting_events=1))
 

@@ -356,6 +356,7 @@ def test_an_isolated_node_rejoins_through_the_current_addresses_of_a_name() -> N
     run(scenario)
 
 
+@pytest.mark.slow
 def test_two_separate_nodes_merge_when_the_seed_file_names_both(tmp_path: Path) -> None:
     path = tmp_path / "seeds"
 
@@ -377,6 +378,7 @@ def test_two_separate_nodes_merge_when_the_seed_file_names_both(tmp_path: Path) 
 # --- clients
 
 
+@pytest.mark.slow
 def test_a_client_can_find_a_cluster_through_sources() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         nodes = await World(cluster).start(2)

@@ -75,6 +75,7 @@ def test_a_command_keeps_trying_while_dns_does_not_know_its_seed(seed, caplog):
     assert "late cannot join yet: no seed could be joined within 10.0 s" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_command_gives_up_if_its_seed_is_silent_or_refuses_it():
     async def scenario(cluster):
         with pytest.raises(rpcnet.JoinError, match="firewall"):

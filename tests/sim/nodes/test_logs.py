@@ -116,6 +116,7 @@ SECRET = "correct-horse-battery-staple-0123456789"
 MARKER = "private-payload"
 
 
+@pytest.mark.slow
 def test_secrets_are_never_logged(caplog: pytest.LogCaptureFixture) -> None:
     new_key = bytes(range(100, 132))
 

@@ -150,6 +150,7 @@ def test_leaving_an_unreachable_cluster_takes_limited_time() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_shutdown_does_not_wait_long_for_an_unreachable_caller() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world = World(cluster)

@@ -90,6 +90,7 @@ def test_garbage_of_any_kind_and_length_is_ignored(monkeypatch: pytest.MonkeyPat
     simulate(attack, monkeypatch)
 
 
+@pytest.mark.slow
 def test_replayed_datagrams_from_another_address_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     async def attack(attacker: Attacker, world: World) -> None:
         for data, _, destination in list(attacker.sent):
@@ -101,6 +102,7 @@ def test_replayed_datagrams_from_another_address_are_ignored(monkeypatch: pytest
     simulate(attack, monkeypatch)
 
 
+@pytest.mark.slow
 def test_truncated_and_altered_datagrams_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     async def attack(attacker: Attacker, world: World) -> None:
         rng = attacker.rng
@@ -141,6 +143,7 @@ def test_a_leave_message_sealed_with_another_secret_is_ignored(monkeypatch: pyte
     simulate(attack, monkeypatch)
 
 
+@pytest.mark.slow
 def test_garbage_sealed_with_the_right_secret_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     async def attack(attacker: Attacker, world: World) -> None:
         sealer = Sealer(attacker.security.cluster, attacker.security.gossip_keys, b"insider!")

@@ -245,6 +245,7 @@ def test_data_after_the_end_of_a_stream_closes_the_connection_but_keeps_the_resu
     play(scenario)
 
 
+@pytest.mark.slow
 def test_results_for_unknown_calls_are_ignored() -> None:
     async def scenario(bar: Bar) -> None:
         bar.answer = lambda c, s, f: c.send(

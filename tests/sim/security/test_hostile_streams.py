@@ -179,6 +179,7 @@ def test_a_stream_used_with_the_wrong_type_closes_the_connection() -> None:
 # --- calls that are over
 
 
+@pytest.mark.slow
 def test_requests_for_a_finished_call_are_dropped_up_to_its_window() -> None:
     async def scenario(scene: Scene) -> None:
         connection = await scene.connect()
@@ -209,6 +210,7 @@ def test_requests_for_a_rejected_call_close_the_connection() -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_streaming_call_on_a_shared_stream_is_rejected_individually() -> None:
     async def scenario(scene: Scene) -> None:
         connection = await scene.connect()
@@ -435,6 +437,7 @@ def test_calls_with_keys_are_answered_among_others_wherever_their_bytes_are_cut(
     play(scenario)
 
 
+@pytest.mark.slow
 def test_invalid_metadata_is_rejected_for_each_call() -> None:
     cases = [
         (b"\xa1\x61k\x59\x27\x10" + bytes(10_000), rpcnet.ResourceExhausted, "metadata of 10006 bytes is above"),
@@ -498,6 +501,7 @@ def test_a_hello_with_extreme_limits_is_accepted_at_no_cost(number: int) -> None
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_hello_with_huge_version_numbers_is_rejected_and_affects_no_one_else() -> None:
     async def scenario(scene: Scene) -> None:
         connection = await scene.peer.dial(scene.node.address)

@@ -96,6 +96,7 @@ async def rotated(handle: SimulatedNode, number: int, *, pause: float = 0.0) -> 
     return await handle.node.keys.remove(old.key_id)
 
 
+@pytest.mark.slow
 def test_a_secret_with_the_id_of_the_key_in_use_replaces_it() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await World(cluster).start(2)
@@ -372,6 +373,7 @@ def test_an_invalid_timeout_is_rejected(timeout: float) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_key_is_not_removed_while_a_live_node_may_still_use_it() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         first = cluster.security.gossip_keys[0].key_id

@@ -121,6 +121,7 @@ def test_deadlines_inside_a_node_use_local_time_and_can_be_moved() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_task_woken_by_a_deadline_sees_that_it_has_passed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await one_node(cluster)

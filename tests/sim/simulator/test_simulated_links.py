@@ -147,6 +147,7 @@ def test_with_too_small_an_mtu_no_connection_is_made_and_the_call_fails_in_time(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_after_the_mtu_shrinks_small_calls_succeed_and_large_ones_fail() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         world, one, other = await pair(cluster)

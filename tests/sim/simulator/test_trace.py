@@ -93,6 +93,7 @@ def test_a_message_is_listed_at_the_node_where_its_outcome_was_decided(whole: Tr
             assert entry.node in whole.nodes
 
 
+@pytest.mark.slow
 def test_messages_are_labelled_with_their_purpose() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         one, other = await World(cluster).start(2)
@@ -125,6 +126,7 @@ def test_message_tracing_can_be_enabled_during_a_scenario() -> None:
 # --- bounds
 
 
+@pytest.mark.slow
 def test_the_oldest_entries_are_dropped_and_the_trace_says_so(whole: Trace) -> None:
     short = run(scenario, seed=5, trace_messages=True, max_trace_entries=10)
     messages = [entry for entry in whole if entry.kind == "message"]

@@ -165,6 +165,7 @@ def test_a_damaged_file_is_not_kept(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_file_that_shrinks_is_reported_on_both_sides(tmp_path: Path) -> None:
     source = tmp_path / "a"
 

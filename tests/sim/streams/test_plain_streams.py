@@ -121,6 +121,7 @@ def test_leaving_a_plain_generator_early_closes_it() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_deadline_ends_plain_functions_between_two_values() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         plain, node, server = await started(cluster)
@@ -172,6 +173,7 @@ def test_a_plain_function_reads_a_stream_in_any_form() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_plain_function_streams_in_both_directions() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, node, _ = await started(cluster)

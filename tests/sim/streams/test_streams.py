@@ -338,6 +338,7 @@ def test_a_handler_may_answer_before_it_has_read_everything() -> None:
     scenario(body)
 
 
+@pytest.mark.slow
 def test_cancelling_the_caller_cancels_the_handler_of_a_stream() -> None:
     async def body(pair: Pair) -> None:
         with trio.move_on_after(1) as scope:
@@ -366,6 +367,7 @@ async def crash_soon(cluster: SimulatedCluster, node: SimulatedNode) -> None:
     await cluster.crash(node)
 
 
+@pytest.mark.slow
 def test_a_stream_ends_with_unavailable_when_its_server_dies() -> None:
     async def play(cluster: SimulatedCluster) -> None:
         [server] = await cluster.start(1, services=lambda _: [Flow()])
