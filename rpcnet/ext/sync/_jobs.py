@@ -19,7 +19,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from threading import get_ident
+from threading import get_ident, main_thread
 from time import perf_counter
 from typing import Any, TypeAlias
 
@@ -36,8 +36,11 @@ from ._simulated import TurnMailbox
 
 NEVER = float("inf")
 _POLL_INTERVAL = 0.1
-"""Seconds between two checks for what cannot interrupt a wait: a handler's cancellation, and Ctrl-C on Windows."""
-_MAX_WAIT = _POLL_INTERVAL if sys.platform == "win32" else 3600.0
+"""Seconds between two checks for what cannot interrupt a wait: a handler's cancellation, and some signals.
+
+A signal does not wake the main thread on Windows, if another thread receives it, or if it comes just before the wait.
+"""
+_MAX_WAIT = 3600.0
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
@@ -83,7 +86,7 @@ def next_wait(until: float) -> float:
     check_not_finalizing()
     left = max(until - now(), 0.0)
     if served_call.get() is None:
-        return min(left, _MAX_WAIT)
+        return min(left, _POLL_INTERVAL if get_ident() == main_thread().ident else _MAX_WAIT)
     with suppress(RuntimeError):  # the handler has started this thread itself
         trio.from_thread.check_cancelled()
     return min(left, _POLL_INTERVAL)

@@ -579,6 +579,18 @@ def test_cancelling_a_handler_cancels_the_call_that_it_waits_for(cluster, shop, 
     assert isinstance(events[0], trio.Cancelled)
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
+def test_ctrl_c_ends_a_call_even_if_the_signal_does_not_wake_its_thread(cluster, shop):
+    def interrupt():
+        assert shop.next_event() == "hangs"
+        signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+
+    with ThreadPoolExecutor(1) as pool, pytest.raises(KeyboardInterrupt):  # noqa: PT012 - either may be interrupted
+        pool.submit(interrupt)
+        cluster.call(Shop.hang)
+    assert shop.next_event() == "cancelled"
+
+
 def has_no_node(message):
     with pytest.raises(RuntimeError, match=message):
         sync.current_node()
