@@ -43,6 +43,9 @@ def node() -> Iterator[str]:
 @pytest.fixture(scope="module")
 def url(node) -> Iterator[str]:
     with gateway(node, "--forward-header", "X-User") as (_, url):
+        # A request that waits for the description is watched for a disconnect, which sends its 100 Continue early.
+        with Client(url, request("/Store/history")) as client:
+            client.answer()
         yield url
 
 
