@@ -133,10 +133,11 @@ def delegated(cls: Any, field: Field) -> Field:
     by_class = _has_field_serializer(cls, name)
     is_inside = by_class and not getattr(cls, "__pydantic_root_model__", False)
     kinds = {part["type"] for part in found}
+    is_custom = serializes_field(cls, name) or any("serialization" in part for part in found)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
-        if has_raw_iterator(value := getattr(owner, name)):
-            raise ValueError("it has a generator; assign a list")
+        if has_raw_iterator(value := getattr(owner, name), has_serializer=is_custom):
+            raise ValueError("it has a generator or another iterator; assign a list")
         serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
         data = serializer.to_python(
             owner if by_class else value,

@@ -20,14 +20,18 @@ _LEAST_BYTES = 128
 _SCALARS = frozenset((int, float, str, bytes, bool, complex, type(None)))
 
 
-def has_raw_iterator(value: Any) -> bool:
-    """Return whether a value has, at any depth, a generator that was not validated; pydantic would read all of it."""
+def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
+    """Return whether a value has, at any depth, an iterator that was not validated; pydantic would read all of it.
+
+    With ``has_serializer``, only Python's own iterators count: a serializer may write a file or a cursor unread.
+    """
     left = [value]
     seen: dict[int, object] = {}  # there may be cycles that a serializer does not follow
     while left:
         one = left.pop()
-        if hasattr(type(one), "__next__"):
-            if type(one).__module__ in ("builtins", "itertools"):
+        cls = type(one)
+        if hasattr(cls, "__next__") and not (hasattr(cls, "__pydantic_fields__") or dataclasses.is_dataclass(cls)):
+            if cls.__module__ in ("builtins", "itertools") if has_serializer else cls.__name__ != "ValidatorIterator":
                 return True
         elif id(one) not in seen and not _SCALARS.issuperset(map(type, inside := _inside(one))):
             seen[id(one)] = one
@@ -46,8 +50,8 @@ def _inside(value: Any) -> Iterable[Any]:
         return (*map(vars(value).get, cls.__pydantic_fields__), getattr(value, "__pydantic_extra__", None))
     names: Any = getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
-    stored = getattr(value, "__dict__", None)  # reading a deprecated field would warn
-    return [stored.get(name) if stored else getattr(value, name, None) for name in names]
+    stored = getattr(value, "__dict__", {})  # reading a deprecated field would warn
+    return [stored[name] if name in stored else getattr(value, name, None) for name in names]
 
 
 def _bytes_of(value: Any) -> int:

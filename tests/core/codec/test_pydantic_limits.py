@@ -1,6 +1,8 @@
 """Values that would make pydantic take endless time, or show what a class hides."""
 
+import dataclasses
 import enum
+import io
 import itertools
 import json
 from collections import deque
@@ -298,9 +300,32 @@ def test_a_generator_that_was_assigned_is_refused_unread(annotation):
     assert next(value.it) == 0
 
 
+class Noted:
+    def __post_init__(self):
+        self.note = "not in a slot"
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted(Noted):
+    inner: Any
+
+
+class Cursor:
+    def __init__(self, rows):
+        self._rows = rows
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        return next(self._rows)
+
+
 @pytest.mark.parametrize(
     ("annotation", "wrap"),
     [
+        (tuple[complex, Any], lambda inner: (1j, Slotted(inner))),
+        (tuple[complex, Any], lambda inner: (1j, Cursor(inner))),
         (list[list[complex]], lambda inner: [inner]),
         (tuple[complex, Any], lambda inner: (1j, {"key": inner})),
         (tuple[complex, Any], lambda inner: (1j, model(int, extra="allow")(it=1, other=inner))),
@@ -311,6 +336,13 @@ def test_so_is_one_deep_inside_a_field_that_pydantic_converts(annotation, wrap):
     with pytest.raises(InvalidArgument, match=r"p0\.it: .*generator"):
         sent(model(annotation).model_construct(it=wrap(numbers)))
     assert next(numbers) == 0
+
+
+def test_an_iterator_may_have_a_serializer_that_does_not_read_it():
+    cls = model(
+        Annotated[io.StringIO, pydantic.PlainValidator(io.StringIO), pydantic.PlainSerializer(lambda it: it.getvalue())]
+    )
+    assert received(cls, cbor2.loads(sent(cls(it="text")))[0]).it.read() == "text"
 
 
 @pytest.mark.parametrize("function", [int, {}.__getitem__])
