@@ -87,3 +87,15 @@ unpack_programs() {
             install "$name$path" /usr/local/bin/) >/dev/null 2>&1; } || echo "$name could not be installed"
     done
 }
+
+# use_optimized_python: if python3 was compiled without profile-guided optimization, as by pyenv, create .venv with the
+# same minor version from conda-forge, which runs the tests faster. Without micromamba, nothing changes.
+use_optimized_python() {
+    local version prefix=$PWD/.venv/python-optimized
+    [ ! -e .venv/bin/python ] && [ -z "${PYTHON:-}" ] && command -v micromamba >/dev/null || return 0
+    version=$(python3 -c 'import sys, sysconfig
+print(sysconfig.get_python_version())
+sys.exit(sys.version_info < (3, 11) or "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS"))') || return 0
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "python=$version" || return 0
+    make .venv/bin/pip PYTHON="$prefix/bin/python"
+}
