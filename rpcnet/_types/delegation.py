@@ -25,7 +25,7 @@ import attrs
 
 from .aliases import QUALIFIERS, is_alias, without_alias
 from .arrays import is_array
-from .core_schemas import containers_in, schema_parts
+from .core_schemas import CoreSchema, containers_in, schema_parts
 from .fields import Delegate, Field, Model
 from .iterables import has_raw_iterator
 from .pydantic_classes import class_parts
@@ -133,7 +133,7 @@ def delegated(cls: Any, field: Field) -> Field:
     by_class = _has_field_serializer(cls, name)
     is_inside = by_class and not getattr(cls, "__pydantic_root_model__", False)
     kinds = {part["type"] for part in found}
-    is_custom = serializes_field(cls, name) or any("serialization" in part for part in found)
+    is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
         if has_raw_iterator(value := getattr(owner, name), has_serializer=is_custom):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import enum
+import inspect
 import math
 import operator
 import sys
@@ -12,12 +14,16 @@ from typing import Any
 
 import attrs
 
+from .core_schemas import CoreSchema
+
 _LIST_REMEDY = "assign a list, or use a stream"
 MAX_ITERATED_BYTES = 128 << 20
 """The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
 _LEAST_BYTES = 128
 """Smaller values count as this much, which limits the time too."""
 _SCALARS = frozenset((int, float, str, bytes, bool, complex, type(None)))
+_DATA = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, frozenset, dict, collections.deque)
+"""pydantic writes subclasses of these as data, even if they have ``__next__``."""
 
 
 def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
@@ -30,13 +36,26 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
     while left:
         one = left.pop()
         cls = type(one)
-        if hasattr(cls, "__next__") and not (hasattr(cls, "__pydantic_fields__") or dataclasses.is_dataclass(cls)):
-            if cls.__module__ in ("builtins", "itertools") if has_serializer else cls.__name__ != "ValidatorIterator":
+        if hasattr(cls, "__next__") and not _is_data(cls):
+            if cls.__module__ in ("builtins", "itertools"):
                 return True
+            if not has_serializer and cls.__name__ != "ValidatorIterator":
+                has_serializer = any(map(_has_serializer, {type(each) for each in seen.values()}))
+                if not has_serializer:
+                    return True
         elif id(one) not in seen and not _SCALARS.issuperset(map(type, inside := _inside(one))):
             seen[id(one)] = one
             left += [each for each in inside if type(each) not in _SCALARS]
     return False
+
+
+def _is_data(cls: type) -> bool:
+    return issubclass(cls, _DATA) or hasattr(cls, "__pydantic_fields__") or dataclasses.is_dataclass(cls)
+
+
+def _has_serializer(cls: type) -> bool:
+    schema = getattr(cls, "__pydantic_core_schema__", {})
+    return CoreSchema(schema).may_hide(schema)
 
 
 def _inside(value: Any) -> Iterable[Any]:
@@ -51,6 +70,8 @@ def _inside(value: Any) -> Iterable[Any]:
     names: Any = getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
     stored = getattr(value, "__dict__", {})  # reading a deprecated field would warn
+    if stored:  # what is neither there nor in a slot is lazy, and reading it may run a query
+        names = [one for one in names if one in stored or inspect.ismemberdescriptor(getattr(cls, one, None))]
     return [stored[name] if name in stored else getattr(value, name, None) for name in names]
 
 

@@ -81,7 +81,7 @@ class Rebuilder:
     def coerced(self, name: str, content: dict[str, Any]) -> Any:
         """Return another form of a field from which validation gives an equal value; otherwise ``MISSING``."""
         with contextlib.suppress(Exception):  # code of the application
-            if has_raw_iterator(content):
+            if has_raw_iterator(content) or has_raw_iterator(content[name], has_serializer=False):
                 return MISSING
             is_json = is_partly_typed(self._model.fields[name].annotation)
             given = content | {name: inferred_json(content[name])} if is_json else content

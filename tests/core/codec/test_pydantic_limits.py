@@ -326,6 +326,7 @@ class Cursor:
     [
         (tuple[complex, Any], lambda inner: (1j, Slotted(inner))),
         (tuple[complex, Any], lambda inner: (1j, Cursor(inner))),
+        (Sequence[complex], Cursor),
         (list[list[complex]], lambda inner: [inner]),
         (tuple[complex, Any], lambda inner: (1j, {"key": inner})),
         (tuple[complex, Any], lambda inner: (1j, model(int, extra="allow")(it=1, other=inner))),
@@ -336,6 +337,47 @@ def test_so_is_one_deep_inside_a_field_that_pydantic_converts(annotation, wrap):
     with pytest.raises(InvalidArgument, match=r"p0\.it: .*generator"):
         sent(model(annotation).model_construct(it=wrap(numbers)))
     assert next(numbers) == 0
+
+
+@pytest.mark.parametrize("annotation", [list[int], Iterable[int], model(int) | Any])
+def test_a_cursor_in_an_ordinary_field_is_refused_unread(annotation):
+    cursor = Cursor(iter(range(10)))
+    with pytest.raises(InvalidArgument, match="got Cursor"):
+        sent(model(annotation).model_construct(it=cursor))
+    assert next(cursor) == 0
+
+
+class Stepping:
+    def __next__(self):
+        raise AssertionError
+
+
+class Phase(Stepping, enum.Enum):
+    FIRST = 1
+
+
+@pytest.mark.parametrize("data", [Phase.FIRST, "text", [1], {"key": 1}])
+def test_data_with_a_next_method_is_sent(data):
+    cls = model(tuple[complex, type(data)])
+    inner = data if isinstance(data, Phase) else type("Sub", (Stepping, type(data)), {})(data)
+    assert received(cls, cbor2.loads(sent(cls.model_construct(it=(1j, inner))))[0]).it == (1j, data)
+
+
+def test_a_cursor_that_an_inner_model_excludes_does_not_count():
+    inner = model(Annotated[Any, Field(exclude=True)])(it=Cursor(iter(())))
+    assert not iterables.has_raw_iterator([inner], has_serializer=False)
+
+
+def test_the_search_for_iterators_does_not_load_a_lazy_field():
+    @dataclasses.dataclass
+    class Row:
+        key: int
+        children: list = dataclasses.field(init=False)
+
+        def __getattr__(self, name):
+            raise RuntimeError("detached")
+
+    assert not iterables.has_raw_iterator(Row(1))
 
 
 def test_an_iterator_may_have_a_serializer_that_does_not_read_it():
