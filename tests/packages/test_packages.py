@@ -5,9 +5,12 @@ Run by `make test-pythons`. What is missing here is skipped, and named.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
 import secrets
+import shlex
 import shutil
 import subprocess
 import sys
@@ -65,9 +68,10 @@ def python(version: str) -> str | None:
     """Return a Python of a version: of the path, of pyenv, or of uv."""
     places = [Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"]
     places.append(Path.home() / ".local" / "share" / "uv" / "python")
+    places.append(ROOT / ".venv")  # where .ci/versions puts one
     found = [
         shutil.which(f"python{version}"),
-        *(p for place in places for p in place.glob(f"*{version}.*/bin/python3")),
+        *(p for place in places for p in place.glob(f"*{version}*/bin/python3")),
     ]
     for each in map(str, filter(None, found)):
         asked = [each, "-c", "import sys; print(*sys.version_info[:2], sep='.')"]
@@ -172,18 +176,44 @@ def test_the_native_engine_installs_and_runs_without_rust(version: str, native_w
     assert "QUIC engine native" in done.stdout
 
 
+def check_served_example(place: Place) -> None:
+    """Run the README's two nodes and its gateway on free ports, and call them from Python and with curl."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Serve a class")[2]
+    greeter, servers, client, curl = re.findall(r"```(?:python|sh)\n(.*?)```", readme, re.DOTALL)
+    (place.directory / "greeter.py").write_text(greeter, encoding="utf-8")
+    variables = {"RPCNET_SECRET": secrets.token_urlsafe(32), "no_proxy": "127.0.0.1"}
+    with contextlib.ExitStack() as stack:
+
+        def start(command: str) -> str:
+            program, *words = shlex.split(command)
+            options = {"cwd": place.directory, "env": os.environ | variables, "stdout": subprocess.PIPE, "text": True}
+            process = stack.enter_context(subprocess.Popen([place.bin / program, *words], **options))
+            stack.callback(process.terminate)
+            return re.search(r"127\.0\.0\.1:\d+", process.stdout.readline())[0]
+
+        first, second, gateway = servers.splitlines()
+        seed = start(f"{first} --bind 127.0.0.1:0")
+        start(second.replace("127.0.0.1:7946", seed))
+        http = start(gateway.replace("127.0.0.1:7946", seed).replace(":8080", ":0"))
+        done = place.run(place.bin / "python", "-c", client.replace("127.0.0.1:7946", seed), **variables)
+        assert done.stdout == "Hello, Python!\n", done.stderr
+        assert place.run(*shlex.split(curl.replace("127.0.0.1:8080", http)), **variables).stdout == '"Hello, curl!"'
+
+
 def test_uv_installs_the_wheel(native_wheel: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    place.install(f"{native_wheel}[cli]", installer="uv", **WITHOUT_RUST)
+    place.install(f"{native_wheel}[cli,gateway]", installer="uv", **WITHOUT_RUST)
     assert check_example(place, "native") == ""
+    check_served_example(place)
 
 
 @pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
 @pytest.mark.parametrize("installer", ["pip", "uv"])
 def test_a_git_url_installs_with_the_native_engine(installer: str, repository: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    place.install(f"rpcnet[cli] @ git+{repository.as_uri()}", installer=installer, **ONE_BUILD)
+    place.install(f"rpcnet[cli,gateway] @ git+{repository.as_uri()}", installer=installer, **ONE_BUILD)
     assert check_example(place, "native") == ""
+    check_served_example(place)
 
 
 @pytest.mark.skipif(shutil.which("cargo") is None, reason="cargo is not installed")
