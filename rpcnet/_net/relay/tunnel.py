@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import sys
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -28,6 +29,8 @@ _STANDING_BYTES = 1 << 13
 _STANDING_SECONDS = 0.02
 _SHORT_BYTES = 512
 _NOT_SENT_BYTES = 1 << 14
+_LINUX_NOTSENT_LOWAT = 25
+"""A Python that was built with old headers, like that of conda-forge, lacks the name of this option."""
 _FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - MAX_DATAGRAM_BYTES - 1024  # for the last frame's head, and the tag
 """A message of this size gets no further frame."""
 _READ_BYTES = 1 << 17
@@ -49,9 +52,9 @@ class Tunnel:
     """Set by the handshake."""
 
     def __init__(self, stream: trio.SocketStream, *, is_client: bool) -> None:
-        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        if option := getattr(socket, "TCP_NOTSENT_LOWAT", _LINUX_NOTSENT_LOWAT if sys.platform == "linux" else None):
             with contextlib.suppress(OSError):
-                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _NOT_SENT_BYTES)
+                stream.setsockopt(socket.IPPROTO_TCP, option, _NOT_SENT_BYTES)
         self._socket = socket.socket(fileno=stream.socket.detach())
         self._socket.settimeout(0.0)
         self._codec = MessageCodec(is_client=is_client)

@@ -7,6 +7,7 @@ import itertools
 import logging
 import socket
 import struct
+import sys
 
 import attrs
 import pytest
@@ -535,3 +536,13 @@ async def test_a_ping_of_a_proxy_is_answered():
         tunnel.write(b"\x89\x82\0\0\0\0hi")
         await tunnel.wait_readable()
         assert tunnel._read() == b"\x8a\x02hi"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the number of the option is that of Linux")
+async def test_the_kernel_keeps_little_unsent_data_even_if_python_lacks_the_option(monkeypatch):
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+    for module in (socket, trio.socket):
+        monkeypatch.delattr(module, "TCP_NOTSENT_LOWAT", raising=False)
+    with socket.socket() as sock:
+        Tunnel(trio.SocketStream(trio.socket.from_stdlib_socket(sock.dup())), is_client=True).close()
+        assert sock.getsockopt(socket.IPPROTO_TCP, option) == 1 << 14
