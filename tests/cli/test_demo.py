@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import random
@@ -17,8 +18,9 @@ from pathlib import Path
 import pytest
 import trio
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="follows processes by their Linux handles")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="follows processes by their Linux handles")
 
+PIDFD_OPEN = 434  # the system call, which the module `os` of conda-forge lacks
 FILES = 200
 PATIENCE = 120
 """Seconds after which a test gives up; a passing test never waits that long."""
@@ -74,7 +76,8 @@ async def running_demo(tree: Path) -> AsyncIterator[tuple[trio.Process, list[int
             text += chunk.decode()
         pids = [int(pid) for pid in re.findall(r"started, process (\d+)", text)]
         assert len(pids) == 4
-        handles = [os.pidfd_open(pid) for pid in pids]
+        handles = [ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0) for pid in pids]
+        assert -1 not in handles
         yield process, pids
         for handle in handles:
             await trio.lowlevel.wait_readable(handle)

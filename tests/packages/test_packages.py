@@ -211,7 +211,8 @@ def test_uv_installs_the_wheel(native_wheel: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("installer", ["pip", "uv"])
 def test_a_git_url_installs_with_the_native_engine(installer: str, repository: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    place.install(f"rpcnet[cli,gateway] @ git+{repository.as_uri()}", installer=installer, **ONE_BUILD)
+    url = f"git+file://localhost{repository}"  # pip 24.0 refuses a URL without a host
+    place.install(f"rpcnet[cli,gateway] @ {url}", installer=installer, **ONE_BUILD)
     assert check_example(place, "native") == ""
     check_served_example(place)
 
