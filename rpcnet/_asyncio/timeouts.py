@@ -46,7 +46,8 @@ class _Timeout(AsyncContextDecorator):
     _task: asyncio.Task[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
     _group: dict[_Timeout, asyncio.Task[Any]] | None = None
-    _is_entered = has_expired = False
+    _is_entered = False
+    has_expired: bool = False
 
     def __init__(self, delay: float) -> None:
         self._delay = delay

@@ -116,6 +116,8 @@ class PortPump(Corkable):
         connected: returns the remote addresses of all connections, dialled or verified.
     """
 
+    busy: bool
+
     def __init__(
         self,
         port: DatagramPort,

@@ -258,7 +258,7 @@ def test_an_extra_works_alone(extra: str, dist: Path, tmp_path: Path) -> None:
 
 def test_users_see_the_types(dist: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    place.install(f"{next(dist.glob('*.whl'))}[{','.join(EXTRAS)}]")
+    place.install(f"{next(dist.glob('*.whl'))}[{','.join(EXTRAS)}]", "sentry-sdk")  # for rpcnet.ext.sentry
     (tmp_path / "user.py").write_text(USER, encoding="utf-8")
     checked = place.run(
         sys.executable, "-m", "mypy", "--strict", "--python-executable", place.bin / "python", "user.py"

@@ -101,7 +101,7 @@ class Session(ABC):
 
     def __init__(self, pump: PortPump, config: RpcConfig, hello: Hello) -> None:
         self._pump = pump
-        self.next_flush = float("-inf")
+        self.next_flush: float = float("-inf")
         self._config = config
         self._hello = hello
         self._link: QuicLink | None = None
