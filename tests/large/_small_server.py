@@ -1,7 +1,6 @@
 """A server with little memory: ``python _small_server.py LIMIT_BYTES`` serves until its standard input ends.
 
-When it serves, it limits its own heap (``RLIMIT_DATA``) to what it has then and ``LIMIT_BYTES`` more, or to
-``LIMIT_BYTES`` in all if it has less. It says its address and the limit on one line.
+When it serves, it limits its own heap (``RLIMIT_DATA``) to ``LIMIT_BYTES``, and prints its address.
 """
 
 from __future__ import annotations
@@ -11,9 +10,13 @@ import resource
 import sys
 from collections.abc import AsyncIterator
 
+import attrs
 import trio
 
 import rpcnet
+
+CONFIG = attrs.evolve(rpcnet.NodeConfig.local(), rpc=attrs.evolve(rpcnet.NodeConfig.local().rpc, window_growth_bytes=0))
+"""The windows are fixed: on a busy machine, round trips are long, and a window would grow to 16 MiB."""
 
 
 @rpcnet.service(name="store")
@@ -50,7 +53,7 @@ class Store:
 
 
 async def main(limit: int) -> None:
-    async with rpcnet.Node("store", services=[Store()], config=rpcnet.NodeConfig.local()) as node:
+    async with rpcnet.Node("store", services=[Store()], config=CONFIG) as node:
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
         print(node.address, flush=True)
         with trio.CancelScope() as scope:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import subprocess
 import sys
@@ -29,7 +30,9 @@ def own_peak() -> int:
 def address() -> Iterator[str]:
     """Start a server; return its address."""
     program = Path(__file__).with_name("_big_arrays.py")
-    with subprocess.Popen([sys.executable, str(program)], stdout=subprocess.PIPE, text=True) as process:
+    # Otherwise glibc keeps up to 50 MB of freed blocks, depending on the timing.
+    variables = os.environ | {"MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
+    with subprocess.Popen([sys.executable, str(program)], env=variables, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             yield process.stdout.readline().strip()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from _small_server import Store
+from _small_server import CONFIG, Store
 
 import rpcnet
 
@@ -47,7 +47,7 @@ def store() -> Iterator[str]:
 
 def node(address: str) -> rpcnet.Node:
     security = rpcnet.Security.shared_secret(SECRET)
-    return rpcnet.Node("caller", seeds=[address], security=security, config=rpcnet.NodeConfig.local())
+    return rpcnet.Node("caller", seeds=[address], security=security, config=CONFIG)
 
 
 def own_peak() -> int:
