@@ -26,6 +26,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import tempfile
 from collections.abc import Callable, Generator
 from pathlib import Path
@@ -54,6 +55,9 @@ settings.register_profile(  # the time for a draw depends on the machine, and on
 )
 settings.register_profile("explore", deadline=None)  # make test ARGS=--hypothesis-profile=explore draws new ones
 settings.load_profile("suite")
+# Hypothesis also draws the constants of all imported project files, so its examples would depend on the earlier tests.
+if providers := sys.modules.get("hypothesis.internal.conjecture.providers"):  # old versions do not
+    providers._get_local_constants = lambda: providers._local_constants
 
 YOUNG_OBJECTS = 20_000
 """Between two garbage collections. With Python's default, they take a tenth of the time."""
