@@ -9,7 +9,7 @@ import trio
 from _planted_bugs import HOSTS, DoubleCharge, ExpiredLease, LostUpdate, MissedRestart, StaleLock, TwoLeaders
 
 from _fault_search import search
-from rpcnet.testing import Bounce, FaultSchedule, Partition, Pause, SimulatedCluster, run
+from rpcnet.testing import Bounce, FaultSchedule, HostGone, Partition, Pause, SimulatedCluster, run
 from rpcnet.testing.strategies import fault_schedules
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
@@ -33,8 +33,13 @@ async def scenario(program: type, cluster: SimulatedCluster, *, is_corrected: bo
     await cluster.converged()
     await cluster.play(schedule)
     await cluster.converged(within=60)
-    await trio.sleep(6)
+    may_be_suspected = any(isinstance(fault, HostGone) for fault in schedule.faults)  # and not yet declared failed
+    await trio.sleep(15 if may_be_suspected else 6)
     application.check()
+
+
+def test_a_lost_host_is_replaced_before_the_check() -> None:
+    run(partial(scenario, TwoLeaders, is_corrected=True, schedule=FaultSchedule(3, [HostGone(0, 0)])))
 
 
 @pytest.mark.parametrize("program", BUGS)
