@@ -21,7 +21,7 @@ MAX_ITERATED_BYTES = 128 << 20
 """The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
 _LEAST_BYTES = 128
 """Smaller values count as this much, which limits the time too."""
-_SCALARS = frozenset((int, float, str, bytes, bool, complex, type(None)))
+_SCALARS: frozenset[type] = frozenset((int, float, str, bytes, bool, complex, type(None)))
 _DATA: tuple[type, ...] = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, frozenset, dict, collections.deque)
 """pydantic writes subclasses of these as data, even if they have ``__next__``."""
 
