@@ -57,8 +57,8 @@ CASES = {
     "start": Case(
         [partial(first_calls, "blocking"), partial(first_calls, "grpc")],
         [
-            Row(f"{_TITLE}: processor time, less is better", "blocking seconds", "gRPC", "grpc seconds", "s"),
-            Row(f"{_TITLE}: memory, less is better", "blocking MB", "gRPC", "grpc MB", "MB"),
+            Row(f"{_TITLE}: CPU time, lower is better", "blocking seconds", "gRPC", "grpc seconds", "s"),
+            Row(f"{_TITLE}: memory, lower is better", "blocking MB", "gRPC", "grpc MB", "MB"),
         ],
     )
 }

@@ -77,7 +77,7 @@ Rates = dict[tuple[str, str, int], float]
 def rates(turns: Iterable[Turn], *, is_shared: bool = False, by_server: bool = False) -> Rates:
     """Return the medians of the turns with one client, or with several.
 
-    With several, or with ``by_server``, they are per second of the server's processor time.
+    With several, or with ``by_server``, they are per second of the server's CPU time.
     """
     found: dict[tuple[str, str, int], list[float]] = {}
     for turn in turns:
@@ -123,7 +123,7 @@ def rivals_table(turns: Sequence[Turn]) -> str:
         for by_server in (False, True):
             found = rates(turns, by_server=by_server)
             if {name, "asyncio"} <= {key[0] for key in found}:
-                title = "the same, per second of the server's processor time" if by_server else CANDIDATES[name].title
+                title = "the same, per second of the server's CPU time" if by_server else CANDIDATES[name].title
                 pairs = [(found["asyncio", *cell], found[name, *cell]) for cell in CELLS]
                 rows.append([title, *(f"**{rounded(own / other)}x** ({rounded(other, 3)})" for own, other in pairs)])
     return table_of_cells("compared with", CELLS, rows) if rows else ""
@@ -142,7 +142,7 @@ def markdown(turns: Sequence[Turn], session: dict[str, Any]) -> str:
         parts += ["The ratio of rpcnet with asyncio and pydantic to other uses of gRPC, and their rates:", rivals]
     if shared := rates(turns, is_shared=True):
         clients = max(turn.clients for turn in turns)
-        title = f"One server with {clients} client processes, in calls per second of the server's processor time:"
+        title = f"One server with {clients} client processes, in calls per second of the server's CPU time:"
         parts += [title, table(shared, SHARED_CELLS)]
     return "\n\n".join([*parts, conditions(session)])
 
