@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
 import pytest
@@ -27,6 +28,26 @@ class LoopWithoutReaders(asyncio.SelectorEventLoop):
 
     def add_reader(self, *_: Any) -> None:
         raise NotImplementedError
+
+
+@contextlib.contextmanager
+def trio_steps() -> Generator[list[str]]:
+    """Collect the task's name for each step of Trio, except the pauses after a handler's long step.
+
+    On a busy machine, any step of a handler can be long.
+    """
+    names = []
+
+    class Steps(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            if "AsyncioTurns" not in task.name:
+                names.append(task.name)
+
+    trio.lowlevel.add_instrument(steps := Steps())
+    try:
+        yield names
+    finally:
+        trio.lowlevel.remove_instrument(steps)
 
 
 def run_in(way: str, scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -16,7 +16,7 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio as aio
-from _asyncio_loops import in_loops
+from _asyncio_loops import in_loops, trio_steps
 from _stepping import run_program
 from rpcnet._net.pump import PortPump
 
@@ -68,26 +68,16 @@ async def serving(**settings: Any) -> AsyncGenerator[tuple[Any, Counter, Any]]:
         yield server, counter, connection.stub(Counter)
 
 
-class Steps(trio.abc.Instrument):
-    def __init__(self) -> None:
-        self.tasks: list[str] = []
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.tasks.append(task.name)
-
-
 @in_loops("asyncio", "uvloop")
 async def test_an_ordinary_call_needs_no_trio_task_on_either_side() -> None:
     async with serving() as (_, counter, stub):
         await stub.add(0, 0)
         counter.go.set()
-        steps = Steps()
-        trio.lowlevel.add_instrument(steps)
-        for number in range(50):
-            async with aio.timeout(60):
-                assert await asyncio.gather(stub.add(number, 1), stub.wait()) == [number + 1, None]
-        trio.lowlevel.remove_instrument(steps)
-        assert not [name for name in steps.tasks if "for asyncio" in name or "._work" in name or "rpcnet port" in name]
+        with trio_steps() as steps:
+            for number in range(50):
+                async with aio.timeout(60):
+                    assert await asyncio.gather(stub.add(number, 1), stub.wait()) == [number + 1, None]
+        assert not [name for name in steps if "for asyncio" in name or "._work" in name or "rpcnet port" in name]
 
 
 @pytest.mark.slow

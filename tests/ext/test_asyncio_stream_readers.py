@@ -11,8 +11,7 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio as aio
-from _asyncio_loops import in_loops
-from rpcnet._asyncio.bridge import AsyncioBridge
+from _asyncio_loops import in_loops, trio_steps
 
 SECURITY = rpcnet.Security.shared_secret(bytes(range(32)))
 
@@ -39,14 +38,16 @@ async def feeding():
         yield feed.queue.put_nowait, numbers
 
 
+@pytest.mark.parametrize("long_step", [600, 0], ids=["idle machine", "busy machine"])
 @in_loops("asyncio", "uvloop")
-async def test_waiting_for_values_and_for_their_end_starts_no_trio_task(monkeypatch):
+async def test_waiting_for_values_and_for_their_end_starts_no_trio_task(long_step, monkeypatch):
+    monkeypatch.setattr("rpcnet._handlers.running.LONG_STEP", long_step)
     async with feeding() as (send, numbers):
-        with monkeypatch.context() as patch:
-            patch.delattr(AsyncioBridge, "start")
+        with trio_steps() as steps:
             for number in [*range(5), None]:
                 send(number)
                 assert await anext(numbers, None) == number
+        assert not [name for name in steps if name.endswith("for asyncio")]
 
 
 @in_loops("asyncio")
