@@ -123,7 +123,7 @@ def play(case: Case, *, switches_valgrind: bool) -> None:
         if switches_valgrind:
             _switch("off")
 
-    simulate(scenario, seed=SEED)
+    simulate(scenario, seed=SEED, stuck_after=None)  # under valgrind on a busy machine, imports can take minutes
 
 
 async def _get(store: Store, number: int) -> None:
