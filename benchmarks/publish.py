@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from harness.report import RESULTS
-from harness.workloads import ETHERNET, NATIVE, PATHS, RUST
+from harness.workloads import ETHERNET, NATIVE, PATHS
 
 PAGE = RESULTS.parent.parent / "docs" / "performance.md"
-PEERS = (NATIVE, "rpcnet", RUST, "grpc.aio")
+PEERS = (NATIVE, "rpcnet", "grpc.aio")
 REFERENCE = "grpc.aio"
 MOST_OTHERS = 0.05
 """The share of the processors that other programs may have used."""
@@ -45,11 +45,6 @@ def _latency(load: dict[str, Any], reference: dict[str, Any] | None) -> str:
     return text if reference is None else f"{text} ({load['p50'] / reference['p50']:.2g}x)"
 
 
-def _memory(load: dict[str, Any]) -> str:
-    client, server = (load[side]["rss_growth"] / load["count"] / 1000 for side in ("client", "server"))
-    return f"{client:,.0f} KB + {server:,.0f} KB"
-
-
 def _table(results: Results, units: dict[str, str]) -> Iterator[str]:
     peers = [peer for peer in PEERS if any(peer in loads for loads in results.values())]
     yield "| | " + " | ".join("rpcnet with aioquic" if peer == "rpcnet" else peer for peer in peers) + " |"
@@ -59,35 +54,27 @@ def _table(results: Results, units: dict[str, str]) -> Iterator[str]:
             continue
         reference = {peer: loads[REFERENCE] if peer != REFERENCE else None for peer in peers}
         known = [(peer, loads.get(peer)) for peer in peers]
-        if name.startswith("idle"):
-            cells = [_memory(load) if load else "" for _, load in known]
-        else:
-            cells = [_rate(load, reference[peer], units[name]) if load else "" for peer, load in known]
+        cells = [_rate(load, reference[peer], units[name]) if load else "" for peer, load in known]
         yield f"| {name} | " + " | ".join(cells) + " |"
         if name.endswith(" 1 in flight"):
             cells = [_latency(load, reference[peer]) if load else "" for peer, load in known]
             yield f"| {name}, latency (p50) | " + " | ".join(cells) + " |"
 
 
-def tables(data: dict[str, Any]) -> str:
-    """Return the results of one session as Markdown, starting with those between two hosts."""
-    groups: dict[bool, Results] = {True: {}, False: {}}
+def host_table(data: dict[str, Any]) -> str:
+    """Return the results between two hosts as Markdown; empty if the session has none."""
+    results: Results = {}
     units = {}
     for result in data["results"]:
         workload = result["workload"]
-        name = workload["name"].removeprefix(f"{ETHERNET}, ")
-        units[name] = workload["unit"]
-        if result["median"] is not None and workload["network"] not in PATHS:
-            loads = groups[workload["network"] == ETHERNET].setdefault(name, {})
-            loads[result["peer"]] = result["median"]
-    if not any(groups.values()):
+        if result["median"] is not None and workload["network"] == ETHERNET:
+            name = workload["name"].removeprefix(f"{ETHERNET}, ")
+            units[name] = workload["unit"]
+            results.setdefault(name, {})[result["peer"]] = result["median"]
+    if not results:
         return ""
-    lines = []
-    for is_ethernet, title in ((True, f"Between two hosts, {ETHERNET}"), (False, "On loopback")):
-        if groups[is_ethernet]:
-            lines += [f"### {title}", "", *_table(groups[is_ethernet], units), ""]
     method = f"Medians of {data['rounds']} alternating rounds of {data['seconds']:g} s"
-    return "\n".join([*lines, _conditions(data, method), "", ""])
+    return "\n".join([*_table(results, units), "", _conditions(data, method), "", ""])
 
 
 def path_table(data: dict[str, Any]) -> str:
@@ -130,7 +117,7 @@ def main() -> None:
     if data["others_share"] > MOST_OTHERS:
         sys.exit(f"other programs used {data['others_share']:.0%} of the processors: measure again on a quiet machine")
     page = PAGE.read_text(encoding="utf-8")
-    page = _MEASURED.sub(lambda old: tables(data) or old[0], page, count=1)
+    page = _MEASURED.sub(lambda old: host_table(data) or old[0], page, count=1)
     page = _MEASURED_PATHS.sub(lambda old: path_table(data) or old[0], page, count=1)
     PAGE.write_text(page, encoding="utf-8")
     print(f"wrote the results of {paths[0].name} into {PAGE.name}")

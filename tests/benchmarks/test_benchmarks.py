@@ -17,7 +17,7 @@ from harness import building, network
 from peers import memberlist_peer, rust_peer
 
 
-def result(name, peer, rate, *, network="loopback"):
+def result(name, peer, rate, *, network="MTU 1500"):
     side = {"cpu_seconds": 1.0, "rss_bytes": 1, "rss_growth": 60_000 * rate, "heap_growth": 0}
     median = {"count": rate * 2, "seconds": 2.0, "p50": 1 / rate, "p99": None, "client": side, "server": side}
     return {"workload": {"name": name, "unit": "calls", "network": network}, "peer": peer, "median": median}
@@ -30,20 +30,18 @@ def session(*results, others_share=0.01):
     return {"machine": machine, "versions": versions, **conditions, "results": list(results)}
 
 
-def test_results_between_hosts_come_first_and_are_compared_with_grpc():
-    unary, idle = "unary 64 B, 1 in flight", "idle connections"
-    text = publish.tables(
+def test_only_results_between_hosts_are_published_and_compared_with_grpc():
+    unary = "unary 64 B, 1 in flight"
+    text = publish.host_table(
         session(
-            *(result(unary, peer, rate) for peer, rate in (("rpcnet", 3000), ("grpc.aio", 1000))),
-            *(result(idle, peer, 100) for peer in ("rpcnet", "grpc.aio")),
-            *(result(f"MTU 1500, {unary}", peer, 500, network="MTU 1500") for peer in ("rpcnet", "grpc.aio")),
+            *(result(f"MTU 1500, {unary}", peer, rate) for peer, rate in (("rpcnet", 3000), ("grpc.aio", 1000))),
+            *(result(unary, peer, 500, network="loopback") for peer in ("rpcnet", "grpc.aio")),
         )
     )
-    titles = [line for line in text.splitlines() if line.startswith("#")]
-    assert titles == ["### Between two hosts, MTU 1500", "### On loopback"]
-    assert f"| {unary} | 3,000 calls/s (3x) | 1,000 calls/s |" in text
-    assert f"| {unary}, latency (p50) | 330 us (0.33x) | 1,000 us |" in text
-    assert f"| {idle} | 30 KB + 30 KB | 30 KB + 30 KB |" in text
+    assert [line for line in text.splitlines() if unary in line] == [
+        f"| {unary} | 3,000 calls/s (3x) | 1,000 calls/s |",
+        f"| {unary}, latency (p50) | 330 us (0.33x) | 1,000 us |",
+    ]
 
 
 def test_publishing_replaces_the_measured_part_of_the_page_only(tmp_path, monkeypatch):
