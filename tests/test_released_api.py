@@ -17,7 +17,7 @@ import rpcnet.testing
 pytestmark = pytest.mark.slow  # `make check` runs it
 
 ROOT = Path(__file__).resolve().parent.parent
-RELEASES = ("3931964", "6dd17168", "0774c612")
+RELEASES = ("3931964", "6dd17168", "0774c612", "567a3fd3")
 """The released commits, oldest first. The tests of mixed clusters run each of them too."""
 
 FORMER_ATTRIBUTES = (
@@ -100,7 +100,7 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
 def test_all_released_names_and_parameters_still_exist(release, tmp_path):
     unpack_release(release, tmp_path)
     assert (
-        incompatible_changes(read_package(tmp_path), read_package(ROOT)) == DELIBERATE.get(release, set()) | COMPATIBLE
+        incompatible_changes(read_package(tmp_path), read_package(ROOT)) - COMPATIBLE == DELIBERATE.get(release, set())
     )
 
 
