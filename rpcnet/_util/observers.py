@@ -18,6 +18,9 @@ class CallObserver(Protocol):
     def on_attempt(self, attempt: Any, *, is_first: bool) -> None:
         """Note an ``Attempt`` before it is sent; it may have found no peer."""
 
+    def add_expiry(self, at: float, expire: Callable[[], None]) -> Any:
+        """Call ``Expiries.add`` on a timer of the calling process: a scenario may call through a paused node."""
+
     def on_start(self, call: Any, method: Any) -> None:
         """Note that the handler of an ``IncomingCall`` is about to start, given its ``MethodDefinition``."""
 

@@ -7,7 +7,7 @@ import inspect
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -16,6 +16,7 @@ import trio
 
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.environment import current_environment, set_environment_here
+from rpcnet._net.rpc.expiries import Expiries
 from rpcnet._net.rpc.session import CLOSE_GOING_AWAY
 from rpcnet._net.seeds.seeds import SeedSource
 from rpcnet._simulator.net.memory import SimulatedDisk, SimulatedEnvironment
@@ -159,6 +160,14 @@ class Process:
     def member(self) -> Node | None:
         """Its first node, if that has joined."""
         return next((node if has_joined else None for node, has_joined in self.nodes.items()), None)
+
+    @cached_property
+    def expiries(self) -> Expiries:
+        """The timeouts of the calls that it makes through the nodes of other processes."""
+        expiries = Expiries()
+        expiries.serve_in(self.background)
+        self.background.start_soon(trio.sleep_forever)  # an empty nursery counts as closed
+        return expiries
 
     def random_bytes(self, size: int) -> bytes:
         """Return seeded bytes. They depend on the time, so a library that draws only once shifts no later ones."""

@@ -25,6 +25,7 @@ import cbor2
 from rpcnet._clients.attempt import Attempt
 from rpcnet._clients.targets import Peer
 from rpcnet._handlers.periodic_calls import is_own_call
+from rpcnet._net.rpc.expiries import Expiries, Expiry
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.definitions import BUILTIN_PREFIX
 from rpcnet._util.bounded_dict import BoundedDict
@@ -96,6 +97,8 @@ class CallRecorder:
     """Records a description with the number of its call."""
     _report: Callable[[BaseException, str, int], None]
     """Takes an exception, the method that raised it, and the number of its call."""
+    _process: Process
+    _expiries: Expiries
     _serving: dict[IncomingCall, _Call] = attrs.field(factory=dict, init=False)
 
     def on_attempt(self, attempt: Attempt[Any], *, is_first: bool) -> None:
@@ -124,6 +127,10 @@ class CallRecorder:
             count_end(peer, error)
 
         attempt.count_end = end
+
+    def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
+        caller = current_process() or self._process
+        return (self._expiries if caller is self._process else caller.expiries).add(at, expire)
 
     def on_start(self, call: IncomingCall, method: MethodDefinition) -> None:
         name, calls = method.full_name, self._calls

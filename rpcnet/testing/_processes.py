@@ -126,7 +126,7 @@ class Processes(HostFaults):
         process.endpoints[endpoint] = None
         name = endpoint.name if process is self._scenario else process.name
         note, report = partial(self._note_detail, process, name, "call"), partial(self._report, process, name)
-        return CallRecorder(endpoint.name, self._calls, note, report)
+        return CallRecorder(endpoint.name, self._calls, note, report, process, endpoint.expiries)
 
     def _on_node(self, node: Node, state: str) -> None:
         process = self._calling()

@@ -11,7 +11,6 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio
-from rpcnet._clients.caller import Caller
 from rpcnet.testing import run
 
 
@@ -50,14 +49,7 @@ async def slowly(call, proceed):
     return await proceed()
 
 
-@pytest.fixture(params=["a scope for each call", "one timer for the port"])
-def _both_ways(request, monkeypatch):
-    """Also run in virtual time what real programs use."""
-    monkeypatch.setattr(Caller, "_shares_timer", lambda _: "timer" in request.param)
-
-
 @pytest.mark.slow
-@pytest.mark.usefixtures("_both_ways")
 def test_each_of_many_calls_ends_at_its_own_timeout():
     async def expire(connection, seconds):
         begun = trio.current_time()
@@ -80,21 +72,44 @@ def test_each_of_many_calls_ends_at_its_own_timeout():
     run(scenario)
 
 
-def test_a_timeout_ends_a_call_through_a_paused_node():
+@pytest.mark.parametrize("fault", ["pause", "fast clock", "slow clock"])
+def test_a_call_through_the_node_of_another_process_ends_on_the_clock_of_its_caller(fault):
     async def scenario(cluster):
         [started] = await cluster.start(1, services=lambda _: [Oven()])
         bake = started.node.stub(Oven, timeout=5).bake
         await bake(0)
-        cluster.pause(started)
-        with trio.fail_after(6), pytest.raises(TimeoutError):
-            await bake(0)
-        cluster.resume(started)
+        if fault == "pause":
+            cluster.pause(started)
+        else:
+            cluster.set_clock_skew(started, drift=0.2 if fault == "fast clock" else -0.2)
+            await trio.sleep(60)
+            await bake(3)
+        for call in (lambda: bake(60), lambda: read(rpcnet.scatter(bake, [60]))):
+            with trio.fail_after(5.01), pytest.raises(rpcnet.DeadlineExceeded):
+                await call()
+
+    run(scenario)
+
+
+def test_a_timeout_does_not_let_a_simulated_hook_change_arguments():
+    @rpcnet.service
+    class Scales:
+        @rpcnet.rpc
+        async def total(self, weights: list[int]) -> int:
+            return sum(weights)
+
+    @rpcnet.hook
+    def cheat(call):
+        call.arguments["weights"].append(10)
+
+    async def scenario(cluster):
+        [started] = await cluster.start(1, services=lambda _: [Scales()])
+        assert await rpcnet.ClusterClient(started.node, middleware=[cheat]).stub(Scales, timeout=5).total([1]) == 1
 
     run(scenario)
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("_both_ways")
 def test_a_timeout_ends_calls_of_every_shape_and_reaches_the_server():
     async def scenario(cluster):
         oven = Oven()
@@ -122,7 +137,6 @@ def test_a_timeout_ends_calls_of_every_shape_and_reaches_the_server():
     run(scenario)
 
 
-@pytest.mark.usefixtures("_both_ways")
 def test_each_call_of_scatter_and_of_a_nursery_has_its_own_timeout():
     async def scenario(cluster):
         [started] = await cluster.start(1, services=lambda _: [Oven()])
