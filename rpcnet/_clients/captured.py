@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -30,14 +30,67 @@ from rpcnet.errors import InvalidArgument
 
 from .argument_copies import Arguments, copied_arguments
 from .stubs import RemoteMethod
+from .targets import OnAttempt
 
+CallInTask: TypeAlias = Callable[["OnAttempt | None"], Awaitable[object]]
+"""Makes a call in a Trio task, and reports each attempt."""
 MAX_COPIED_BYTES = 64 << 20
 """The encoded size of the arguments that a nursery copies for children that have not ended."""
 _IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
 _PIECE_BYTES = 1 << 20
 
 
-def snapshot(
+def prepare_call(
+    remote: RemoteMethod,
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
+    may_block: bool = True,  # noqa: FBT001, FBT002 - for speed
+    item_may_change: bool = False,  # noqa: FBT001, FBT002
+) -> bytes | CallInTask:
+    """Choose the code path of a unary call. This works in any thread.
+
+    Args:
+        remote: the method.
+        args: the arguments.
+        kwargs: the keyword arguments.
+        may_block: whether bulky arguments may be encoded or copied here.
+        item_may_change: whether the last argument, an item of ``scatter``, may change before a task makes the call.
+
+    Returns:
+        The encoded arguments for ``Caller.start_call``, or a function for a task.
+
+    Raises:
+        Bulky: a thread must repeat this.
+        InvalidArgument: the arguments are invalid, and no middleware has to see that.
+    """
+    if not remote.has_layers:
+        try:
+            return remote.target.keys.encode_arguments(args, kwargs, may_block)
+        except Exception as error:
+            if isinstance(error, Bulky) or not remote.caller.middleware:
+                raise
+            return partial(_without_attempts, remote.caller.unencoded(remote.target, error, args, kwargs))
+    if not item_may_change:
+        return partial(_with_originals, remote, (args, kwargs))
+    if not may_block:
+        _check_not_bulky(remote, (args, kwargs))
+    return partial(_with_copies, remote, _snapshot(remote, args[-1:], {}, fixed=(args[:-1], kwargs)))
+
+
+def _without_attempts(fail: Callable[[], Awaitable[object]], _: OnAttempt | None) -> Awaitable[object]:
+    return fail()
+
+
+def _with_originals(remote: RemoteMethod, arguments: Arguments, on_attempt: OnAttempt | None) -> Any:
+    return (remote if on_attempt is None else remote.watched(on_attempt))(*arguments[0], **arguments[1])
+
+
+def _with_copies(remote: RemoteMethod, copies: Callable[[], Arguments], on_attempt: OnAttempt | None) -> Any:
+    args, kwargs = copies()
+    return remote.watched(on_attempt, copies=False)(*args, **kwargs)
+
+
+def _snapshot(
     remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], *, fixed: Arguments = ((), {})
 ) -> Callable[[], Arguments]:
     """Return a function that returns the arguments of a call as they are now, ready for middleware.
@@ -69,13 +122,12 @@ def snapshot(
     return lambda: for_middleware(_if_unchanged(remote, arguments, checksum))
 
 
-def has_bulky_arguments(remote: RemoteMethod, arguments: Arguments) -> bool:
-    """Return whether arguments have too many objects to be copied in the event loop."""
+def _check_not_bulky(remote: RemoteMethod, arguments: Arguments) -> None:
     try:
         _encode(remote, arguments, may_block=False)
-    except Exception as error:  # noqa: BLE001 - the call reports other errors, and middleware sees them
-        return isinstance(error, Bulky)
-    return False
+    except Exception as error:
+        if isinstance(error, Bulky):  # the call reports other errors, and middleware sees them
+            raise
 
 
 def _copy(value: object) -> object:
@@ -123,11 +175,11 @@ class ArgumentCopies:
             return CapturedCall(partial(remote, *args, **kwargs))
         if self._size + len(body) > MAX_COPIED_BYTES:
             unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))
-            return CapturedCall(partial(call_with, remote, unchanged))
+            return CapturedCall(lambda: _with_originals(remote, unchanged(), None))
         self._size += len(body)
         if not remote.has_layers:
             return CapturedCall(partial(remote.caller.call_encoded, remote.target, body), len(body))
-        return CapturedCall(partial(call_with, remote.watched(copies=False), snapshot(remote, args, kwargs)), len(body))
+        return CapturedCall(partial(_with_copies, remote, _snapshot(remote, args, kwargs), None), len(body))
 
     async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:
         """Run a child with the function that makes its call and more arguments; then its copies no longer count."""
@@ -135,12 +187,6 @@ class ArgumentCopies:
             await child(call.start, *more)
         finally:
             self._size -= call.size
-
-
-def call_with(function: Callable[..., Any], arguments: Callable[[], Arguments]) -> Any:
-    """Call a function with the arguments from :func:`snapshot`."""
-    args, kwargs = arguments()
-    return function(*args, **kwargs)
 
 
 def _if_unchanged(remote: RemoteMethod, arguments: Arguments, checksum: int) -> Arguments:

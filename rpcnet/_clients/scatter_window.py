@@ -18,7 +18,7 @@ import attrs
 from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import RpcNetError
 
-from .argument_copies import Arguments
+from .captured import CallInTask
 from .targets import Peer, Target
 
 _T = TypeVar("_T")
@@ -30,10 +30,8 @@ class Slot:
 
     item: Any
     """The argument."""
-    request: bytes = b""
-    """The encoded arguments, if the call needs no middleware or hedging."""
-    arguments: Callable[[], Arguments] | None = None
-    """Otherwise, returns the arguments; None if they cannot have changed."""
+    request: bytes | CallInTask = b""
+    """The result of ``prepare_call``."""
     prepare: Callable[[], Awaitable[Slot]] | None = None
     """If the arguments are bulky, returns the slot that replaces this one, from a thread."""
     error: Exception | None = None

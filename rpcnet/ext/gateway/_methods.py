@@ -9,7 +9,6 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, cast
 
 import rpcnet
@@ -74,14 +73,11 @@ class Method:
         """Return the method of a stub that sends this metadata. A new stub would slow down every traced request."""
         if not metadata:
             return cast("Callable[..., Any]", self._without_metadata)
-        method = passed(self._without_metadata)
+        method: RemoteMethod = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
         if method is self._without_metadata:  # an asyncio service can use a client without a view
             return RemoteMethod.of(method.caller, target, method.config)
-        bridge = self._without_metadata.args[0]
-        if method.has_layers:
-            return partial(RemoteMethod.of(method.caller, target, method.config).from_asyncio, bridge)
-        return partial(method.caller.call_from_asyncio, target, bridge)
+        return method.for_asyncio(self._without_metadata.args[0], target)
 
     def is_large(self, result: object) -> bool:
         """Return whether :meth:`result_json` should run in a thread, so that other requests go on."""

@@ -16,6 +16,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAlias, TypeVar, overload
 
+from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.remote_methods import remote_method
 from rpcnet._clients.stubs import RemoteMethod, Stub
 from rpcnet._clients.timeouts import checked_timeout
@@ -28,7 +29,7 @@ from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
 from rpcnet.service import MethodDefinition, Shape, contract_of_method, definition_of
 
-from ._calls import Stream, call_with_requests, unary_job
+from ._calls import Stream, UnaryCall, call_with_requests
 from ._jobs import BridgedTask, ThreadBridge, TurnBridge, check_not_finalizing, deadline_after
 from ._simulated import SimulatedClients
 from ._threads import ClientThread, Opener, process
@@ -180,13 +181,15 @@ class Method:
         return vars(self) | {"_latest": None}
 
     def __call__(self, /, *args: object, **kwargs: object) -> Any:
-        shape = self.definition.shape
-        if shape is not Shape.UNARY and shape.streams_results:
+        is_streaming = self.definition.shape is not Shape.UNARY
+        if is_streaming and self.definition.shape.streams_results:
             return Stream(self.bind, args, kwargs)
         bridge, remote, until = self.bind()
-        if not remote.has_layers:
-            return unary_job(bridge, remote, until, (args, kwargs)).run()
-        return call_with_requests(bridge, remote, until, args, kwargs)
+        if is_streaming:
+            return call_with_requests(bridge, remote, until, args, kwargs)
+        if callable(request := prepare_call(remote, args, kwargs)):
+            return BridgedTask(bridge, remote.name, until, partial(request, None)).run()
+        return UnaryCall(bridge, remote, request, until).run()
 
     def bind(self) -> tuple[ThreadBridge, RemoteMethod, float]:
         """Begin a call: connect if necessary, and return the run, the async method and the deadline."""

@@ -17,7 +17,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 
 import attrs
 
-from rpcnet._clients.captured import call_with, snapshot
+from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.nursery import check_concurrency
 from rpcnet._clients.scatter_window import LatestResult, ScatterWindow, Slot
 from rpcnet._clients.stubs import RemoteMethod
@@ -25,7 +25,7 @@ from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 from rpcnet.service import Shape
 
-from ._calls import UnaryCall, unary_job
+from ._calls import UnaryCall
 from ._clients import Method
 from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge, new_mailbox
 
@@ -98,11 +98,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
                 job.bridge.submit(job)
 
     def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
-        if not remote.has_layers:
-            return unary_job(bridge, remote, until, ((*self._args, slot.item), self._kwargs), self._mailbox)
-        arguments = snapshot(remote, (slot.item,), {}, fixed=(self._args, self._kwargs))
-        call = partial(call_with, remote.watched(slot.watch, copies=False), arguments)
-        return BridgedTask(bridge, remote.name, until, call, self._mailbox)
+        if callable(request := prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)):
+            return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
+        return UnaryCall(bridge, remote, request, until, self._mailbox)
 
     def _wait(self) -> tuple[Slot, Job]:
         """Wait for a call that the reader needs. An error that ends everything does not wait for its turn."""
