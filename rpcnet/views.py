@@ -65,7 +65,7 @@ class ClusterHealth:
     writable: bool
     """Whether this node may do what only one side of a partition may do."""
     is_reachable: bool = True
-    """Whether other nodes reach this node's address; False for two minutes after one reported a closed port."""
+    """Whether other nodes reach this node's address; False for two minutes after a sign that they do not."""
 
 
 class ClusterMembership:

@@ -120,7 +120,7 @@ class DeathConfirmed(Signal):
 
 @attrs.frozen
 class AddressRefused(Signal):
-    """Another node found the port at this node's address closed, although it hears this node."""
+    """Other nodes hear this node, but the port at its address is closed, or datagrams to it vanish."""
 
 
 @attrs.frozen

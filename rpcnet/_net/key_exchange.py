@@ -24,6 +24,7 @@ import trio
 from rpcnet._core.keys.key_ring_sync import KeyRingSync, RingVersion, carries_keys, is_note
 from rpcnet._core.membership.members import node_id_of
 from rpcnet._core.membership.messages import MessageError
+from rpcnet._net.membership_port import Accepts
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.server_session import StateRequest
 from rpcnet._net.rpc.session import Session
@@ -71,14 +72,16 @@ class KeyExchange:
         """Return a hash of the ring, 32 bits."""
         return int.from_bytes(self.ring_sync.version.hash[:4])
 
-    async def exchange_state(self, session: ClientSession, request: bytes) -> bytes:
+    async def exchange_state(self, session: ClientSession, request: bytes, accepts: Accepts | None) -> bytes:
         """Exchange state with a node, and compare key rings if they differ. A checkpoint.
 
         Raises:
-            RpcNetError: the connection was lost.
+            RpcNetError: the connection was lost, or ``accepts`` has rejected the answer.
         """
         self.look()
         version, reply = self.ring_sync.untag(await session.exchange_state(self.ring_sync.tag(request)))
+        if accepts is not None and not accepts(reply):
+            raise Unavailable(f"{session.peer_name} belongs to another cluster of the same name")
         if version is not None and self.ring_sync.should_compare(version) and self._is_node(session):
             try:
                 with trio.move_on_after(_COMPARE_TIMEOUT):

@@ -60,6 +60,8 @@ class ReceivedRefusal:
 
 
 Inbound: TypeAlias = "ReceivedDatagram | ReceivedRefusal | ReceivedRecords | StateRequest"
+Accepts: TypeAlias = Callable[[bytes], bool]
+"""Returns whether an answer comes from a node of this cluster."""
 
 
 @attrs.frozen
@@ -123,7 +125,7 @@ class MembershipPort:
     def __init__(
         self,
         send: Callable[[bytes, Address], None],
-        exchange: Callable[[str, bytes, str | None], Awaitable[bytes]],
+        exchange: Callable[[str, bytes, str | None, Accepts | None], Awaitable[bytes]],
         is_connected: Callable[[str, str], bool],
     ) -> None:
         self.is_connected = is_connected
@@ -193,15 +195,18 @@ class MembershipPort:
         self._sent.add(payload)
         self._send(payload, parse_address(address))
 
-    async def exchange(self, address: str, request: bytes, name: str | None = None) -> bytes:
+    async def exchange(
+        self, address: str, request: bytes, name: str | None = None, *, accepts: Accepts | None = None
+    ) -> bytes:
         """Send a request to a node over a stream and return its answer. A checkpoint; cancelling abandons the exchange.
 
         Args:
             address: the node's address.
             request: the encoded request.
             name: the name that the peer must prove; None for any node of the cluster.
+            accepts: checks the answer, before key rings are compared.
 
         Raises:
-            RpcNetError: the node cannot be reached or rejects this one.
+            RpcNetError: the node cannot be reached or rejects this one, or its answer is not accepted.
         """
-        return await self._exchange(address, request, name)
+        return await self._exchange(address, request, name, accepts)

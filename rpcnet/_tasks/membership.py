@@ -19,6 +19,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -58,7 +59,14 @@ from rpcnet._core.signals import (
     UpdateRecord,
 )
 from rpcnet._core.timers import earlier
-from rpcnet._net.membership_port import Inbound, MembershipPort, ReceivedDatagram, ReceivedRecords, ReceivedRefusal
+from rpcnet._net.membership_port import (
+    Accepts,
+    Inbound,
+    MembershipPort,
+    ReceivedDatagram,
+    ReceivedRecords,
+    ReceivedRefusal,
+)
 from rpcnet._net.rpc.server_session import StateRequest
 from rpcnet._net.udp.deadline_timer import DeadlineTimer
 from rpcnet.config import NodeConfig
@@ -389,7 +397,7 @@ class MembershipTask:
         self._bus.post(RefusedAddress(address, now))
         if last is None or now > last.at + _REFUSAL_LOG_INTERVAL:
             log.warning(
-                "other nodes cannot reach this node at %s: nothing listens there, so calls to this node fail. "
+                "other nodes cannot reach this node at %s: datagrams do not arrive, so calls to this node fail. "
                 "Publish its UDP port, or pass an address that leads to it as advertise=",
                 address,
             )
@@ -456,9 +464,10 @@ class MembershipTask:
     async def _sync(self, effect: OpenSync) -> None:
         exchange = self._swim.exchange()
         request: bytes | None = exchange.start(trio.current_time())
+        accepts: Accepts | None = partial(self._swim.recognizes, effect.address)
         while request is not None:
-            reply = await self._port.exchange(effect.address, request)
-            now = trio.current_time()
+            reply = await self._port.exchange(effect.address, request, accepts=accepts)
+            now, accepts = trio.current_time(), None
             self._clear_caches_at = now + _CACHE_FOR
             request = exchange.handle(reply, now)
             self._perform(self._swim.receive(exchange.records, now, effect.address))

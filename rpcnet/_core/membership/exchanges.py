@@ -285,6 +285,14 @@ def decode_bodies(answer: bytes, digests: Sequence[bytes]) -> dict[bytes, Body]:
 # --- the asking side
 
 
+def read_comparison(answer: bytes) -> tuple[int, list[MemberRecord]]:
+    """Return the mask of the buckets that differ, and the first of their records, from the answer to SYNC."""
+    reader, _ = _open(answer, _SYNC)
+    (mask,) = reader.unpack(_MASK)
+    reader.take(1)  # whether there are more
+    return mask, [item.record for item in _read_records(reader, mask=mask)]
+
+
 class _Phase(Enum):
     """The answer that the asker waits for."""
 

@@ -47,6 +47,9 @@ class Healing:
     def resolve(self, addresses: Sequence[str]) -> None:
         self._seeds = list(dict.fromkeys(addresses))[:_MAX_SEEDS]
 
+    def is_seed(self, address: str) -> bool:
+        return address in self._seeds
+
     def _postpone(self, now: float) -> None:
         self.at = now + self._interval * self._rng.uniform(1 - _JITTER, 1 + _JITTER)
 

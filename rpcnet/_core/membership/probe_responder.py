@@ -11,6 +11,8 @@ The rules of this file:
 * If a host reports a member's port as closed, that is not evidence while the member's pings come from another address:
   its port is not published, or its advertised address is wrong. The member is notified, and datagrams go to the source
   of its pings.
+* Where datagrams vanish, as behind NAT, no host reports anything. A node finds that out itself: it refutes one
+  suspicion after the other, and has received none of the pings that led to them.
 * A helper pings the target with its own sequence number, and relays the answer with the asker's number (SWIM's indirect
   probes, section 3.1).
 * It repeats the ping twice, after a quarter and a half of the asker's remaining time. After four fifths it reports that
@@ -26,7 +28,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from rpcnet._core.addresses import is_literal, parse_address
-from rpcnet._core.signals import DeathConfirmed, ProbeRefused
+from rpcnet._core.signals import AddressRefused, DeathConfirmed, ProbeRefused
 from rpcnet.events import NodeState
 
 from .datagram_builder import DatagramBuilder
@@ -141,7 +143,7 @@ def _key(node_id: str) -> str:
     return node_id[:16]
 
 
-def _check(record: MemberRecord) -> int:
+def short_check(record: MemberRecord) -> int:
     """Return a hash of what the sender of a short ping knows about its target, 32 bits.
 
     Besides what :meth:`.MemberRecord.table_hash` covers, this includes whether the target is halted.
@@ -150,6 +152,7 @@ def _check(record: MemberRecord) -> int:
 
 
 _DETOUR = 30.0  # seconds after which an address with a closed port is tried again
+_MAX_UNPROBED_REFUTATIONS = 3
 
 
 class ProbeResponder:
@@ -164,6 +167,7 @@ class ProbeResponder:
         self._builder = builder
         self._refute = refute
         self._relays = RelayTable()
+        self._probed_incarnation = roster.local.incarnation
 
     # --- asking
 
@@ -175,7 +179,7 @@ class ProbeResponder:
         record, known, own = target.record, Status.of(target.record), self._roster.local.id
         ping: Head = Ping(due.seq, own, record.id, known)
         if due.is_first and record.state is NodeState.ALIVE and self._may_be_short(record):
-            ping = ShortPing(due.seq, _key(own), _check(record))
+            ping = ShortPing(due.seq, _key(own), short_check(record))
         effects: list[Effect] = [self._builder.send(target.reached_at(now), ping, now, about=record.id)]
         request = PingReq(due.seq, own, record.id, known, max(due.remaining, 0.0), record.address)
         for helper_id in due.helpers:
@@ -196,6 +200,16 @@ class ProbeResponder:
 
     # --- answering
 
+    def check_reachability(self, head: Head | None, now: float) -> list[Effect]:
+        """Note a processed datagram, and report if pings do not reach this node's address."""
+        incarnation = self._roster.local.incarnation
+        if isinstance(head, (Ping, ShortPing)):
+            self._probed_incarnation = incarnation
+        if incarnation < self._probed_incarnation + _MAX_UNPROBED_REFUTATIONS:
+            return []
+        self._probed_incarnation = incarnation
+        return [Emit(AddressRefused(at=now))]
+
     def answer(self, ping: Ping, source: str, now: float) -> list[Effect]:
         local = self._roster.local
         if ping.target != local.id:
@@ -214,7 +228,7 @@ class ProbeResponder:
         if asker is None:
             return [self._builder.send(source, self._ack(ping.seq, is_sender_unknown=True), now, first=[Update(local)])]
         listed, about = asker.record, asker.record.id
-        if ping.check == _check(local) and listed.state is NodeState.ALIVE:
+        if ping.check == short_check(local) and listed.state is NodeState.ALIVE:
             table, place = self._roster.summary, local.vitals.coordinates
             short = ShortAck(ping.seq, _key(local.id), local.boot_id & 0xFFFF, table, place)
             return [self._builder.send(source, short, now, about=about)]

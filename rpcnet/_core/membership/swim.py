@@ -72,6 +72,7 @@ from .own_record import OwnRecord
 from .probe_responder import ProbeResponder
 from .record_intake import RecordIntake
 from .roster import Member, Origin, Origins, Roster
+from .strangers import is_same_cluster, without_stray_news
 from .sync_schedule import SyncSchedule
 from .unverified_records import UnverifiedRecords
 
@@ -268,6 +269,8 @@ class SwimMachine:
         datagram = decode_datagram(payload, self._known.encoded)
         if self.has_lost_name:
             return []
+        if not self._healing.is_seed(source):
+            datagram = without_stray_news(datagram, self.roster)
         effects: list[Effect] = []
         speaker = self._sender_of(datagram.head) if datagram.updates else None
         has_sample = False
@@ -285,7 +288,9 @@ class SwimMachine:
             effects += self._intake.receive_refresh(refresh, now)
         if datagram.user:
             effects.append(Deliver(datagram.user, source))
-        return effects if datagram.head is None else effects + self._handle_head(datagram, source, now)
+        if datagram.head is not None:
+            effects += self._handle_head(datagram, source, now)
+        return effects + self._responder.check_reachability(datagram.head, now)
 
     def _sender_of(self, head: Head | None) -> str | None:
         """Return the id of the node that asks or answers; None if there is none, or if it is unknown."""
@@ -409,6 +414,14 @@ class SwimMachine:
     def exchange(self) -> AskerExchange:
         """Return the asking side of an exchange with another node."""
         return AskerExchange.sync(self, max_records=self._config.max_members)
+
+    def recognizes(self, address: str, reply: bytes) -> bool:
+        """Return whether an :meth:`exchange` with an address may continue after its first answer.
+
+        Raises:
+            MessageError: the answer is malformed.
+        """
+        return self._healing.is_seed(address) or is_same_cluster(reply, self.roster)
 
     def answer_exchange(self, request: bytes, now: float) -> tuple[bytes, list[Effect]]:
         """Answer a request from another node's exchange.

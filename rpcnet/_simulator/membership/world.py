@@ -628,9 +628,12 @@ class Streams:
 
     def _sync(self, host: Host, address: str) -> None:
         swim = host.machines.swim
-        exchange = swim.exchange()
+        exchange, is_recognized = swim.exchange(), False
 
         def take(reply: bytes, now: float) -> bytes | None:
+            nonlocal is_recognized
+            if not (is_recognized := is_recognized or swim.recognizes(address, reply)):
+                return None
             request = exchange.handle(reply, now)
             self._world.perform(host, swim.receive(exchange.records, now, address))
             return request

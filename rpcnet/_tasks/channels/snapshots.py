@@ -25,7 +25,7 @@ class MembershipSnapshot:
 
 @attrs.frozen
 class RefusedAddress:
-    """Other nodes found the port at this node's address closed."""
+    """Other nodes do not reach this node at its address."""
 
     address: str
     """The address."""

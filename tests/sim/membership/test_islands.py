@@ -78,3 +78,41 @@ def test_an_unavailable_seed_causes_little_traffic() -> None:
     assert 50 < rates[0] < 600
     limit = 300 if engine_name("aioquic") == "native" else 200  # it repeats a first packet more often
     assert rates[0] < rates[1] < rates[0] + limit
+
+
+async def member(plan: dict[str, str]) -> None:
+    async with rpcnet.Node(plan["name"], seeds=[plan["seed"]], advertise=plan.get("advertise")):
+        await trio.sleep_forever()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pause", "successor"), [(0, "other"), (2, "other"), (30, "other"), (30, "worker")])
+def test_a_reused_address_merges_neither_members_nor_keys(pause: float, successor: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        [first], [second] = await cluster.start(1), await cluster.start(1, seeds=[])
+        await first.node.keys.install(bytes(range(32)))
+        plan = {"name": "worker", "seed": first.address}
+        host = await cluster.spawn(member, plan, name="host")
+        await trio.sleep(10)
+        await cluster.crash(host)
+        await trio.sleep(pause)
+        plan.update(name=successor, seed=second.address)
+        await cluster.bounce(host)
+        await trio.sleep(70)
+        assert {node.name for node in first.node.registry.alive()} == {first.name}
+        assert {node.name for node in second.node.membership.members()} == {second.name, successor}
+        assert len((await second.node.keys.list()).keys) == 1
+
+    run(scenario)
+
+
+def test_a_node_at_whose_address_datagrams_vanish_is_told(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await cluster.start(2)
+        plan = {"name": "inner", "seed": nodes[0].address, "advertise": "192.168.9.2:7946"}
+        inner = await cluster.spawn(member, plan, name="inner")
+        await trio.sleep(30)
+        assert [each.node.membership.health.is_reachable for each in (*nodes, inner)] == [True, True, False]
+
+    run(scenario)
+    assert caplog.text.count("cannot reach this node at 192.168.9.2:7946") == 1

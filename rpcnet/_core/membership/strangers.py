@@ -1,0 +1,59 @@
+"""Keeps two clusters with the same name and credentials apart when an address passes from one to the other.
+
+The rules of this file:
+
+* Whatever node answers at a seed belongs to the cluster. At any other address, an exchange continues only if both
+  tables have a process in common, as the sides of a partition do. A name is not enough: it may be that of the host.
+* The exception is a node that is alone, with the name and the address of a known one: it has restarted without seeds.
+* Until a death is noticed, datagrams still go to the address. Their news is ignored if they show that they are meant
+  for the previous owner, and so is that in the answers. Most gossip rounds do not show it: they name neither end.
+"""
+
+from __future__ import annotations
+
+from .antientropy import is_in
+from .exchanges import read_comparison
+from .members import MemberRecord
+from .messages import FIRST_RELAY_SEQ, Ack, Datagram, Ping, PingReq, ShortPing
+from .probe_responder import short_check
+from .roster import Roster
+
+
+def is_same_cluster(answer: bytes, roster: Roster) -> bool:
+    """Return whether the first answer of an exchange comes from a node of this cluster.
+
+    Raises:
+        MessageError: the answer is malformed.
+    """
+    differing, theirs = read_comparison(answer)
+    if any(not is_in(record.id, differing) for record in roster.records()):
+        return True
+    boot_ids = {(record.id, record.address): record.boot_id for record in roster.records()}
+    if len(theirs) == 1:
+        return (theirs[0].id, theirs[0].address) in boot_ids
+    return any(boot_ids.get((record.id, record.address)) == record.boot_id for record in theirs)
+
+
+def without_stray_news(datagram: Datagram, roster: Roster) -> Datagram:
+    """Return the part of a datagram that may be processed; a stray one can only tell who has an address now."""
+    head, local = datagram.head, roster.local
+    match head:
+        case ShortPing() if roster.by_key(head.key) is None and head.check != short_check(local):
+            return Datagram(head)
+        case Ping() if head.target != local.id and _is_unknown(head.sender, roster):
+            return Datagram(head)
+        case Ack() if _is_unknown(head.sender, roster) and (head.asked or head.seq < FIRST_RELAY_SEQ):
+            return Datagram(head if head.asked else None)
+        case PingReq() if _is_unknown(head.sender, roster) and _is_unknown(head.target, roster):
+            return Datagram(None)
+        case None if any(_is_unknown_predecessor(update.record, roster) for update in datagram.updates):
+            return Datagram(None)
+    return datagram
+
+
+def _is_unknown(node_id: str, roster: Roster) -> bool:
+    return roster.get(node_id) is None and node_id != roster.local.id
+
+
+def _is_unknown_predecessor(record: MemberRecord, roster: Roster) -> bool:
+    return record.address == roster.local.address and record.is_present and _is_unknown(record.id, roster)
