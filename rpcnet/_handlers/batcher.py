@@ -48,7 +48,7 @@ from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 from .capture import Capture, Captured, Failed, Later, captured_inside
 from .errors import note_failure
 from .handlers import Invoke
-from .shedding import overloaded
+from .shedding import no_thread, overloaded
 
 log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
@@ -192,7 +192,7 @@ class Batcher:
         if member.outcome is None:
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
-        if isinstance(member.outcome, Failed):
+        if isinstance(member.outcome, Failed) and member.outcome.error is not member.call.final_error:
             note_failure()
             # A shared error would collect the frames, and so the variables, of the middleware of other callers.
             member.outcome.error = copy_of_error(member.outcome.error, member.outcome.error.__traceback__)
@@ -310,10 +310,9 @@ class Batcher:
         return batch
 
     async def _serve(self, batch: _Batch) -> None:
-        run: Callable[[_Batch], Any] = self._call if self._method.kind is Kind.THREAD else self._await
         try:
             with batch.scope:
-                outcomes = await (run(batch) if self._place is None else self._place(run, batch))
+                outcomes = await self._run(batch)
                 for member, captured in zip(batch.members, outcomes, strict=True):
                     is_awaited = isinstance(captured, Later) and member.batch is batch
                     member.outcome = await captured.finish() if is_awaited else captured
@@ -329,17 +328,28 @@ class Batcher:
             for member in batch.members:
                 member.woken.set()
 
+    async def _run(self, batch: _Batch) -> Any:
+        if self._place is None:
+            return await self._await(batch)
+        if self._method.kind is not Kind.THREAD:
+            return await self._place(self._await, batch)
+        try:
+            return await self._place(self._call, batch)
+        except RuntimeError as error:  # those of the handler are captured
+            return [member.capture.error(no_thread(member.call, error)) for member in batch.members]
+
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
         try:
             with batch.span(self._method.full_name), (self._around.in_thread or nullcontext)():
                 rows = self._rows(self._function(*batch.columns()), batch)
-                return _captured(batch, rows, may_block=self._around.in_thread is not None)
+                return _captured(batch, rows, _capture_in_thread if self._around.in_thread else Capture.result)
         except Exception as error:  # noqa: BLE001 - a handler may raise anything
             return _captured(batch, [error] * len(batch.members))
 
     async def _await(self, batch: _Batch) -> list[Captured[Any]]:
         async def run() -> list[Captured[Any]]:
-            return _captured(batch, self._rows(await self._function(*batch.columns()), batch))
+            rows = self._rows(await self._function(*batch.columns()), batch)
+            return _captured(batch, rows, Capture.result_inside if self._around.in_task else Capture.result)
 
         span = batch.span(self._method.full_name)
         if self._around.in_task:
@@ -368,13 +378,16 @@ def _exact(key: object) -> Hashable:
     return type(key), key_text(key)
 
 
-def _captured(batch: _Batch, rows: list[object], *, may_block: bool = False) -> list[Captured[Any]]:
+_capture_in_thread = functools.partial(Capture.result_inside, may_block=True)
+
+
+def _captured(batch: _Batch, rows: list[object], result: Callable[..., Any] = Capture.result) -> list[Captured[Any]]:
     """Capture the result or the exception of each call, and empty the list of them."""
     rows.reverse()
     return [
         member.capture.error(cast("Exception", rows.pop()))
         if isinstance(rows[-1], Exception)
-        else member.capture.result(member.call, [rows.pop()], may_block)
+        else result(member.capture, member.call, [rows.pop()])
         for member in batch.members
     ]
 

@@ -38,6 +38,11 @@ def overloaded(call: IncomingCall, message: str) -> ResourceExhausted:
     return error
 
 
+def no_thread(call: IncomingCall, error: BaseException) -> ResourceExhausted:
+    """Return the error that refuses a call because its thread could not be started."""
+    return overloaded(call, f"the node is full: the operating system refuses another thread ({error})")
+
+
 def too_late(resource: str, wait: float, time_left: float) -> str:
     """Return the message for a call that would wait too long."""
     return f"the node is overloaded: the call would wait {wait:.2f} s for {resource}, and has {time_left:.2f} s left"

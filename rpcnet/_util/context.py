@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -49,6 +49,9 @@ served_call: ContextVar[ServedCall | None] = ContextVar("rpcnet served call", de
 
 call_maker: ContextVar[Callable[[Any], Any] | None] = ContextVar("rpcnet call maker", default=None)
 """Creates the result of ``rpcnet.current_call()`` for a served call; the same for all calls of a node."""
+
+while_calling: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("rpcnet wait", default=nullcontext)
+"""Returns the block in which the thread of a plain handler waits for a call, so that other handlers can run."""
 
 own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 """The node or server whose services the current task or thread belongs to."""

@@ -29,6 +29,9 @@ class Base:
             self.note("rollback")
             if self.trouble != "suppress":
                 raise rpcnet.NotFound("translated") from error
+        except TypeError:
+            self.note("rollback")
+            raise
         else:
             if self.trouble == "commit":
                 raise rpcnet.Aborted("no commit")
@@ -51,7 +54,7 @@ class Shop(Base):
         self.note("work")
         if number < 0:
             raise KeyError(number)
-        self.buffer.append(number)
+        self.buffer.append(number or None)  # for 0, the result cannot be sent
         return self.buffer
 
     @rpcnet.rpc
@@ -110,6 +113,7 @@ async def test_it_surrounds_each_shape_and_sees_its_errors(middleware):
                 ("", 7, None, ["work"]),
                 ("commit", 7, rpcnet.Aborted, ["work"]),
                 ("", -1, rpcnet.NotFound, ["work", "rollback"]),
+                ("", 0, rpcnet.Internal, ["work", "rollback"]),
                 ("suppress", -1, rpcnet.Internal, ["work", "rollback"]),
                 ("begin", 7, rpcnet.NotFound, ["rollback"]),
             ]:
@@ -129,6 +133,25 @@ async def test_it_ends_after_a_stream_that_its_caller_has_left_and_leaves_async_
         with trio.fail_after(60):
             await server.drain()
     assert shop.events == ["open", "inner", "work", "close"]
+
+
+@pytest.mark.parametrize("middleware", [[], [passes]], ids=["direct", "middleware"])
+async def test_a_call_whose_thread_cannot_start_is_refused_and_never_ran(middleware, monkeypatch):
+    def refuse(*_, **__):
+        raise RuntimeError("can't start new thread")
+
+    shop = Shop()
+    async with rpcnet.Server([shop], middleware=middleware) as server, rpcnet.connect(server.address) as connection:
+        stub = connection.stub(Shop)
+        with monkeypatch.context() as patch:
+            patch.setattr(trio.lowlevel, "start_thread_soon", refuse)
+            patch.setattr(trio._threads, "start_thread_soon", refuse)
+            for shape in ("unary", "upload", "download", "chat", "batched"):
+                with pytest.raises(rpcnet.ResourceExhausted, match="refuses another thread") as refusal:
+                    await call(stub, shape, 7)
+                assert refusal.value.never_ran, shape
+        assert not shop.events
+        assert await stub.unary(7) == [7]
 
 
 def test_a_method_that_would_never_run_is_rejected():

@@ -54,7 +54,7 @@ class Base:
         self.note("work")
         if number < 0:
             raise KeyError(number)
-        self.buffer.append(number)
+        self.buffer.append(number or None)  # for 0, the result cannot be sent
         return self.buffer
 
 
@@ -119,6 +119,7 @@ def test_it_surrounds_each_shape_and_sees_its_errors(library, middleware):
                 ("", 7, None, ["work", "commit"]),
                 ("commit", 7, rpcnet.Aborted, ["work", "commit"]),
                 ("translate", -1, rpcnet.NotFound, ["work", "rollback"]),
+                ("", 0, rpcnet.Internal, ["work", "rollback"]),
                 ("suppress", -1, rpcnet.Internal, ["work", "rollback"]),
                 ("begin", 7, rpcnet.Internal, ["rollback"]),
             ]:
@@ -184,6 +185,22 @@ def test_it_is_rejected_in_a_service_without_async_methods():
 
     with pytest.raises(rpcnet.ConfigError, match="write outer as a plain def"):
         rpcnet.Server([OnlyPlain(trio)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("library", "middleware"), [(trio, []), (asyncio, [passes])])
+def test_a_bulky_result_that_cannot_be_sent_is_rolled_back(library, middleware):
+    class Rows(Base):
+        @rpcnet.rpc
+        async def rows(self) -> list[dict[str, list[int]]]:
+            return [{"id": [number]} for number in (*range(30_000), None)]
+
+    async def scenario(service, stub):
+        with pytest.raises(rpcnet.Internal, match="TypeError"):
+            await stub.rows()
+        assert service.events == ["open", "inner", "rollback"]
+
+    run(library, Rows, scenario, middleware)
 
 
 @pytest.mark.slow

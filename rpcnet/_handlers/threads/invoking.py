@@ -22,6 +22,7 @@ from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._handlers.capture import Capture, Captured, Encoding
 from rpcnet._handlers.errors import note_failure
 from rpcnet._handlers.handlers import Invoke, Offload
+from rpcnet._handlers.shedding import no_thread
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
 from rpcnet._services.around import Around
@@ -81,14 +82,20 @@ def in_thread(
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         stream = call.open_stream(window if index is not None else 0)
         requests = ReceivedValues(stream, codec.request_decoder())
+        has_started = False
 
         def start(portal: Portal) -> object:
+            nonlocal has_started
+            has_started = True
             if index is not None:
                 arguments.insert(index, ValuesForThread(portal, requests.chunk))
             return function(*arguments)
 
         if not method.shape.streams_results:
-            return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=threads.capacity)
+            try:
+                return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=threads.capacity)
+            except RuntimeError as error:  # those of the handler are captured
+                raise no_thread(call, error) from error
         failures: list[Captured[T]] = []
 
         def on_error(error: Exception) -> None:
@@ -96,7 +103,9 @@ def in_thread(
 
         try:
             await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error, around=noting)
-        except Exception as error:  # noqa: BLE001 - a handler may raise anything
+        except Exception as error:
+            if isinstance(error, RuntimeError) and not (failures or has_started):
+                raise no_thread(call, error) from error
             return failures.pop() if failures else capture.error(error)
         return capture.result(call, [None])
 

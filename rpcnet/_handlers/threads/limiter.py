@@ -5,19 +5,21 @@ The rules of this file:
 * Calls get threads in the order of their arrival. ``QueuePolicy`` refuses those that would get one too late, and a
   ``ConcurrencyLimit`` those that would only slow down the running calls of their method.
 * The queue has no task of its own: it is reviewed when a thread becomes free, and by the calls that wait.
-* A unary handler ends at some time, but a stream may hold its thread forever. So without a ``queue_timeout``, a call
-  only gives up while streams hold all threads.
-* Handlers that wait for a loaded value count as half of the threads at most. Further ones step aside: they keep their
-  thread, but do not count until they go on, ahead of the queue. The first ones stay, because they may hold a lock.
-  With ``@loaded(interleave=True)``, all step aside.
+* Handlers that wait for a loaded value or in a blocking client count as half of the threads at most. Further ones step
+  aside: they keep their thread, but do not count until they go on, ahead of the queue. The first ones stay, because
+  they may hold a lock. With ``@loaded(interleave=True)``, all step aside.
+* A unary handler ends at some time, but a stream may hold its thread forever, and so may a handler whose own call is in
+  the queue. So without a ``queue_timeout``, a call only gives up while these two kinds hold all threads.
 """
 
 from __future__ import annotations
 
 import math
+import os
 from collections import OrderedDict, defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence, Sized
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence, Sized
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
 import attrs
@@ -29,9 +31,10 @@ from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.handlers import Pending
-from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, overloaded, too_late, too_slow
+from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._util.threads import run_in_thread, uses_trio_threads
+from rpcnet._util.context import serving_run, while_calling
+from rpcnet._util.threads import check_thread, run_from_thread, run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted
 
@@ -59,6 +62,8 @@ class ThreadUse:
     """The calls of its method that were running when it began."""
     refusal: str | None = None
     lot: ParkingLot | None = None
+    open_waits: int = 0
+    """How many threads of its handler wait in a blocking client."""
 
 
 class _InThread:
@@ -112,6 +117,8 @@ class ThreadLimiter:
         self._aside: dict[ThreadUse, float] = {}
         """For how long each had run before it stepped aside."""
         self._returning: dict[ThreadUse, trio.Event] = {}
+        self._calling: dict[ThreadUse, float] = {}
+        """The running handlers that wait in a blocking client, and since when."""
         self._streams = self._with_deadline = self._blocked = 0
         self._released_at = self._full_at = -math.inf
         self._last_ended: dict[str, float] = {}
@@ -153,6 +160,7 @@ class ThreadLimiter:
                 raise
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
+        while_calling.set(partial(self._while_calling, use))
         return use
 
     async def run(self, call: IncomingCall, function: Callable[..., T], arguments: Sequence[object]) -> T:
@@ -162,7 +170,11 @@ class ThreadLimiter:
         await trio.lowlevel.checkpoint_if_cancelled()
         is_alone = self.queued is not None and not self.queued and len(self._running) == 1
         job = Job(call.number, function, arguments)
-        if self._threads.start(job, may_block=is_alone):
+        try:
+            n_short = self._threads.start(job, may_block=is_alone)
+        except RuntimeError as error:
+            raise no_thread(call, error) from error
+        if n_short:
             self._threads.wait_briefly()
         result: T = await job.result()
         return result
@@ -176,7 +188,6 @@ class ThreadLimiter:
 
         Raises:
             ResourceExhausted: the call gets no thread.
-            RuntimeError: the system refuses to start one.
         """
         most = self._config.max_threads
         if len(self._running) >= most or self.queued is None or not uses_trio_threads():
@@ -187,12 +198,13 @@ class ThreadLimiter:
         self._note_free(now)
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
+        while_calling.set(partial(self._while_calling, use))
         job = Job(call.number, function, arguments)
         try:
             n_short = self._threads.start(job, may_block=True)
-        except RuntimeError:
+        except RuntimeError as error:
             self.release(use)
-            raise
+            raise no_thread(call, error) from error
         self.has_short_calls = n_short > 0
         self.is_crowded = n_short >= MAX_SHORT_JOBS or (n_short > 0 and len(self._running) >= most)
         return _InThread(self, use, job)
@@ -212,12 +224,16 @@ class ThreadLimiter:
         use = next((each for each in self._running if each.call_identity == id(call)), None)
         if use is None:
             yield
-        elif not interleave and 2 * self._blocked < self._config.max_threads:
+        elif not interleave and 2 * (self._blocked + len(self._calling)) < self._config.max_threads:
             self._blocked += 1
             try:
                 yield
             finally:
                 self._blocked -= 1
+        elif len(self._aside) >= _MAX_ASIDE:
+            raise ResourceExhausted(
+                f"the node is full: {_MAX_ASIDE} threads beyond max_threads wait for loaded values or calls"
+            )
         else:
             self._step_aside(use)
             try:
@@ -226,9 +242,51 @@ class ThreadLimiter:
             finally:
                 self._return(use)
 
+    @contextmanager
+    def _while_calling(self, use: ThreadUse) -> Iterator[None]:
+        """As :meth:`while_blocked`, for a thread of the handler that waits in a blocking client."""
+        run = serving_run.get()
+
+        def report(change: int) -> None:
+            if run is not None and run.pid == os.getpid():
+                # The client notices a cancellation itself. A thread with another run of Trio cannot report.
+                with suppress(trio.Cancelled, RuntimeError):
+                    run_from_thread(partial(self._count_wait, use, change, run.thread), run.token)
+
+        report(1)
+        try:
+            yield
+        finally:
+            report(-1)
+
+    async def _count_wait(self, use: ThreadUse, change: int, thread: int) -> None:
+        check_thread(thread)
+        use.open_waits += change
+        if use.open_waits:
+            if use in self._running:
+                self._calling.setdefault(use, trio.current_time())
+            self._move_callers_aside()
+            return
+        self._calling.pop(use, None)
+        try:
+            await self._wait_to_return(use)
+        finally:
+            self._return(use)
+
+    def _move_callers_aside(self) -> None:
+        most = self._config.max_threads
+        # Changing places with a handler that returns needs no further thread.
+        while self._calling and most > 1 and (len(self._aside) < _MAX_ASIDE or self._returning):
+            if 2 * (self._blocked + len(self._calling) - 1) < most and not self._may_be_stuck():
+                return
+            self._step_aside(next(reversed(self._calling)))
+
+    def _may_be_stuck(self) -> bool:
+        """Return whether streams and handlers that wait for calls hold all threads."""
+        return self._streams + sum(not use.is_stream for use in self._calling) >= self._config.max_threads
+
     def _step_aside(self, use: ThreadUse) -> None:
-        if len(self._aside) >= _MAX_ASIDE:
-            raise ResourceExhausted(f"the node is full: {_MAX_ASIDE} threads beyond max_threads wait for loaded values")
+        self._calling.pop(use, None)
         now = trio.current_time()
         self._aside[use] = now - self._running.pop(use)
         self._count_aside(use, 1)
@@ -237,8 +295,10 @@ class ThreadLimiter:
     async def _wait_to_return(self, use: ThreadUse) -> None:
         while use in self._aside and len(self._running) >= self._config.max_threads:
             released_at = self._released_at
+            returned = self._returning.setdefault(use, trio.Event())
+            self._move_callers_aside()
             with trio.move_on_after(_DEADLOCK_AFTER):
-                await self._returning.setdefault(use, trio.Event()).wait()
+                await returned.wait()
             if self._released_at == released_at:
                 self._released_at = trio.current_time()  # so that only one goes on
                 return
@@ -247,6 +307,8 @@ class ThreadLimiter:
         if use in self._aside:
             self._running[use] = trio.current_time() - self._aside.pop(use)
             self._count_aside(use, -1)
+            if use.open_waits:
+                self._calling[use] = trio.current_time()
         if use in self._returning:
             self._returning.pop(use).set()
 
@@ -267,6 +329,7 @@ class ThreadLimiter:
         begun = self._running.pop(use, None)
         if begun is None:
             return
+        self._calling.pop(use, None)
         if len(self._running) + 1 == self._config.max_threads:
             self._full_at = now
         self._released_at = self._last_ended[use.method] = now
@@ -280,6 +343,8 @@ class ThreadLimiter:
             limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
         self._review(now)
         self._grant_free_threads(now)
+        if self._calling:
+            self._move_callers_aside()
 
     def _grant_free_threads(self, now: float) -> None:
         while self._returning and len(self._running) < self._config.max_threads:
@@ -311,6 +376,7 @@ class ThreadLimiter:
         use.lot = lot = ParkingLot()
         self._waiting[use] = None
         self._with_deadline += use.deadline != math.inf
+        self._move_callers_aside()
         now, is_reviewed = since, False
         while True:
             is_reviewed = self._review(now) or is_reviewed
@@ -335,7 +401,8 @@ class ThreadLimiter:
         timeout = self._config.queue_timeout
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
-            since = max(since, self._released_at) if self._streams >= self._config.max_threads else now
+            since = max(self._calling.values(), default=since)  # so that a retry does not wait again in a deadlock
+            since = max(since, self._released_at) if self._may_be_stuck() else now
         if now >= since + timeout:
             use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
             self._leave_queue(use, now)
@@ -360,4 +427,6 @@ class ThreadLimiter:
     def __str__(self) -> str:
         """Return what occupies the threads, for errors."""
         streams = f", and open streams hold {self._streams} of them" if self._streams else ""
-        return f"RpcConfig.max_threads allows {self._config.max_threads} threads{streams}"
+        waiting = len(self._calling) + sum(use.open_waits > 0 for use in self._aside)
+        calls = f"; handlers that wait for nested calls hold {waiting}" if waiting else ""
+        return f"RpcConfig.max_threads allows {self._config.max_threads} threads{streams}{calls}"

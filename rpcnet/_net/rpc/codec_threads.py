@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import gc
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 import trio
@@ -44,7 +44,7 @@ async def encode_in_thread(encode: Callable[..., T], *values: Any) -> T:
     return await prepare_encoding(encode, *values)()
 
 
-def prepare_encoding(encode: Callable[..., T], *values: Any) -> Callable[[], Awaitable[T]]:
+def prepare_encoding(encode: Callable[..., T], *values: Any) -> Callable[[], Coroutine[Any, Any, T]]:
     """Copy the outer parts of bulky values now, and return a function with which a Trio task encodes them later."""
     return functools.partial(_run, "encode", functools.partial(encode, *OuterCopy().of(values)))
 

@@ -27,7 +27,7 @@ import attrs
 import trio
 
 from rpcnet._clients.timeouts import CallTimeout
-from rpcnet._util.context import call_maker, served_call, serving_run
+from rpcnet._util.context import call_maker, served_call, serving_run, while_calling
 from rpcnet._util.threads import current_turn
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet.errors import DeadlineExceeded, Unavailable
@@ -41,6 +41,8 @@ _POLL_INTERVAL = 0.1
 A signal does not wake the main thread on Windows, if another thread receives it, or if it comes just before the wait.
 """
 _MAX_WAIT = 3600.0
+_SHORT_WAIT = 0.02
+"""A handler tells its node only about longer waits, because that takes two round trips to the event loop."""
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
@@ -222,17 +224,29 @@ class Job:
         return self.result()
 
     def wait(self) -> None:
-        """Wait for the next message, or for a while; at the deadline, end the job."""
-        seconds = next_wait(self.until)
+        """Wait for the next message; at the deadline, end the job."""
         try:
-            message = self.mailbox.get(timeout=seconds)
+            message = self.mailbox.get(timeout=min(next_wait(self.until), _SHORT_WAIT))
         except Empty:
+            message = self._wait_longer
+        if message is not None:
+            message()
+
+    def _wait_longer(self) -> None:
+        with while_calling.get()():
+            message = self._next_message()
+        if message is not None:
+            message()
+
+    def _next_message(self) -> Callable[[], object] | None:
+        while not self.is_over:
+            seconds = next_wait(self.until)
+            with suppress(Empty):
+                return self.mailbox.get(timeout=seconds)
             if not seconds:
                 self.fail(self._timeout())
                 self.cancel()
-        else:
-            if message is not None:
-                message()
+        return None
 
     def cancel(self) -> None:
         """Cancel the job, without waiting for that."""
