@@ -86,6 +86,7 @@ PRIVATE_IN_TRIO = frozenset(
 INSPECTING = frozenset({"f_locals", "gi_frame", "__closure__", "getclosurevars", "get_referents"})
 INSPECTING_FILES = {
     "rpcnet/_handlers/asyncio/hints.py": "warns of asyncio code that runs in Trio",
+    "rpcnet/_services/markers.py": "warns of decorators without effect",
     "rpcnet/_services/signatures.py": "rejects a decorator that hides a signature",
     "rpcnet/testing/_conformance/balancing.py": "reports what a strategy keeps",
     "rpcnet/_clients/stubs.py": "copies a function of rpcnet itself",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
@@ -61,7 +62,7 @@ def around_calls(method: F) -> F:
 
 
 def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
-    """Return what surrounds the handlers of a service object.
+    """Return what surrounds the handlers of a service object, and warn of those that are left out.
 
     Raises:
         ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
@@ -71,11 +72,16 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
     plain = [each for each in methods if not _is_async(each)]
     handlers = (*definition.methods.values(), *definition.periodic.values())
-    if methods and not {*map(_is_async, methods)} & {handler.kind is not Kind.THREAD for handler in handlers}:
+    kinds = {*map(_is_async, methods)}
+    skipped = [handler.name for handler in handlers if (handler.kind is not Kind.THREAD) not in kinds]
+    if methods and skipped:
         has, needs = ("plain def", "an async def") if plain else ("async def", "a plain def")
-        raise ConfigError(
-            f"{definition.name}: @around_calls only surrounds {has} methods here, and there are none; "
-            f"write {methods[0].__name__} as {needs} that yields"
+        problem, name = f"{definition.name}: @around_calls only surrounds {has} methods here", methods[0].__name__
+        if len(skipped) == len(handlers):
+            raise ConfigError(f"{problem}, and there are none; write {name} as {needs} that yields")
+        logging.getLogger("rpcnet.rpc").warning(
+            "%s, so %s does not run for %s; add %s with @around_calls, which may just yield",
+            *(problem, name, ", ".join(skipped), needs),
         )
     blocks: list[Around] = [contextmanager(each) if inspect.isgeneratorfunction(each) else each for each in plain]
     in_task = [partial(_async_block, each) for each in methods if _is_async(each)]

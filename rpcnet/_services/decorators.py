@@ -54,14 +54,15 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
 
 def hidden_functions(member: object, name: str, depth: int = _MAX_DECORATORS) -> Iterator[Callable[..., Any]]:
     """Yield the functions with a qualified name that the wrappers of a class's member refer to."""
-    for inner in _referents(member) if depth else ():
+    for inner in referents(member) if depth else ():
         if isinstance(inner, types.FunctionType) and inner.__qualname__ == name:
             yield inner
         if callable(inner) and not isinstance(inner, type):
             yield from hidden_functions(inner, name, depth - 1)
 
 
-def _referents(wrapper: object) -> Iterator[object]:
+def referents(wrapper: object) -> Iterator[object]:
+    """Yield the objects in the closure or the attributes of a wrapper."""
     if isinstance(wrapper, types.FunctionType):
         for cell in wrapper.__closure__ or ():
             with contextlib.suppress(ValueError):  # a variable without a value

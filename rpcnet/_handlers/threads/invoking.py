@@ -97,10 +97,7 @@ def in_thread(
             except RuntimeError as error:  # those of the handler are captured
                 raise no_thread(call, error) from error
         failures: list[Captured[T]] = []
-
-        def on_error(error: Exception) -> None:
-            failures.append(capture.error(error))
-
+        on_error = partial(_add_failure, failures, capture)
         try:
             await send_from_thread(stream, start, codec.encode_result, threads.capacity, on_error, around=noting)
         except Exception as error:
@@ -110,6 +107,10 @@ def in_thread(
         return capture.result(call, [None])
 
     return invoke
+
+
+def _add_failure(failures: list[Captured[T]], capture: Capture[T], error: Exception) -> None:
+    failures.append(capture.error(error))
 
 
 @contextmanager
