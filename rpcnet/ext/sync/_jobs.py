@@ -16,7 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import get_ident, main_thread
@@ -46,6 +46,8 @@ _SHORT_WAIT = 0.02
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
+before_waiting: ContextVar[Callable[[Mailbox | None], None] | None] = ContextVar("rpcnet check", default=None)
+"""In a function of ``scatter``: raises if that has been cancelled, and otherwise notes where to wake the thread."""
 
 
 def new_mailbox() -> Mailbox:
@@ -60,6 +62,8 @@ def now() -> float:
 
 def deadline_after(timeout: float | None) -> float:
     """Return the deadline of a call that starts now: its own, or that of the call that this thread serves."""
+    if (check := before_waiting.get()) is not None:
+        check(None)
     until = NEVER if timeout is None else now() + timeout
     served = served_call.get()
     if served is None or served.deadline == NEVER or (run := serving_run.get()) is None:
@@ -78,7 +82,7 @@ def check_not_finalizing() -> None:
         raise Unavailable(message)
 
 
-def next_wait(until: float) -> float:
+def next_wait(until: float, mailbox: Mailbox | None = None) -> float:
     """Return for how many seconds this thread may sleep; 0 if the deadline has passed.
 
     Raises:
@@ -86,6 +90,8 @@ def next_wait(until: float) -> float:
         Unavailable: Python is shutting down.
     """
     check_not_finalizing()
+    if (check := before_waiting.get()) is not None:
+        check(mailbox)
     left = max(until - now(), 0.0)
     if served_call.get() is None:
         return min(left, _POLL_INTERVAL if get_ident() == main_thread().ident else _MAX_WAIT)
@@ -226,7 +232,7 @@ class Job:
     def wait(self) -> None:
         """Wait for the next message; at the deadline, end the job."""
         try:
-            message = self.mailbox.get(timeout=min(next_wait(self.until), _SHORT_WAIT))
+            message = self.mailbox.get(timeout=min(next_wait(self.until, self.mailbox), _SHORT_WAIT))
         except Empty:
             message = self._wait_longer
         if message is not None:
@@ -240,7 +246,7 @@ class Job:
 
     def _next_message(self) -> Callable[[], object] | None:
         while not self.is_over:
-            seconds = next_wait(self.until)
+            seconds = next_wait(self.until, self.mailbox)
             with suppress(Empty):
                 return self.mailbox.get(timeout=seconds)
             if not seconds:
