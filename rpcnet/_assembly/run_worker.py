@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* Only the node ends a worker process. SIGTERM, SIGINT and SIGHUP do nothing, because systemd sends them to every
+* Only the node ends a worker process. SIGTERM, SIGINT and SIGHUP do not, because systemd sends them to every
   process of a service, and the node needs its worker processes while it drains.
 * A worker process calls other services as a client of the cluster, with the name and the id of its node. So they see
   the node as the caller, with its tags. It follows the node's registry before it takes its first call.
@@ -37,6 +37,7 @@ from rpcnet._util.fork_signals import handle_except_in_forks
 from rpcnet._util.hidden import Hidden
 from rpcnet._util.logs import configure_logs
 from rpcnet._util.middleware import sole_error
+from rpcnet._util.terminal import detach_closed_terminal
 from rpcnet.errors import ConfigError
 
 log = logging.getLogger("rpcnet.node")
@@ -89,7 +90,7 @@ def _disregard_signals() -> None:
     if sys.platform == "win32":
         raise NotImplementedError
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        handle_except_in_forks(number, lambda *_: None)  # programs that a handler starts would inherit SIG_IGN
+        handle_except_in_forks(number, lambda *_: detach_closed_terminal())  # subprocesses would inherit SIG_IGN
 
 
 def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:

@@ -182,10 +182,18 @@ async def _serve(
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
     pools = getattr(getattr(server, "_assembly", None), "pools", ())
     reload = partial(source.reload, pools, passes_arguments=has_workers)
-    with reloading_on_hangup([partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else ()):
+    reloads = [partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else []
+    with reloading_on_hangup(reloads, partial(_worker_pids, server)):
         return await serve(
             server, drain_timeout=timeout, output=options.output, metrics=options.metrics, shows_events=False
         )
+
+
+def _worker_pids(server: Any) -> list[int]:
+    try:
+        return [each.pid for each in server.statistics().processes if each.pid and each.state != "starting"]
+    except RuntimeError:  # the server is not running
+        return []
 
 
 def _middleware_for(

@@ -120,6 +120,43 @@ app = _worker_apps.{"pool" if has_workers else "Work"}
         assert node.returncode == (None if has_workers else -signal.SIGHUP)
 
 
+async def test_a_node_whose_terminal_closes_finishes_its_calls_and_ends(signs):
+    source = """
+import pathlib, time, rpcnet
+
+@rpcnet.service
+class Shop:
+    @rpcnet.rpc
+    def orphan(self) -> int:
+        pathlib.Path("begun").touch()
+        while not pathlib.Path("/dev/stdout").samefile("/dev/null"):
+            time.sleep(0.01)
+        print("nobody reads this", flush=True)
+        return 7
+"""
+    (signs / "printing.py").write_text(source, "utf-8")
+    outer, inner = os.openpty()
+    to_terminal = ("sh", "-c", f'exec "$@" >{os.ttyname(inner)}', "sh")
+    async with (
+        trio.lowlevel.FdStream(outer) as terminal,
+        trio.lowlevel.FdStream(inner),
+        command(*RUN, "printing:Shop", "--workers=1", directory=signs, before=to_terminal) as (node, _),
+    ):
+        shown = b""
+        while b"other nodes join" not in shown:
+            shown += await terminal.receive_some()
+
+        async def hang_up():
+            await sign("begun")
+            await terminal.aclose()
+            node.send_signal(signal.SIGHUP)
+
+        async with connected(node, shown.decode) as connection, trio.open_nursery() as nursery:
+            nursery.start_soon(hang_up)
+            assert await connection.stub(Shop).orphan() == 7
+        assert await node.wait() == 0
+
+
 async def test_the_metrics_of_the_command_include_those_of_the_application(signs):
     words = (*RUN, "shop:Shop", "--metrics", "127.0.0.1:0")
     async with command(*words, directory=write_release(signs, "a")) as started, connected(*started) as connection:
