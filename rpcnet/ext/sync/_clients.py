@@ -18,12 +18,14 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, Self, TypeAl
 
 from rpcnet._clients.captured import prepare_call
 from rpcnet._clients.remote_methods import remote_method
+from rpcnet._clients.statistics import ClientStatistics
 from rpcnet._clients.stubs import RemoteMethod, Stub
 from rpcnet._clients.timeouts import checked_timeout
 from rpcnet._core.calls.bodies import encode_metadata
 from rpcnet._util.context import serving_run
 from rpcnet._util.threads import current_serving_run, current_turn
 from rpcnet.config import RpcConfig
+from rpcnet.connection import ConnectionStatistics
 from rpcnet.errors import ConfigError, Unavailable
 from rpcnet.events import NodeInfo
 from rpcnet.selectors import Selector
@@ -220,6 +222,10 @@ def _service_of(method: object) -> tuple[type, str]:
     return contract_of_method(method), method.__name__
 
 
+async def _read_statistics(client: Any) -> Any:
+    return client.statistics()
+
+
 class _Client:
     """What both kinds of blocking clients can do."""
 
@@ -329,6 +335,11 @@ class Connection(_Client):
         service, name = _service_of(method)
         return getattr(self.stub(service, **options), name)
 
+    def statistics(self) -> ConnectionStatistics:
+        """Return the counters of this client; connect if necessary."""
+        counters: ConnectionStatistics = self._run("reading the statistics", _read_statistics)
+        return counters
+
     def _call_by_name(self, client: Any, method: str, args: tuple[object, ...]) -> Any:
         return client.call(method, *args)
 
@@ -421,6 +432,11 @@ class ClusterClient(_Client):
 
         nodes: tuple[NodeInfo, ...] = self._run("reading the registry", read)
         return nodes
+
+    def statistics(self) -> ClientStatistics:
+        """Return the counters of this client; connect if necessary."""
+        counters: ClientStatistics = self._run("reading the statistics", _read_statistics)
+        return counters
 
     def _call_by_name(self, client: Any, method: str, args: tuple[object, ...]) -> Any:
         return client.call_worker(method, *args)

@@ -133,6 +133,19 @@ def test_the_cluster_can_be_listed_and_called_as_a_whole(cluster):
     assert cluster.call_all_workers(Shop.double, 2) == {only: 4}
 
 
+def test_a_client_reports_its_backlog(cluster):
+    def call():
+        with pytest.raises(rpcnet.NoWorkers):
+            cluster.stub(Shop, where="zone=b", wait_for_worker=0.5).who()
+
+    thread = threading.Thread(target=call)
+    thread.start()
+    while not (waiting := cluster.statistics().waiting_calls) and thread.is_alive():
+        pass
+    thread.join()
+    assert waiting == {"Shop": 1}
+
+
 def test_middleware_sees_the_context_of_the_calling_thread(with_middleware):
     context = contextvars.copy_context()
     context.run(tenant.set, "acme")
