@@ -107,9 +107,14 @@ class Members:
             self._found = await self._find()
         return self._found
 
-    async def balanced(self) -> StubMaker | None:
+    async def balanced(self, method: str) -> StubMaker | None:
         """Return what creates stubs that choose among the eligible nodes; None if there is no choice."""
-        return (await self.all())[0].balanced
+        if method.startswith(BUILTIN_PREFIX):
+            return None
+        members = _serving(await self.all(), method)
+        if self._first is not None and [member.name for member in members] == [self._first.name]:
+            return None  # its advertised address may be unreachable from here, as in a container
+        return members[0].balanced
 
     async def versions(self, name: str | None) -> list[Version]:
         """Return the descriptions of a service, a method or, without a name, of all services. A checkpoint.

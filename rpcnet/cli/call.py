@@ -78,8 +78,9 @@ def call(
 ) -> None:
     """Call a method, and print its result as JSON.
 
-    Without --node, a call with a key goes to its owner. Others go to the node that is reached, or else to a member that
-    serves the method. If nodes serve different versions of a method, a version that accepts the arguments is called.
+    Without --node, the call is balanced and retried like that of a stub. Built-in methods and transfers that can be
+    resumed go to the node that is reached, if it serves them. If nodes serve different versions of a method, a version
+    that accepts the arguments is called.
 
     The node describes the parameters of the method, and each VALUE is converted accordingly: 'n=7' is a number or a
     string, whichever the method expects. Values are JSON; bytes are base64, dates and decimals are strings. See 'rpcnet
@@ -98,10 +99,10 @@ def call(
     async def ask(members: Members) -> None:
         sent = pairs("--metadata", metadata)
         text = None if data is None else await read_data(data)
-        asked, args, stub_of = await _fitting(members, method, sent, words or (), text, resumes=resumes)
+        files = Transfer(source, target, resumes=resumes)
+        asked, args, stub_of = await _fitting(members, method, sent, words or (), text, files=files)
         if data == "-" and asked.method.requests is not None and source in (None, PIPE):
             raise InvalidInput(f"{method}: standard input has its stream of requests; write --data @FILE")
-        files = Transfer(source, target, resumes=resumes)
         files.check(asked.method)
         await _run(asked, args, files, lambda name: DescribedMethod.of(stub_of, name, sent))
 
@@ -127,7 +128,13 @@ async def _run(
 
 
 async def _fitting(
-    members: Members, method: str, metadata: Mapping[str, str], words: Sequence[str], data: str | None, *, resumes: bool
+    members: Members,
+    method: str,
+    metadata: Mapping[str, str],
+    words: Sequence[str],
+    data: str | None,
+    *,
+    files: Transfer,
 ) -> tuple[DescribedMethod, list[Any], StubMaker]:
     """Return the first version of the method that accepts the arguments, the arguments, and how to call its node.
 
@@ -140,11 +147,13 @@ async def _fitting(
             try:
                 stub_of = version.members[0].stub_of
                 asked = DescribedMethod.read(version.description, stub_of, method, metadata)
-                if asked.method.key is not None:
+                # A later --continue must reach the node that has the file.
+                is_pinned = (files.source or files.target) and can_resume(asked.method)
+                if asked.method.key is not None or not is_pinned:
                     asked = DescribedMethod.read(
-                        version.description, await members.balanced() or stub_of, method, metadata
+                        version.description, await members.balanced(method) or stub_of, method, metadata
                     )
-                position = [f"{position_of(asked.method)}=0"] if resumes else []  # replaced when it is known
+                position = [f"{position_of(asked.method)}=0"] if files.resumes else []  # replaced when it is known
                 return asked, asked.arguments([*words, *position], data), stub_of
             except InvalidInput as invalid:
                 problem = problem or invalid

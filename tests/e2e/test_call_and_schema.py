@@ -306,7 +306,9 @@ def test_a_member_whose_version_accepts_the_arguments_is_selected(run: Runner) -
     with serving("--name", "old", "--tag", "zone=eu", application="_upgraded:Old") as old:
         join = ("--seed", old.address)
         with serving("--name", "new", *join, application="_upgraded:New"):
-            assert run("call", "shop.price", "item=tea", *join).value == "1: tea"
+            prices = (run("call", "shop.price", "item=tea", *join).value for _ in range(40))
+            assert all(price in prices for price in ("1: tea", "2: tea")), "calls are balanced"
+            assert run("call", "rpcnet.Admin.info", *join).value["name"] == "old"
             assert run("call", "shop.price", "item=tea", "discount=0.1", *join).value == "2: tea"
             assert run("call", "shop.stock", "--node", "new", *join).value == 7
             refused = run("call", "shop.stock", "--where", "zone=eu", *join)
