@@ -24,6 +24,7 @@ from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, par
 from rpcnet._core.builtin_contracts import Health, KeyListing
 from rpcnet._core.calls.call_meter import MethodCalls
 from rpcnet._core.keys.keyring import GossipKey
+from rpcnet._core.membership.load_gossip import FULL
 from rpcnet._handlers.call_listing import MAX_CALLS, CallListing
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.environment import current_environment
@@ -135,6 +136,8 @@ class AdminService(Admin):
     def _report(self, node: NodeInfo, own_load: int) -> MemberReport:
         here = current_call().node
         membership = here.membership
+        reported = here.registry._reported_load(node.id, trio.current_time())  # noqa: SLF001 - part of the package
+        load = max(here.workers.active_calls(node.id), 1 if reported == FULL else reported)
         return MemberReport(
             name=node.name,
             id=node.id,
@@ -143,7 +146,8 @@ class AdminService(Admin):
             age=self._age(node),
             phi=membership.phi(node.id) if node.is_usable else None,
             rtt=membership.rtt(node.id) if node.is_usable else None,
-            load=own_load if node.id == here.id else here.workers.load(node.id),
+            load=own_load if node.id == here.id else load,
+            is_full=reported == FULL,
             stall=node.stall,
             tags=dict(node.tags),
             services=list(node.services),

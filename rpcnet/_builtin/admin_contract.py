@@ -40,6 +40,8 @@ class MemberReport:
     """Its tags."""
     services: list[str]
     """The sorted names of its services, without the built-in ones."""
+    is_full: bool = False
+    """Whether it reports that further calls must wait. It then reports no number, so ``load`` is a lower bound."""
 
 
 @attrs.frozen

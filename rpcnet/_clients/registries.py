@@ -41,6 +41,11 @@ class NodeRegistry:
         told = self._latest(ReportedLoads)
         return {} if told is None else told.crowded(len(self.snapshot().workers(None, Selector())), now)
 
+    def _reported_load(self, node_id: str, now: float) -> int:
+        """Return the load that a node reports by gossip."""
+        told = (self._latest(ReportedLoads) or ReportedLoads()).by_node.get(node_id)
+        return 0 if told is None or told.until < now else told.calls
+
     def nodes(self) -> tuple[NodeInfo, ...]:
         """Return every remembered node, sorted by name."""
         return self.snapshot().nodes

@@ -97,7 +97,7 @@ class _View:
         """Return the current view."""
         report, members = await self.admin.info(), await read_members(self.admin)
         last, self._last = self._last, report
-        members.sort(key=lambda member: (member.state is not rpcnet.NodeState.ALIVE, -member.load, member.name))
+        members.sort(key=lambda one: (one.state is not rpcnet.NodeState.ALIVE, not one.is_full, -one.load, one.name))
         head = [_summary(report), _traffic(report, last), ""]
         known = {**self._calls.processes, report.id: report.statistics.get("processes")}
         shown = members_table(members, self._calls, {node_id: each for node_id, each in known.items() if each})

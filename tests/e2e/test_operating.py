@@ -50,7 +50,10 @@ def test_members_are_listed_as_a_table_or_as_json_lines(pair: Pair, run: Runner)
     assert second.startswith("b ")
     [b] = run("members", "--where", "!zone", "--json").values
     assert (b["name"], b["address"], b["state"], b["tags"], b["services"]) == ("b", pair.b.address, "alive", {}, [])
-    assert set(b) == {*("name", "id", "address", "state", "age", "phi", "rtt", "load", "stall", "tags", "services")}
+    assert set(b) == {
+        *("name", "id", "address", "state", "age", "phi", "rtt", "load", "stall", "tags", "services"),
+        "is_full",
+    }
     assert run("members", "--where", "zone in").code == 67
 
 

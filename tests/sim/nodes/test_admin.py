@@ -79,6 +79,26 @@ def test_any_node_can_list_members_and_their_health() -> None:
     simulate(scenario)
 
 
+def test_a_full_member_is_reported_as_full_and_not_with_a_huge_load() -> None:
+    @rpcnet.service
+    class Farm:
+        @rpcnet.rpc
+        async def work(self) -> None:
+            await trio.sleep(20)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_running_handlers=1))
+        first, _ = await cluster.start(2, services=lambda _: [Farm()], config=config)
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first.node.stub(Farm, node="n1").work)
+            await trio.sleep(10)
+            found = await members_of(first.node.stub(rpcnet.Admin, node="n0"))
+        assert [(member.load, member.is_full) for member in found.values()] == [(0, False), (1, True)]
+
+    simulate(scenario)
+
+
 def test_events_can_be_followed_remotely_until_the_node_drains() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = await cluster.start(2)
