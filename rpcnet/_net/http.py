@@ -11,8 +11,11 @@ The rules of this file:
 
 from __future__ import annotations
 
+import errno
 import logging
+import math
 import socket
+from collections.abc import Awaitable, Callable
 from email.utils import formatdate
 from typing import TYPE_CHECKING, Self
 from urllib.parse import unquote
@@ -36,6 +39,9 @@ _IDLE_SECONDS = 30.0
 _BUFFER_BYTES = 1 << 18
 """The kernel's send buffer for one connection."""
 _CHUNK = 1 << 14
+_EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+_ACCEPT_PAUSE = 0.1
+_LOG_INTERVAL = 60.0
 
 log = logging.getLogger("rpcnet.http")
 
@@ -77,11 +83,39 @@ class HttpListener:
                     stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
                     await _Connection(app, stream).run()
 
-        await trio.serve_listeners(serve_one, self.sockets)
+        await self.accept(serve_one)
+
+    async def accept(self, handler: Callable[[trio.SocketStream], Awaitable[None]]) -> None:
+        """Run a handler for each connection, until cancelled."""
+        await trio.serve_listeners(handler, [_PatientListener(listener, self.url) for listener in self.sockets])
 
     def close(self) -> None:
         for listener in self.sockets:
             listener.socket.close()
+
+
+@attrs.define(eq=False)
+class _PatientListener(trio.abc.Listener[trio.SocketStream]):
+    """Waits for a free file descriptor; Trio does that too, but logs ten tracebacks a second."""
+
+    listener: trio.SocketListener
+    url: str
+    log_at: float = -math.inf
+
+    async def accept(self) -> trio.SocketStream:
+        while True:
+            try:
+                return await self.listener.accept()
+            except OSError as error:
+                if error.errno not in _EXHAUSTED:
+                    raise
+                if trio.current_time() >= self.log_at:
+                    self.log_at = trio.current_time() + _LOG_INTERVAL
+                    log.warning("%s cannot accept connections: %s", self.url, error.strerror)
+            await trio.sleep(_ACCEPT_PAUSE)
+
+    async def aclose(self) -> None:
+        await self.listener.aclose()
 
 
 @attrs.frozen(eq=False)

@@ -131,6 +131,7 @@ async def test_a_node_that_fails_to_join_releases_its_port(free_address: str) ->
         with pytest.raises(rpcnet.JoinError) as caught:
             await enter(bind=free_address, seeds=[seed], config=attrs.evolve(config(), join_timeout=0.3))
     assert str(caught.value).startswith(f"no seed could be joined within 0.3 s: {seed}: no answer (rpcnet needs UDP")
+    assert 'set a longer join_timeout or join = "background"' in str(caught.value)
     assert caught.value.answers == {seed: "no answer"}
     assert open_files() == before
     bind_udp(free_address).close()

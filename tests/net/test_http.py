@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -97,3 +99,19 @@ async def test_a_connection_without_requests_is_closed(monkeypatch: pytest.Monke
     monkeypatch.setattr(_http, "_IDLE_SECONDS", 0.05)
     async with connected() as stream:
         assert await read_all(stream) == b""
+
+
+async def test_a_lack_of_descriptors_is_logged_once_and_passes(monkeypatch, caplog) -> None:
+    failures, accept = [errno.EMFILE] * 20, trio.SocketListener.accept
+
+    async def scarce(listener):
+        if failures:
+            raise OSError(failures.pop(), os.strerror(errno.EMFILE))
+        return await accept(listener)
+
+    monkeypatch.setattr(trio.SocketListener, "accept", scarce)
+    monkeypatch.setattr(_http, "_ACCEPT_PAUSE", 0)
+    async with connected() as stream:
+        await stream.send_all(request("/a", "GET", "connection: close"))
+        assert (await read_all(stream)).endswith(b"GET /a")
+    assert ["cannot accept connections" in message for message in caplog.messages] == [True]

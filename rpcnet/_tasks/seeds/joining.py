@@ -48,6 +48,10 @@ _LONGEST_PAUSE = 2.0
 _HEAL_JITTER = 0.2
 _NO_ANSWER = "no answer"
 _IS_SELF = "is this node itself"
+_WAIT_HINT = (
+    '. To wait for a seed that starts later, set a longer join_timeout or join = "background", in NodeConfig or in the '
+    "file of --config"
+)
 _NAMESAKE_TIMEOUT = 1.0
 """Seconds that a node of the same name has to answer; usually, it is the previous run of this node."""
 
@@ -110,6 +114,8 @@ class Joiner:
         listed = "; ".join(f"{seed}: {answer}" for seed, answer in answers.items())
         within = f" within {self._config.join_timeout} s" if limit.cancelled_caught else ""
         hint = f" {UDP_HINT}" if _NO_ANSWER in attempt.asked.values() and UDP_HINT not in listed else ""
+        if limit.cancelled_caught and self._config.join == "required" and not attempt.was_refused:
+            hint += _WAIT_HINT
         raise JoinError(f"no seed could be joined{within}: {listed}{hint}", answers)
 
     async def keep_joining(self, seeds: SeedBook) -> None:
