@@ -34,8 +34,11 @@ DELIBERATE = {
     },
 }
 """Accepted incompatible changes since a release, each with the reason."""
-COMPATIBLE = {"- `rpc(asyncio)`: *Parameter default was changed*: `False` -> `None`"}
-"""Changes that are reported but affect no program: both defaults follow the service."""
+COMPATIBLE = {
+    "- `rpc(asyncio)`: *Parameter default was changed*: `False` -> `None`",
+    "- `Security.default(cluster)`: *Parameter default was changed*: `'rpcnet'` -> `None`",
+}
+"""Changes that are reported but affect no program: the new default means the same, unless a new setting is used."""
 
 
 def unpack_release(release: str, folder: Path) -> None:
@@ -99,8 +102,8 @@ def incompatible_changes(old: griffe.Module, new: griffe.Module) -> set[str]:
 @pytest.mark.parametrize("release", RELEASES)
 def test_all_released_names_and_parameters_still_exist(release, tmp_path):
     unpack_release(release, tmp_path)
-    assert (
-        incompatible_changes(read_package(tmp_path), read_package(ROOT)) - COMPATIBLE == DELIBERATE.get(release, set())
+    assert incompatible_changes(read_package(tmp_path), read_package(ROOT)) - COMPATIBLE == DELIBERATE.get(
+        release, set()
     )
 
 

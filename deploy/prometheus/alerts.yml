@@ -61,3 +61,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} receives datagrams that it cannot decrypt: {{ $labels.reason }}"
           description: A node has another secret or belongs to another cluster, or this is an attack.
+      - alert: RpcnetCertificateExpires
+        expr: rpcnet_certificate_expiry_timestamp_seconds - time() < 14 * 86400 # lower it for short-lived certificates
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: Renew it, or its authority. If the files are new already, the log says why they are refused.

@@ -29,14 +29,14 @@ from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import DatagramPort, Environment
 from rpcnet._net.relay.urls import RelayUrl
-from rpcnet._net.security.identity import Security
+from rpcnet._net.security.identity import Security, default_name
 from rpcnet._net.seeds.seeds import Seed, SeedBook, check_seed
 from rpcnet._net.udp.udp import RealEnvironment
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.checks import checked
 from rpcnet._util.middleware import Middleware, check_middleware
-from rpcnet._util.randomness import child, random_name
+from rpcnet._util.randomness import child
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import RpcConfig, SupervisionConfig
 from rpcnet.errors import ConfigError, JoinError, SecurityError, Unauthenticated, Unavailable
@@ -253,7 +253,7 @@ class ClientAssembly:
     def _choose_name(self) -> Security:
         """Choose the client's name, and return the security settings that permit it."""
         security = self._security or Security.default()
-        self.name = self._given_name or security.name or random_name("client", self._rng)
+        self.name = self._given_name or default_name(security, "client", self._rng)
         security.check_name(self.name)
         return security
 

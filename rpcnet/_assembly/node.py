@@ -33,7 +33,7 @@ from rpcnet._core.signals import Leave, UpdateRecord
 from rpcnet._dashboard import ClusterSource, dashboard_task
 from rpcnet._net.addresses import format_address, is_wildcard, parse_address
 from rpcnet._net.ports import Environment
-from rpcnet._net.security.identity import Security, export_security
+from rpcnet._net.security.identity import Security, default_name, export_security
 from rpcnet._net.seeds.seeds import SeedBook, SeedSource
 from rpcnet._net.seeds.snapshot_file import SnapshotFile, next_boot_id
 from rpcnet._tasks.bus import Bus
@@ -47,7 +47,7 @@ from rpcnet._tasks.seeds.snapshot_writer import SnapshotWriter
 from rpcnet._tasks.supervisor import NodeTask
 from rpcnet._util.checks import checked
 from rpcnet._util.middleware import Middleware, check_middleware
-from rpcnet._util.randomness import child, random_name
+from rpcnet._util.randomness import child
 from rpcnet.client import ClientHost, ClientOwner, ClusterClient
 from rpcnet.config import NodeConfig
 from rpcnet.errors import ConfigError, JoinError
@@ -155,9 +155,9 @@ class NodeAssembly(ServerAssembly):
 
     async def _assemble(self, environment: Environment, security: Security) -> None:
         self.hub.thread = self.health.thread
-        check_admins(self.config.admins, names_are_free=security.name is None)
+        check_admins(self.config.admins, names_are_free=not security.name_prefix)
         given = self._given_name
-        self.name = (security.name or self._random_name(environment)) if given is None else given
+        self.name = self._default_name(environment, security) if given is None else given
         self._check_metadata(self.name, self.tags)
         if self._snapshot is not None:
             self._file = SnapshotFile(self._snapshot, environment, security.cluster, self.name)
@@ -227,10 +227,10 @@ class NodeAssembly(ServerAssembly):
         here = client.stub(Admin, node=self.running.local.id)
         return ClusterSource(lambda: here, lambda node_id: client.stub(Admin, node=node_id))
 
-    def _random_name(self, environment: Environment) -> str:
-        if self._snapshot is not None:
+    def _default_name(self, environment: Environment, security: Security) -> str:
+        if self._snapshot is not None and security.name is None:
             raise ConfigError(f"snapshot = {self._snapshot!r}: requires a name, which identifies the node in the file")
-        return random_name(environment.hostname(), self.rng)
+        return default_name(security, environment.hostname(), self.rng)
 
     def _check_metadata(self, name: str, tags: Mapping[str, str]) -> None:
         check_metadata(name, self._with_periodic(tags), self.table.service_names, self.config.gossip.max_metadata_bytes)

@@ -11,9 +11,8 @@ import trio
 from rpcnet._net.environment import current_environment
 from rpcnet._net.http import HttpListener
 from rpcnet._net.relay.server import Relay, RelayLimits
-from rpcnet._net.security.identity import Security
+from rpcnet._net.security.identity import Security, default_name
 from rpcnet._net.seeds.seeds import Seed
-from rpcnet._util.randomness import random_name
 from rpcnet.errors import JoinError
 
 from .client import ClientAssembly
@@ -38,11 +37,11 @@ async def open_relay(
     checked = check_seeds(seeds)
     security = security or Security.default()
     security.check_bind(bind)
-    relay = Relay(security, security.name or random_name("relay", current_environment().rng()), limits)
+    relay = Relay(security, default_name(security, "relay", current_environment().rng()), limits)
     try:
         with closing(await HttpListener.open("--bind", bind)) as listener:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(trio.serve_listeners, relay.serve, listener.sockets)
+                nursery.start_soon(listener.accept, relay.serve)
                 nursery.start_soon(_reach_cluster, relay, checked)
                 yield relay, listener.url.replace("http", "ws", 1).removesuffix("/")
                 nursery.cancel_scope.cancel()

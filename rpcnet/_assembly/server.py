@@ -11,6 +11,7 @@ The rules of this file:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -33,7 +34,7 @@ from rpcnet._net.addresses import check_setting
 from rpcnet._net.endpoint import Endpoint, Role
 from rpcnet._net.environment import current_environment
 from rpcnet._net.ports import Environment
-from rpcnet._net.security.identity import Security
+from rpcnet._net.security.identity import Security, default_name, has_expired
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.rpc_server import RpcServerTask
 from rpcnet._tasks.supervisor import NodeTask, Supervisor
@@ -42,7 +43,7 @@ from rpcnet._util.checks import checked
 from rpcnet._util.context import own_node
 from rpcnet._util.logs import configure_logs
 from rpcnet._util.middleware import Middleware
-from rpcnet._util.randomness import child, random_name
+from rpcnet._util.randomness import child
 from rpcnet._util.threads import check_run, enter_run
 from rpcnet.call import CallHost, ServerCall
 from rpcnet.config import NodeConfig, RpcConfig
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from .pools import ProcessPools
 
 log = logging.getLogger("rpcnet.node")
+_MIN_EXPIRY_INTERVAL, _MAX_EXPIRY_INTERVAL = 1.0, 10.0
 _CONNECTIONS_PER_PROCESS = 32
 """A worker process has two to its node, and those of crashed ones stay until they are idle."""
 
@@ -227,7 +229,7 @@ class ServerAssembly:
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, and create the parts that need them."""
         given = self._given_name
-        self.name = (security.name or random_name(environment.hostname(), self.rng)) if given is None else given
+        self.name = default_name(security, environment.hostname(), self.rng) if given is None else given
         security.check_name(self.name)
         await self._open(environment, security, role=Role.SERVER)
 
@@ -281,6 +283,8 @@ class ServerAssembly:
                 trio.open_nursery() as nursery,
             ):
                 self._start_access_log()
+                if self._security is not None and self._security.expires_at < math.inf:
+                    nursery.start_soon(self._watch_expiry, self._security, name="rpcnet certificate expiry")
                 await nursery.start(self.endpoint.run)
                 for name, make in self._tasks().items():
                     await nursery.start(self._supervise, name, make, on_crash)
@@ -302,6 +306,13 @@ class ServerAssembly:
         self.endpoint.reserve_connections(_CONNECTIONS_PER_PROCESS * self._processes.n_processes)
         running = self._processes.running(self.name, self.config, self.endpoint.draining, self._for_processes())
         return ServiceLifetimes(self._services, self.table, [running])
+
+    @trio.lowlevel.enable_ki_protection
+    async def _watch_expiry(self, security: Security) -> None:
+        wall_clock = current_environment().wall_clock
+        while True:
+            self.health.note_certificate(is_expired=has_expired(security, trio.current_time(), wall_clock()))
+            await trio.sleep(min(max(security.expires_at - wall_clock(), _MIN_EXPIRY_INTERVAL), _MAX_EXPIRY_INTERVAL))
 
     def _start_access_log(self) -> None:
         if self.config.rpc.access_log:

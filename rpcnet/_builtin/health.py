@@ -24,6 +24,7 @@ class HealthState:
     def __init__(self, draining: Callable[[], trio.Event]) -> None:
         self._ready = {"": True}
         self._is_live = True
+        self._is_expired = False
         self._draining = draining
         self._changed = trio.Event()
         self.is_starting: bool = False
@@ -57,6 +58,16 @@ class HealthState:
         self._is_live = live
         self._note()
 
+    def note_certificate(self, *, is_expired: bool) -> None:
+        """Record whether the node's certificate has expired; it is not ready then, whatever the application says."""
+        if is_expired != self._is_expired:
+            self._is_expired = is_expired
+            self._note()
+
+    @property
+    def _is_node_ready(self) -> bool:
+        return self._is_live and self._ready[""] and not self._is_expired
+
     @property
     def is_live(self) -> bool:
         """What :meth:`set_live` has set; unlike :meth:`status`, it can be read before the node runs."""
@@ -71,12 +82,12 @@ class HealthState:
         if service not in self._ready:
             raise NotFound(f"there is no service {service!r} here")
         draining = self._draining().is_set()
-        ready = self._is_live and self._ready[""] and self._ready[service] and not (draining or self.is_starting)
+        ready = self._is_node_ready and self._ready[service] and not (draining or self.is_starting)
         return HealthStatus(live=self._is_live, ready=ready, draining=draining)
 
     def not_ready(self) -> tuple[str, ...]:
         """Return the services that the application has marked as not ready; ``("*",)`` for the whole node."""
-        if not (self._is_live and self._ready[""]):
+        if not self._is_node_ready:
             return (ALL_SERVICES,)
         return tuple([service for service, is_ready in self._ready.items() if not is_ready])
 

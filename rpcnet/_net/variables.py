@@ -25,7 +25,7 @@ ALIASES: Mapping[str, str] = {"RPCNET_SEED": "RPCNET_SEEDS", "RPCNET_TAG": "RPCN
 """Names that are accepted too, after the options ``--seed`` and ``--tag``."""
 
 OF_EVERY_PROCESS = (
-    *(SECRET_VARIABLE, "RPCNET_ENGINE", "RPCNET_WORKER_INDEX"),
+    *(SECRET_VARIABLE, "RPCNET_CLUSTER", "RPCNET_ENGINE", "RPCNET_WORKER_INDEX"),
     *("RPCNET_CHECK_DETERMINISM", "RPCNET_TRACE_DIR", "RPCNET_BUILD_ENGINE"),
 )
 """The variables that belong to no particular command."""
@@ -54,6 +54,11 @@ def read_variable(name: str) -> str | None:
     """Return the value of a variable, without surrounding spaces and quotes; None if it is not set."""
     value = os.environ.get(name)
     return None if value is None else unquoted(value)
+
+
+def cluster_from_environment() -> str:
+    """Return the name of the cluster for a process that has a secret, and was given no name."""
+    return read_variable("RPCNET_CLUSTER") or "rpcnet"
 
 
 def secret_from_environment() -> str:

@@ -35,6 +35,7 @@ from ._options import (
     SEED_VARIABLES,
     AuthorityOption,
     CertificateOption,
+    ClusterOption,
     KeyOption,
     security_of,
     sharing,
@@ -82,6 +83,7 @@ class Question:
         typer.Option("--timeout", metavar="SECONDS", help="The timeout, in seconds.", show_default="none"),
     ] = None
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, including errors.")] = False
+    cluster: ClusterOption = None
     ca: AuthorityOption = None
     cert: CertificateOption = None
     key: KeyOption = None
@@ -89,7 +91,7 @@ class Question:
     @property
     def security(self) -> rpcnet.Security | None:
         """The security settings from these options; None for the default."""
-        return security_of(self.ca, self.cert, self.key)
+        return security_of(self.cluster, self.ca, self.cert, self.key)
 
     def seeds_beside(self, address: str) -> Sequence[str]:
         """Return the seeds for a client of the whole cluster, given the address of the node that was reached."""

@@ -19,6 +19,7 @@ from ._options import (
     TAG_VARIABLES,
     AuthorityOption,
     CertificateOption,
+    ClusterOption,
     KeyOption,
     is_taken,
     pairs,
@@ -120,6 +121,7 @@ class NodeOptions:
             help="How long a graceful shutdown waits for running calls.",
         ),
     ] = None
+    cluster: ClusterOption = None
     ca: AuthorityOption = None
     cert: CertificateOption = None
     key: KeyOption = None
@@ -190,7 +192,7 @@ class NodeOptions:
             services=services,
             middleware=middleware,
             client_middleware=client_middleware,
-            security=security_of(self.ca, self.cert, self.key, self.gossip_keys),
+            security=security_of(self.cluster, self.ca, self.cert, self.key, self.gossip_keys),
             config=attrs.evolve(config, rpc=attrs.evolve(config.rpc, **rpc)),
         )
 

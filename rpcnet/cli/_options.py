@@ -30,6 +30,16 @@ LOCAL = "127.0.0.1:7946"
 """The default address of the first node on a machine, where commands look for one."""
 
 
+ClusterOption = Annotated[
+    str | None,
+    typer.Option(
+        "--cluster",
+        envvar="RPCNET_CLUSTER",
+        metavar="NAME",
+        show_default="rpcnet, or that of the certificate",
+        help="The name of the cluster; clusters with different names never merge.",
+    ),
+]
 AuthorityOption = Annotated[
     Path | None,
     typer.Option(
@@ -142,19 +152,22 @@ def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
 
 
 def security_of(
-    ca: Path | None, cert: Path | None, key: Path | None, gossip_keys: Path | None = None
+    cluster: str | None, ca: Path | None, cert: Path | None, key: Path | None, gossip_keys: Path | None = None
 ) -> rpcnet.Security | None:
-    """Return the security settings from files; None for the default, which is a secret.
+    """Return the security settings of the options; None for the default, which is a secret.
 
     Raises:
-        ConfigError: only some of the required files are given.
+        ConfigError: only some of the required files are given, or they belong to another cluster.
         SecurityError: a file is unusable; the message names it.
     """
     if ca is not None and cert is not None and key is not None:
-        return rpcnet.Security.files(ca=ca, cert=cert, key=key, gossip_keys=gossip_keys)
+        security = rpcnet.Security.files(ca=ca, cert=cert, key=key, gossip_keys=gossip_keys)
+        if cluster not in (None, security.cluster):
+            raise rpcnet.ConfigError(f"--cluster {cluster!r}: {cert} belongs to cluster {security.cluster!r}")
+        return security
     if (ca, cert, key, gossip_keys) != (None, None, None, None):
         raise rpcnet.ConfigError("--ca, --cert and --key belong together: name all of them, or none")
-    return None
+    return None if cluster is None else rpcnet.Security.default(cluster=cluster)
 
 
 S = TypeVar("S", bound=attrs.AttrsInstance)

@@ -20,7 +20,7 @@ import rpcnet
 from rpcnet._assembly.node import NodeAssembly
 from rpcnet._assembly.server import ServerAssembly
 from rpcnet._net.security.identity import files_of, has_other_secret
-from rpcnet._net.variables import SECRET_VARIABLE
+from rpcnet._net.variables import SECRET_VARIABLE, cluster_from_environment
 from rpcnet._services.application import ApplicationConfigError, Server
 
 from ._node_options import NodeOptions, Profile
@@ -67,6 +67,7 @@ def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool
     security = assembly._security
     found = {
         "name": options.name == (assembly._given_name or (security and security.name)),
+        "cluster": options.cluster == (security.cluster if security else cluster_from_environment()),
         "bind": options.bind == assembly._bind,
         "advertise": options.advertise == assembly._advertise,
         "drain_timeout": options.drain_timeout == assembly.config.drain_timeout,

@@ -27,14 +27,12 @@ from rpcnet._net.security.secrets_file import (
     read_or_create_secret,
     refuse_key_as_path,
 )
-from rpcnet._net.variables import ignored_variables, read_variable, secret_from_environment
+from rpcnet._net.variables import cluster_from_environment, ignored_variables, read_variable, secret_from_environment
 from rpcnet.errors import ConfigError, RpcNetError, Unavailable
 
 from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, report_error, to_line
 
 LOCAL = "127.0.0.1:7946"
-_CLUSTER = "rpcnet"
-"""The default cluster name, for nodes whose only security is a secret from the environment or from the user's file."""
 _CERTIFICATES = ("RPCNET_CA", "RPCNET_CERT", "RPCNET_KEY")
 _RESEND_AFTER = (0.2, 0.4, 0.6, 0.8)
 """Seconds to wait for an answer before the question is sent again. After the last one, no answer is expected."""
@@ -169,7 +167,7 @@ def _gossip_secret() -> bytes | None:
         return None
     secret = secret_from_environment()
     material = check_strength(secret, "RPCNET_SECRET") if secret else read_or_create_secret()
-    return derive_key(material, _CLUSTER, "gossip key", 32)
+    return derive_key(material, cluster_from_environment(), "gossip key", 32)
 
 
 def _wait_for_answer(port: socket.socket, question: HealthQuestion, ends: float) -> tuple[HealthFlags, float] | None:

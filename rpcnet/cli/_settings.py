@@ -37,7 +37,8 @@ C = TypeVar("C", bound=attrs.AttrsInstance)
 
 _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
 """Options that are addresses, and whether other nodes dial them."""
-_OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", "ca", "cert", "key", "gossip_keys")
+_OF_SECURITY = ("cluster", "ca", "cert", "key", "gossip_keys")
+_OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", *_OF_SECURITY)
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
 _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
 _LISTS = ("middleware", "client_middleware", "propagate_metadata", "log_metadata")

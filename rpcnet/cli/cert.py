@@ -49,7 +49,9 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 @cert.command("init")
 def init(
     *,
-    cluster: Annotated[str, typer.Option("--cluster", help="The name of the cluster.")] = "rpcnet",
+    cluster: Annotated[
+        str, typer.Option("--cluster", envvar="RPCNET_CLUSTER", help="The name of the cluster.")
+    ] = "rpcnet",
     directory: DirectoryOption = Path("pki"),
     days: Annotated[int, typer.Option("--days", min=1, max=36500, help="How long it is valid.")] = 3650,
     as_json: JsonOption = False,
@@ -84,6 +86,9 @@ def issue(
         list[str], typer.Argument(metavar="NAME...", help="Names of nodes, servers or operators.", show_default=False)
     ],
     *,
+    prefix: Annotated[
+        bool, typer.Option("--prefix", help="Cover all names that begin with NAME, so that replicas can share it.")
+    ] = False,
     directory: DirectoryOption = Path("pki"),
     days: Annotated[int, typer.Option("--days", min=1, max=36500, help="How long they are valid.")] = 365,
     as_json: JsonOption = False,
@@ -105,7 +110,11 @@ def issue(
     files: dict[Path, bytes] = {}
     for name in names:
         key = Ed25519PrivateKey.generate()
-        identity = NodeIdentity(str(organisations[0].value), name)
+        identity = NodeIdentity(str(organisations[0].value), name, is_prefix=prefix)
+        if name.endswith("*"):
+            typer.echo(
+                f"rpcnet: the * in {name!r} is part of the name; for a prefix, use --prefix without it", err=True
+            )
         leaf = issue_leaf(identity, key, authority=authority, signer=signer, begins=now - _SKEW, expires=expires)
         identity_in(leaf, f"the certificate of {name!r}")  # rejects invalid node names
         stem = quote(name, safe="")
@@ -144,7 +153,7 @@ def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
         cluster = _first(certificate.subject, NameOID.ORGANIZATION_NAME)
     else:
         identity = identity_in(certificate, str(path))
-        kind, name, cluster = "node", identity.name, identity.cluster
+        kind, name, cluster = "prefix" if identity.is_prefix else "node", identity.name, identity.cluster
     return {
         "file": str(path),
         "kind": kind,

@@ -31,6 +31,7 @@ from ._options import (
     SEED_VARIABLES,
     AuthorityOption,
     CertificateOption,
+    ClusterOption,
     KeyOption,
     security_of,
     sharing,
@@ -123,6 +124,7 @@ class _Options:
             help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
         ),
     ] = None
+    cluster: ClusterOption = None
     ca: AuthorityOption = None
     cert: CertificateOption = None
     key: KeyOption = None
@@ -153,6 +155,7 @@ def gateway(
     except ModuleNotFoundError as error:
         raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette uvicorn httptools") from None
     application = _application(options, expose)
+    security = security_of(options.cluster, options.ca, options.cert, options.key)
     server = GatewayServer(
         application,
         options.bind,
@@ -161,8 +164,8 @@ def gateway(
         max_connections=options.max_connections,
         keep_alive=options.keep_alive,
         needs_worker=not options.wait_for_worker,
+        security=security,
     )
-    security = security_of(options.ca, options.cert, options.key)
     warn_of_unused_secret(context)
     warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
     if options.hosts and read_variable(TOKEN_VARIABLE):
@@ -179,7 +182,7 @@ def gateway(
     try:
         code = server.run(
             functools.partial(connect_cluster, seeds, security=security, config=config, middleware=middleware),
-            beside=_metrics(application, options.metrics, middleware),
+            beside=_metrics(application, options.metrics, middleware, security),
             started=lambda url: typer.echo(f"{url} offers {', '.join(expose)}"),
             waiting=lambda line: typer.echo(printable(line), err=True),
         )
@@ -221,13 +224,15 @@ def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]
 
 
 @asynccontextmanager
-async def _metrics(application: Gateway, bind: str | None, middleware: Sequence[object]) -> AsyncGenerator[None, None]:
+async def _metrics(
+    application: Gateway, bind: str | None, middleware: Sequence[object], security: rpcnet.Security | None
+) -> AsyncGenerator[None, None]:
     if bind is None:
         yield
         return
     with needing_prometheus("--metrics"):
         from rpcnet.ext.prometheus._gateway import serving_metrics  # noqa: PLC0415 - an extra
-    async with serving_metrics(application, "--metrics", bind, middleware) as url:
+    async with serving_metrics(application, "--metrics", bind, middleware, security) as url:
         typer.echo(f"metrics at {url}", err=True)
         yield
 

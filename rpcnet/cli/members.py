@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
@@ -17,6 +17,8 @@ from ._tables import duration, listed, milliseconds, print_table, table, text_of
 
 __all__ = ["members", "members_table", "read_members"]
 
+_MAX_DEPARTED = 20
+
 
 @asking
 def members(
@@ -27,8 +29,9 @@ def members(
         typer.Option("--where", metavar="SELECTOR", help="Only members whose tags match, as in 'role=worker,!gpu'."),
     ] = "",
     watch: Annotated[bool, typer.Option("--watch", help="Refresh the table when it changes, until Ctrl-C.")] = False,
+    show_all: Annotated[bool, typer.Option("--all", help="Show every remembered member, as --json does.")] = False,
 ) -> None:
-    """Show the members of the cluster, including remembered ones that have failed or left.
+    """Show the members of the cluster, including the last 20 that have failed or left.
 
     'phi' shows how improbable a member's silence is, 'load' how many calls it is handling, and 'since' how long it has
     been in its state. With --json, each member is a line; to follow changes as JSON, use 'rpcnet monitor --json'.
@@ -41,7 +44,7 @@ def members(
                 raise rpcnet.ConfigError("--watch, --json: name one of the two, or use 'rpcnet monitor --json'")
 
             async def look() -> Table:
-                return members_table(await read_members(admin, where))
+                return members_table(await read_members(admin, where), show_all=show_all)
 
             await watch_live(look)
             return
@@ -50,7 +53,7 @@ def members(
             for member in found:
                 await print_json(data_of(member))
         else:
-            await print_table(members_table(found))
+            await print_table(members_table(found, show_all=show_all))
 
     question.ask(ask)
 
@@ -62,15 +65,23 @@ async def read_members(admin: rpcnet.Admin, where: str = "") -> list[rpcnet.Memb
 
 
 def members_table(
-    found: Iterable[rpcnet.MemberReport],
+    found: Sequence[rpcnet.MemberReport],
     calls: CallBook | None = None,
     processes: Mapping[str, Sequence[Mapping[str, Any]]] | None = None,
+    *,
+    show_all: bool = False,
 ) -> Table:
     """Return a table of the members, with call statistics and worker processes, by node id, if available."""
     numbers = ("phi", "load", *(() if calls is None else ("calls/s", "p99")), "rtt")
     numbers += ("workers", "restarts") if processes else ()
     shown = table("name", "address", "state", *numbers, "since", "tags", "services", right=numbers)
-    for member in found:
+    departed = [member for member in found if member.state in (rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT)]
+    departed.sort(key=lambda member: member.age)
+    hidden = set() if show_all else {member.id for member in departed[_MAX_DEPARTED:]}
+    if hidden:
+        shown.caption = f"{len(hidden)} more have failed or left: rpcnet members --all"
+        shown.caption_justify = "left"
+    for member in (member for member in found if member.id not in hidden):
         cells = (
             member.name,
             member.address,

@@ -21,6 +21,7 @@ from ._options import (
     SEED_VARIABLES,
     AuthorityOption,
     CertificateOption,
+    ClusterOption,
     KeyOption,
     security_of,
     sharing,
@@ -68,6 +69,7 @@ class _Options:
             help="Serve metrics for Prometheus at this address, under /metrics; needs the extra [prometheus].",
         ),
     ] = None
+    cluster: ClusterOption = None
     ca: AuthorityOption = None
     cert: CertificateOption = None
     key: KeyOption = None
@@ -102,7 +104,7 @@ async def _serve(options: _Options) -> None:
     from rpcnet._net.relay.server import RelayLimits  # noqa: PLC0415
 
     limits = RelayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(RelayLimits)})
-    security = security_of(options.ca, options.cert, options.key)
+    security = security_of(options.cluster, options.ca, options.cert, options.key)
     with ending_signals() as signals:
         async with AsyncExitStack() as stack:
             opened = open_relay(options.bind, split_seeds(options.seeds) or (LOCAL,), security, limits)

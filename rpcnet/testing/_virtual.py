@@ -31,9 +31,9 @@ _SECRET = bytes.fromhex("6f1c1b7d2a93de4580c46b0e97f32a5d1e88c07b45f9a6d3")
 _NANOSECONDS = 10**9
 
 
-def simulated_security(*, cluster: str = "rpcnet") -> Security:
+def simulated_security(*, cluster: str | None = None) -> Security:
     """Return what ``Security.default`` means in a simulation."""
-    return Security.shared_secret(_SECRET, cluster="simulation" if cluster == "rpcnet" else cluster)
+    return Security.shared_secret(_SECRET, cluster="simulation" if cluster is None or cluster == "rpcnet" else cluster)
 
 
 def strict_process() -> Process | None:

@@ -86,3 +86,19 @@ def test_errors_are_one_line(pki: Path, arguments: str, words: str) -> None:
     name = "x" * 300 if arguments.startswith("issue {}") else str(pki)
     failed = cert(*arguments.format(name, pki).split())
     assert (failed.exit_code, words in failed.stderr, failed.stderr.count("\n")) == (2, True, 1), failed.stderr
+
+
+def test_only_the_option_makes_a_certificate_for_a_prefix(pki: Path) -> None:
+    assert cert("issue", "web-", "--prefix", "--dir", str(pki)).exit_code == 0
+    assert ": prefix web- of cluster shop; valid" in cert("show", str(pki / "web-.pem")).stdout
+    assert "use --prefix" in cert("issue", "web-*", "--dir", str(pki)).stderr
+    shown, starred = security(pki, "web-").issue("web-7"), security(pki, "web-%2A")
+    assert (starred.name, starred.verify(shown.certificate, shown.chain)) == ("web-*", "web-7")
+    assert cert("issue", "", "--prefix", "--dir", str(pki)).exit_code == 2
+
+
+def test_a_certificate_of_another_cluster_than_the_named_one_is_an_error(pki: Path) -> None:
+    cert("issue", "till", "--dir", str(pki))
+    files = [f"--ca={pki}/ca.pem", f"--cert={pki}/till.pem", f"--key={pki}/till.key"]
+    failed = CliRunner().invoke(app, ["agent", "--bind=127.0.0.1:0", "--cluster=bank", *files])
+    assert (failed.exit_code, "belongs to cluster 'shop'" in failed.stderr) == (2, True)

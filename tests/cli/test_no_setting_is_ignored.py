@@ -55,11 +55,12 @@ VALUES = {
     **dict.fromkeys(["bind", "advertise", "seed", "seeds", "node"], ADDRESS),
     **dict.fromkeys(["sim run --seed", "sim all --seed", "sim run --seeds", "sim all --seeds"], "7"),
     **dict.fromkeys(["tag", "tags", "where", "metadata"], "zone=eu"),
-    **dict.fromkeys(["name", "cluster", "service", "kind", "allow_host", "forward_header", "expose", "dir"], "till"),
+    **dict.fromkeys(["name", "service", "kind", "allow_host", "forward_header", "expose", "dir"], "till"),
     **dict.fromkeys(["gateway_token", "dashboard_token"], "t" * 20),
     **dict.fromkeys(["middleware", "client_middleware"], f"{__name__}:passing"),
     **dict.fromkeys(["propagate_metadata", "log_metadata", "token_header"], "till"),
     "access_log": "true",
+    "cluster": "prod",
     "ca": "ca.pem",
     "cert": "cert.pem",
     "key": "key.pem",
@@ -97,7 +98,7 @@ ARGUMENTS = {
 }
 SERVING = ["run", "agent", "gateway", "relay", "dashboard"]
 AFTER_THE_WORK = {"ping --ready", "leave --wait", "monitor --count", "demo --json", "sim run --json", "sim all --json"}
-AFTER_THE_WORK |= {"relay --metrics"}
+AFTER_THE_WORK |= {"members --all", "relay --metrics"}
 """These only act once the work has begun, and are tested with their commands."""
 CERTIFICATES = {"ca", "cert", "key"}
 NEEDS = {
@@ -131,11 +132,12 @@ def describe(value):
         case rpcnet.Node() | rpcnet.Server():
             names = ("_given_name", "_bind", "_advertise", "_seeds", "tags", "config", "_security", "pools")
             layers = [value._assembly.table._middleware, getattr(value._assembly, "client_middleware", ())]
-            value = [logging.root.level, layers, *(getattr(value._assembly, name, None) for name in names)]
+            cluster = (value._assembly._security or rpcnet.Security.default()).cluster
+            value = [logging.root.level, layers, cluster, *(getattr(value._assembly, name, None) for name in names)]
         case rpcnet.ProcessPool():
             value = vars(value)
         case rpcnet.Security():
-            value = files_of(value)
+            value = [value.cluster, files_of(value)]
         case functools.partial():
             value = [value.args, value.keywords]
         case Hidden():

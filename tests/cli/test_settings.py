@@ -76,7 +76,7 @@ def test_options_and_environment_override_a_file(tmp_path: Path, monkeypatch: py
     [
         ("name = ", "is not valid TOML: Invalid value (at end of document)"),
         ("name = till", '(at line 1, column 8); text needs quotes around it, as in name = "till"'),
-        ("\ncolour = 1", "line 2: 'colour' is not a setting; the settings are: name, bind, "),
+        ("\nshade = 1", "line 2: 'shade' is not a setting; the settings are: name, bind, "),
         ("seed = []", "line 1: 'seed' is not a setting; did you mean 'seeds'?"),
         ("name = 'a'\nNAME = 'b'", "name is set twice"),
         ("name = ['a']", "line 1: name must be one value: text in quotes, or a number"),

@@ -15,9 +15,11 @@ import yaml
 from _examples import ROOT, tables_of
 
 from rpcnet.errors import Status
-from rpcnet.ext.prometheus._metrics import CALLS, COMMON, NODE, Metric
+from rpcnet.ext.prometheus._metrics import CALLS, CERTIFICATE, COMMON, NODE, Metric
 
-METRICS: dict[str, Metric[Any]] = {metric.name: metric for table in (COMMON, NODE, CALLS) for metric in table}
+METRICS: dict[str, Metric[Any]] = {
+    metric.name: metric for table in (COMMON, NODE, CERTIFICATE, CALLS) for metric in table
+}
 RULES = ROOT / "deploy" / "prometheus" / "alerts.yml"
 DASHBOARD = ROOT / "deploy" / "grafana" / "rpcnet.json"
 GENERAL = {"job", "instance", "le"}
@@ -36,7 +38,11 @@ def expressions() -> Iterator[str]:
 
 def test_every_metric_is_in_a_table() -> None:
     page = ROOT / "docs" / "reference" / "metrics.md"
-    rows = [row for heading in ("Nodes and servers", "Nodes only", "ClientCalls") for row in tables_of(page, heading)]
+    rows = [
+        row
+        for heading in ("Nodes and servers", "Nodes only", "Certificates", "ClientCalls")
+        for row in tables_of(page, heading)
+    ]
     assert [row[0].strip("`") for row in rows] == list(METRICS)
 
 

@@ -284,6 +284,10 @@ class QuicEndpoint(ABC):
             link.close(code, message)
         self.flush(now)
 
+    def refresh_credentials(self) -> None:
+        """Check the files of the certificate, so that a process that opens no connection is warned of its expiry."""
+        self._identity.security.refresh(self._clock(), self._identity.wall_clock())
+
     def statistics(self) -> EndpointStatistics:
         admission = self._admission
         return self._count.snapshot(

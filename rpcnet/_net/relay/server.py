@@ -9,7 +9,8 @@ The rules of this file:
 * Only QUIC goes out, and only to verified members. Only datagrams of the members that a client has written to go back.
 * A tunnel ends when its client is silent, or its certificate is no longer valid. It also ends when the relay reaches
   no member, so that the client tries its other relays.
-* One name gets only a share of the tunnels. A full relay is not ready, so that load balancers choose another one.
+* One name, or all under the prefix of a certificate, gets only a share of the tunnels. A relay that is full, or whose
+  certificate has expired, is not ready, so that load balancers choose another one.
 * Whatever happens on a connection ends only that connection.
 """
 
@@ -19,6 +20,7 @@ import contextlib
 import logging
 import math
 import re
+import time
 from collections import Counter
 from http import HTTPStatus
 from typing import TypeVar, cast
@@ -32,7 +34,7 @@ from wsproto.utilities import ProtocolError
 
 from rpcnet._net.addresses import Address
 from rpcnet._net.quic.admission import block_of
-from rpcnet._net.security.identity import Security
+from rpcnet._net.security.identity import Security, has_expired, holder_of
 from rpcnet._net.udp.udp import RealEnvironment, UdpPort
 from rpcnet.errors import ConfigError
 
@@ -127,7 +129,7 @@ def accept_upgrade(head: bytes, *, is_ready: bool, is_full: bool = False) -> byt
     if not isinstance(request, Request) or SUBPROTOCOL not in request.subprotocols:
         raise Refusal(400, f"a relay of rpcnet accepts only a WebSocket for {SUBPROTOCOL}", "invalid")
     if not is_ready:
-        raise Refusal(503, "the relay has not reached its cluster", "not_ready")
+        raise Refusal(503, "the relay has not reached its cluster, or its certificate has expired", "not_ready")
     return handshake.send(AcceptConnection(SUBPROTOCOL))
 
 
@@ -195,7 +197,8 @@ class Relay:
 
     async def _challenge(self, tunnel: Tunnel, head: bytes) -> list[bytes]:
         is_full = self.counters.clients >= self.limits.max_clients
-        tunnel.write(accept_upgrade(head, is_ready=bool(self.members.addresses), is_full=is_full))
+        is_expired = has_expired(self.security, trio.current_time(), time.time())
+        tunnel.write(accept_upgrade(head, is_ready=bool(self.members.addresses) and not is_expired, is_full=is_full))
         key = X25519PrivateKey.generate()
         tunnel.write_message(challenge_of(key))
         answer = await tunnel.read_message()
@@ -203,10 +206,11 @@ class Relay:
         return tunnel.keys.check(self.security, answer[CHALLENGE_BYTES:])
 
     async def _lend_port(self, tunnel: Tunnel, host: str, name: str, chain: list[bytes]) -> None:
+        holder = holder_of(self.security, name, chain[0])
         self.counters.clients += 1
-        self._clients_by_name[name] += 1
+        self._clients_by_name[holder] += 1
         try:
-            self._check_limits(name)
+            self._check_limits(holder)
             port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
         except ConfigError as error:
             self._note_refusal(host, "full", error)
@@ -218,9 +222,9 @@ class Relay:
                 await _Forwarder(self, tunnel, port).run(host, name, chain)
         finally:
             self.counters.clients -= 1
-            self._clients_by_name[name] -= 1
-            if not self._clients_by_name[name]:
-                del self._clients_by_name[name]
+            self._clients_by_name[holder] -= 1
+            if not self._clients_by_name[holder]:
+                del self._clients_by_name[holder]
 
     def _check_limits(self, name: str) -> None:
         """Raise ``ConfigError`` if the tunnel that was just counted is one too many."""

@@ -4,11 +4,13 @@ The rules of this file:
 
 * Every problem with a file is reported when it is first read, with the file's name and the rule.
 * Before a connection is opened or accepted, the files are checked, at most once a second, and changed ones are read
-  again. If one cannot be used, for instance because it is half-written, the previous content stays in force and the
-  problem is reported once.
+  again. If one cannot be used, for instance because it is half-written, the previous content stays in force. The
+  problem is reported once, and the file is tried at every check: time or a change of its mode may make it valid.
 * The authorities, the certificate with its key, and the gossip keys are replaced independently. A peer that is no
   longer trusted is rejected from then on, even if this node's own certificate is not from a trusted authority either.
 * A new certificate must identify the same node of the same cluster.
+* A check warns, once a day, in the last fifth of a certificate's life, but at most 30 days ahead. Issuers such as
+  cert-manager renew with a third left, so a renewal that works causes no warning.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from .certificates import (
     identity_in,
     is_authority,
     key_flaw,
+    validity_of,
 )
 from .secrets_file import MAX_FILE_BYTES, read_key_lines, read_private, refuse_key_as_path, without_bom
 from .signatures import can_sign
@@ -46,6 +49,9 @@ _CHECK_INTERVAL = 1.0
 _MAX_CHAIN_BYTES = 12 << 10
 """The room for certificates in the first flight of a handshake, next to its other messages."""
 _NEVER = float("inf")
+_DAY = 86400.0
+_WARN_PART = 0.2
+_MAX_WARN_SECONDS = 30 * _DAY
 
 log = logging.getLogger("rpcnet.security")
 
@@ -61,6 +67,8 @@ class _Watched(Generic[T]):
     read: Callable[[], T]
     stamp: Stamp
     value: T
+    reported: tuple[Stamp, str] | None = None
+    """The last state of the files that could not be used, and why."""
 
     @classmethod
     def of(cls, paths: tuple[Path, ...], read: Callable[[], T]) -> _Watched[T]:
@@ -71,12 +79,14 @@ class _Watched(Generic[T]):
         stamp = _stamp(self.paths)
         if stamp == self.stamp:
             return False
-        self.stamp = stamp  # so that a file that cannot be used is read, and reported, once
         try:
             self.value = self.read()
         except SecurityError as error:
-            log.warning("%s; the previous content stays in force", error)
+            if self.reported != (stamp, str(error)):
+                self.reported = stamp, str(error)
+                log.warning("%s; the previous content stays in force", error)
             return False
+        self.stamp, self.reported = stamp, None
         return True
 
 
@@ -115,11 +125,12 @@ class CertificateFiles:
         self._trusted = _Watched.of((ca,), lambda: _read_authorities(ca))
         self._credentials = _Watched.of((cert, key), self._read_credentials)
         self._gossip = None if gossip_keys is None else _Watched.of((gossip_keys,), lambda: _read_keys(gossip_keys))
-        self._checked_at = -_NEVER
+        self._checked_at = self._warn_at = -_NEVER
         self.generation = 0
         """The number of replacements."""
         self.identity = self._identity = identity_in(self.credentials.certificate, self._what)
         """The node that the certificate identifies; never changes."""
+        self._expiring = self.trusted.first_to_expire(self.credentials.certificate, self.credentials.chain)
         self._check_issuer()
 
     @property
@@ -140,6 +151,11 @@ class CertificateFiles:
         """The keys of membership datagrams, the sealing one first; empty without such a file."""
         return () if self._gossip is None else self._gossip.value
 
+    @property
+    def expires_at(self) -> float:
+        """When the certificate or one of its issuers expires, in seconds since 1970."""
+        return validity_of(self._expiring)[1]
+
     def refresh(self, now: float, wall_now: float) -> int:
         """Read changed files again, if the last check was a second ago; return the generation.
 
@@ -147,17 +163,36 @@ class CertificateFiles:
             now: the time of any clock, in seconds.
             wall_now: seconds since 1970.
         """
-        if 0.0 <= now - self._checked_at < _CHECK_INTERVAL:
-            return self.generation
-        self._checked_at, self._now = now, wall_now
+        if not 0.0 <= now - self._checked_at < _CHECK_INTERVAL:
+            self._checked_at, self._now = now, wall_now
+            self._reload()
+        self._warn_of_expiry(wall_now)
+        return self.generation
+
+    def _reload(self) -> None:
         replaced = self._trusted.reload() + self._credentials.reload()
         if replaced:
+            self._expiring = self.trusted.first_to_expire(self.credentials.certificate, self.credentials.chain)
+            self._warn_at = -_NEVER
             try:
                 self._check_issuer()
             except SecurityError as error:
                 log.warning("%s; nodes with the same file of authorities will refuse this one", error)
         self.generation += replaced + (self._gossip is not None and self._gossip.reload())
-        return self.generation
+
+    def _warn_of_expiry(self, now: float) -> None:
+        begins, expires = validity_of(self._expiring)
+        if now < max(self._warn_at, expires - min(_WARN_PART * (expires - begins), _MAX_WARN_SECONDS)):
+            return
+        what, when = self._what, f"{self._expiring.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC"
+        if is_authority(self._expiring):
+            what += f" of its authority {self._expiring.subject.rfc4514_string()!r}"
+        if now < expires:
+            self._warn_at = min(now + _DAY, expires)
+            log.warning("%s expires at %s; renew it", what, when)
+        else:
+            self._warn_at = now + _DAY
+            log.error("%s expired at %s; no connection can be opened until it is renewed", what, when)
 
     def _check_issuer(self) -> None:
         self.trusted.verify(self.credentials.certificate, self.credentials.chain, self._now, self._what)

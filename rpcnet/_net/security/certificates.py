@@ -3,6 +3,11 @@
 The rules of this file:
 
 * The name is in the SAN as ``rpcnet://cluster/name`` and nowhere else; exactly one such name is accepted.
+* ``rpcnet://cluster/prefix*`` covers all names with a prefix. A star that belongs to a name is percent-encoded, so no
+  certificate of a single name has this form.
+* The holder of a prefix appends a *name claim* to its chain: a certificate that only carries the name that it has
+  chosen. TLS and the relay's proof sign the whole chain with the leaf's key, and tickets stand for the whole chain, so
+  the claim's own key and signature mean nothing. It never takes part in the verification of the chain.
 * A leaf must be valid for signatures, servers and clients, because every node is both, and must not be an authority.
 * OpenSSL verifies chains (RFC 5280, section 6): signatures, validity, authorities, path lengths, name constraints and
   critical extensions. It tolerates weak keys and broken hashes; those are rejected here.
@@ -41,6 +46,7 @@ MAX_KNOWN = 1024
 """How many certificates the results of checks are kept for."""
 
 _SCHEME = "rpcnet://"
+_CLAIM = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet name claim")])
 _NO_TIME = (dt.datetime.max.replace(tzinfo=dt.UTC), dt.datetime.min.replace(tzinfo=dt.UTC))
 _LEAST_RSA_BITS = 2048
 _CURVES = (ec.SECP256R1, ec.SECP384R1)
@@ -66,7 +72,7 @@ class Credentials:
     renew_after: float
     """Seconds since 1970 after which new connections should use a new certificate."""
     chain: tuple[x509.Certificate, ...] = ()
-    """The authorities between the leaf and one that the peers know, starting with the leaf's issuer."""
+    """The authorities between the leaf and one that the peers know, from the leaf's issuer on; then any name claim."""
 
     def key_bytes(self) -> bytes:
         """Return the private key as PKCS #8, not encrypted; the same bytes whatever the form of its file."""
@@ -84,11 +90,20 @@ class NodeIdentity:
     cluster: str
     """The cluster that the node belongs to."""
     name: str
+    is_prefix: bool = False
+    """Whether it covers all names that begin with ``name``."""
 
     @property
     def uri(self) -> str:
         """The identity as a URI, in its only valid form."""
-        return f"{_SCHEME}{self.cluster}/{quote(self.name, safe='')}"
+        return f"{_SCHEME}{self.cluster}/{quote(self.name, safe='')}{'*' * self.is_prefix}"
+
+    def __str__(self) -> str:
+        return f"the names that begin with {self.name!r}" if self.is_prefix else f"node {self.name!r}"
+
+    def covers(self, name: str) -> bool:
+        """Return whether a holder may have a name."""
+        return name.startswith(self.name) if self.is_prefix else name == self.name
 
 
 @lru_cache(maxsize=MAX_KNOWN)
@@ -127,10 +142,27 @@ def identity_in(certificate: x509.Certificate, what: str) -> NodeIdentity:
 
 def _parse(uri: str, what: str) -> NodeIdentity:
     cluster, _, quoted = uri.removeprefix(_SCHEME).partition("/")
-    identity = NodeIdentity(cluster, unquote(quoted))
+    identity = NodeIdentity(cluster, unquote(quoted.removesuffix("*")), is_prefix=quoted.endswith("*"))
     if not identity.name or identity.uri != uri or len(quoted) > MAX_NAME:
         raise SecurityError(f"{what} has a malformed name")
     return identity
+
+
+def split_claim(chain: Sequence[x509.Certificate]) -> tuple[Sequence[x509.Certificate], x509.Certificate | None]:
+    """Return the authorities among the certificates after a leaf, and the name claim, if there is one."""
+    return (chain[:-1], chain[-1]) if chain and chain[-1].subject == _CLAIM else (chain, None)
+
+
+def proved_name(identity: NodeIdentity, claim: x509.Certificate | None) -> str:
+    """Return the name of a peer, given the identity in its verified leaf.
+
+    Raises:
+        SecurityError: it has claimed a name that the leaf does not cover, or none although it has to.
+    """
+    claimed = identity if claim is None else identity_in(claim, "the peer's name claim")
+    if claimed.is_prefix or claimed.cluster != identity.cluster or not identity.covers(claimed.name):
+        raise SecurityError(f"the peer's certificate belongs to {identity}, and does not prove {claimed.uri}")
+    return claimed.name
 
 
 def is_authority(certificate: x509.Certificate) -> bool:
@@ -186,6 +218,7 @@ class TrustedAuthorities:
 
     def __init__(self, certificates: Sequence[x509.Certificate]) -> None:
         self._certificates = [_for_openssl(certificate) for certificate in certificates]
+        self._by_subject = _by_subject(certificates)
         self._known: OrderedDict[tuple[x509.Certificate, ...], tuple[dt.datetime, dt.datetime]] = OrderedDict()
 
     def verify(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate], now: float, what: str) -> None:
@@ -220,6 +253,13 @@ class TrustedAuthorities:
         if len(self._known) > MAX_KNOWN:
             self._known.popitem(last=False)
 
+    def first_to_expire(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate]) -> x509.Certificate:
+        """Return the certificate that ends a leaf's validity: the leaf, or one of its issuers, found by their names."""
+        path, between = [certificate], _by_subject(chain)
+        while (issuer := path[-1].issuer) in between and issuer not in self._by_subject:
+            path.append(between.pop(issuer))
+        return min(*path, self._by_subject.get(issuer, certificate), key=lambda one: one.not_valid_after_utc)
+
     def _store_at(self, now: float) -> crypto.X509Store:
         """Return a new store for each moment, because OpenSSL keeps the first time that is set on a store."""
         store = crypto.X509Store()
@@ -228,6 +268,11 @@ class TrustedAuthorities:
         for certificate in self._certificates:
             store.add_cert(certificate)
         return store
+
+
+def _by_subject(certificates: Sequence[x509.Certificate]) -> dict[x509.Name, x509.Certificate]:
+    """Return the certificate of each subject that expires last."""
+    return {one.subject: one for one in sorted(certificates, key=lambda one: one.not_valid_after_utc)}
 
 
 def _for_openssl(certificate: x509.Certificate) -> crypto.X509:
@@ -315,11 +360,26 @@ def issue_leaf(
         begins: seconds since 1970.
         expires: seconds since 1970.
     """
+    return (
+        _draft_leaf(identity, key, begins, expires)
+        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet node")]))
+        .issuer_name(authority.subject)
+        .sign(signer, None if isinstance(signer, ed25519.Ed25519PrivateKey) else hashes.SHA256())
+    )
+
+
+def with_claim(credentials: Credentials, identity: NodeIdentity) -> Credentials:
+    """Return the credentials of a prefix with the claim of one name."""
+    key = ed25519.Ed25519PrivateKey.generate()
+    draft = _draft_leaf(identity, key, *validity_of(credentials.certificate))
+    claim = draft.subject_name(_CLAIM).issuer_name(_CLAIM).sign(key, None)
+    return attrs.evolve(credentials, chain=(*credentials.chain, claim))
+
+
+def _draft_leaf(identity: NodeIdentity, key: PrivateKey, begins: float, expires: float) -> x509.CertificateBuilder:
     names = [x509.UniformResourceIdentifier(identity.uri)]
     return (
         x509.CertificateBuilder()
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet node")]))
-        .issuer_name(authority.subject)
         .public_key(key.public_key())
         .serial_number(_serial())
         .not_valid_before(utc(begins))
@@ -328,7 +388,6 @@ def issue_leaf(
         .add_extension(key_usage(signing_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(_BOTH), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .sign(signer, None if isinstance(signer, ed25519.Ed25519PrivateKey) else hashes.SHA256())
     )
 
 

@@ -16,6 +16,7 @@ The rules of this file:
 from __future__ import annotations
 
 import datetime as dt
+import math
 import os
 import re
 import time
@@ -23,6 +24,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
+from random import Random
 from typing import Any, NoReturn
 from urllib.parse import quote
 
@@ -32,8 +34,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.x509.oid import NameOID
 
 from rpcnet._net.addresses import is_loopback, parse_address
-from rpcnet._net.variables import SECRET_VARIABLE, secret_from_environment
+from rpcnet._net.variables import SECRET_VARIABLE, cluster_from_environment, secret_from_environment
 from rpcnet._util.hidden import Hidden, hides_variables
+from rpcnet._util.randomness import random_name
 from rpcnet._util.text import unquoted
 from rpcnet.errors import ConfigError, SecurityError
 
@@ -47,11 +50,25 @@ from .certificates import (
     identity_in,
     issue_authority,
     issue_leaf,
+    parse_certificate,
+    proved_name,
+    split_claim,
+    with_claim,
 )
 from .sealing import GossipKey
 from .secrets_file import check_strength, checked_secret, derive_key, read_or_create_secret
 
-__all__ = ["Credentials", "Security", "export_security", "files_of", "has_other_secret", "import_security"]
+__all__ = [
+    "Credentials",
+    "Security",
+    "default_name",
+    "export_security",
+    "files_of",
+    "has_expired",
+    "has_other_secret",
+    "holder_of",
+    "import_security",
+]
 
 _VALID_SECONDS = 7 * 86400.0
 _SKEW_SECONDS = 3600.0
@@ -78,7 +95,7 @@ class Security(ABC):
 
     @staticmethod
     @hides_variables
-    def default(*, cluster: str = "rpcnet") -> Security:
+    def default(*, cluster: str | None = None) -> Security:
         """Return the security for experiments on one machine: from ``RPCNET_SECRET``, or a secret of this user.
 
         The user's secret is a file in the data directory (``$XDG_DATA_HOME/rpcnet/secret``, or
@@ -86,11 +103,13 @@ class Security(ABC):
         only loopback addresses.
 
         Args:
-            cluster: the cluster's name; two clusters never merge, even with the same secret.
+            cluster: the cluster's name; two clusters never merge, even with the same secret. By default
+                ``RPCNET_CLUSTER``, or ``"rpcnet"``.
 
         Raises:
             SecurityError: the secret is too weak, or others may read the file; the message names the rule.
         """
+        cluster = cluster_from_environment() if cluster is None else cluster
         from_environment = secret_from_environment()
         if from_environment:
             return _SharedSecret(check_strength(from_environment, "RPCNET_SECRET"), cluster, loopback_only=False)
@@ -130,6 +149,9 @@ class Security(ABC):
         name>``, which identifies the node. It must be valid for digital signatures, and for both servers and clients.
         Keys may be Ed25519, ECDSA with P-256 or P-384, or RSA with at least 2048 bits.
 
+        With ``rpcnet://<cluster>/<prefix>*``, replicas can share the certificate: each may have any name that begins
+        with the prefix, and by default gets a random one.
+
         The files are checked when a connection is opened, at most once a second. Changes apply to new connections; open
         ones continue. If a changed file cannot be used, that is logged and the previous content stays in force.
 
@@ -163,8 +185,18 @@ class Security(ABC):
 
     @property
     def name(self) -> str | None:
-        """The only name that a node may have with this security; None if it may have any."""
+        """The only name that a node may have with this security; None if it has a choice."""
         return None
+
+    @property
+    def name_prefix(self) -> str:
+        """What every name must begin with; empty if any name can be claimed, as with a shared secret."""
+        return self.name or ""
+
+    @property
+    def expires_at(self) -> float:
+        """When the certificate or one of its issuers expires, in seconds since 1970; infinite with a shared secret."""
+        return math.inf
 
     @property
     def has_gossip_keys(self) -> bool:
@@ -252,11 +284,11 @@ class Security(ABC):
             SecurityError: the certificate does not prove a name of this cluster; the message says why.
         """
 
-    def _name_in(self, certificate: x509.Certificate) -> str:
+    def _name_in(self, certificate: x509.Certificate, claim: x509.Certificate | None = None) -> str:
         identity = identity_in(certificate, _PEER)
         if identity.cluster != self._cluster:
             raise SecurityError(f"the peer belongs to cluster {identity.cluster!r}, not to {self._cluster!r}")
-        return identity.name
+        return proved_name(identity, claim)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("rpcnet.Security holds secrets and cannot be pickled")
@@ -272,9 +304,19 @@ class _Files(Security):
         self._files = files
 
     @property
-    def name(self) -> str:
-        """The name in the certificate."""
+    def name(self) -> str | None:
+        """The name in the certificate, unless that is a prefix."""
+        return None if self._files.identity.is_prefix else self.name_prefix
+
+    @property
+    def name_prefix(self) -> str:
+        """The name or the prefix in the certificate."""
         return self._files.identity.name
+
+    @property
+    def expires_at(self) -> float:
+        """The end of the validity of the files, as of the last check."""
+        return self._files.expires_at
 
     @property
     def has_gossip_keys(self) -> bool:
@@ -290,9 +332,10 @@ class _Files(Security):
         return keys
 
     def check_name(self, name: str) -> None:
-        """Reject every name except the certificate's."""
-        if name != self.name:
-            raise SecurityError(f"node name {name!r}: the certificate belongs to node {self.name!r}")
+        """Reject every name that the certificate does not cover."""
+        if not self._files.identity.covers(name):
+            raise SecurityError(f"node name {name!r}: the certificate belongs to {self._files.identity}")
+        _check_length(name)
 
     def _lasting_secret(self) -> bytes:
         return self._files.credentials.key_bytes()
@@ -304,7 +347,8 @@ class _Files(Security):
     def issue(self, name: str, now: float | None = None) -> Credentials:
         """Return the certificate and the key from their files."""
         self.check_name(name)
-        return self._files.credentials
+        credentials = self._files.credentials
+        return credentials if self.name else with_claim(credentials, NodeIdentity(self._cluster, name))
 
     def verify(
         self, certificate: x509.Certificate | None, chain: Sequence[x509.Certificate] = (), now: float | None = None
@@ -312,11 +356,12 @@ class _Files(Security):
         """Return the name in a certificate that was issued, directly or not, by a trusted authority."""
         if certificate is None:
             raise SecurityError("the peer sent no certificate")
-        self._files.trusted.verify(certificate, chain, time.time() if now is None else now, _PEER)
-        return self._name_in(certificate)
+        between, claim = split_claim(chain)
+        self._files.trusted.verify(certificate, between, time.time() if now is None else now, _PEER)
+        return self._name_in(certificate, claim)
 
     def __repr__(self) -> str:
-        return f"<rpcnet.Security of cluster {self._cluster!r} by files, for node {self.name!r}>"
+        return f"<rpcnet.Security of cluster {self._cluster!r} by files, for {self._files.identity}>"
 
 
 class _SharedSecret(Security):
@@ -354,8 +399,7 @@ class _SharedSecret(Security):
 
     def check_name(self, name: str) -> None:
         """Reject a name that does not fit into a certificate."""
-        if not name or len(quote(name, safe="")) > MAX_NAME:
-            raise ConfigError(f"node name {name!r}: must have 1 to {MAX_NAME} characters, percent-encoded")
+        _check_length(name)
 
     def issue(self, name: str, now: float | None = None) -> Credentials:
         """Create a key and a certificate for it."""
@@ -392,6 +436,28 @@ class _SharedSecret(Security):
     def __repr__(self) -> str:
         kind = "this user's secret" if self._loopback_only else "shared secret"
         return f"<rpcnet.Security of cluster {self._cluster!r} by {kind}>"
+
+
+def _check_length(name: str) -> None:
+    if not name or len(quote(name, safe="")) > MAX_NAME:
+        raise ConfigError(f"node name {name!r}: must have 1 to {MAX_NAME} characters, percent-encoded")
+
+
+def default_name(security: Security, stem: str, rng: Random) -> str:
+    """Return the name of a process that was given none: that in its certificate, or a random one that it may have."""
+    return security.name or random_name(security.name_prefix + stem.removeprefix(security.name_prefix), rng)
+
+
+def holder_of(security: Security, name: str, leaf: bytes) -> str:
+    """Return whom a verified peer counts as for limits: all names under the prefix of a certificate are one."""
+    identity = identity_in(parse_certificate(leaf), _PEER) if isinstance(security, _Files) else None
+    return f"{identity.name}*" if identity is not None and identity.is_prefix else name
+
+
+def has_expired(security: Security, now: float, wall_now: float) -> bool:
+    """Look for a renewed certificate, and return whether it has expired; see :meth:`Security.refresh`."""
+    security.refresh(now, wall_now)
+    return wall_now >= security.expires_at
 
 
 def export_security(security: Security) -> Hidden[Mapping[str, Any]] | None:

@@ -19,6 +19,7 @@ import functools
 import gc
 import signal
 import socket
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -29,6 +30,7 @@ from starlette.types import Receive, Scope, Send
 
 import rpcnet
 from rpcnet._core.addresses import format_address, parse_address
+from rpcnet._net.security.identity import has_expired
 
 from ._app import Gateway
 from ._connections import LimitedServer
@@ -53,6 +55,7 @@ class GatewayServer:
         max_connections: how many connections may be open.
         keep_alive: seconds that a connection stays open between two requests.
         needs_worker: whether it is only ready with a worker. Requests that wait for one must reach it before.
+        security: that of its client; it is not ready with an expired certificate.
 
     Raises:
         ConfigError: the files cannot be used.
@@ -68,11 +71,13 @@ class GatewayServer:
         max_connections: int,
         keep_alive: int,
         needs_worker: bool,
+        security: rpcnet.Security | None = None,
     ) -> None:
         self._gateway = gateway
         self._bind = bind
         self._drain_timeout = drain_timeout
         self._needs_worker = needs_worker
+        self._security = security
         self._exit_code = 0
         self._config = uvicorn.Config(
             self._answer,
@@ -194,6 +199,8 @@ class GatewayServer:
     def _probe(self, path: str) -> PlainTextResponse:
         if path == "/livez":
             return PlainTextResponse("live\n")
+        if self._security is not None and has_expired(self._security, time.monotonic(), time.time()):
+            return PlainTextResponse("the certificate has expired\n", 503)
         if not self._needs_worker or any(self._gateway.workers().values()):
             return PlainTextResponse("ready\n")
         return PlainTextResponse("waiting for a worker\n", 503)

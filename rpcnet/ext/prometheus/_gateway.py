@@ -17,9 +17,10 @@ from rpcnet._handlers.processes.app_metrics import client_metrics
 from rpcnet._net.http import HttpListener
 
 from ._exporter import MetricsPage
-from ._metrics import GATEWAY
+from ._metrics import CERTIFICATE, GATEWAY
 
 if TYPE_CHECKING:
+    from rpcnet import Security
     from rpcnet.ext.gateway import Gateway
 
 
@@ -42,16 +43,16 @@ class GatewayExporter(Collector):
         return (metric.family(statistics) for metric in GATEWAY)
 
 
-class _OfMiddleware(Collector):
-    def __init__(self, middleware: Sequence[object]) -> None:
-        self._middleware = middleware
+class _OfClient(Collector):
+    def __init__(self, middleware: Sequence[object], security: Security | None) -> None:
+        self._middleware, self._security = middleware, security
 
     def collect(self) -> list[Family]:
-        return client_metrics(self._middleware)
+        return [*client_metrics(self._middleware), *(metric.family(self._security) for metric in CERTIFICATE)]
 
 
 def serving_metrics(
-    gateway: Gateway, setting: str, bind: str, middleware: Sequence[object] = ()
+    gateway: Gateway, setting: str, bind: str, middleware: Sequence[object], security: Security | None
 ) -> AbstractAsyncContextManager[str]:
     """Return a block for asyncio that serves the metrics of a gateway, and yields their URL.
 
@@ -60,16 +61,15 @@ def serving_metrics(
     """
     from rpcnet._asyncio.managers import BridgedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
 
-    return BridgedBlock(lambda: _serving_in_trio(gateway, setting, bind, middleware), None, lambda url, _: url)
+    client = _OfClient(middleware, security)
+    return BridgedBlock(lambda: _serving_in_trio(gateway, setting, bind, client), None, lambda url, _: url)
 
 
 @asynccontextmanager
-async def _serving_in_trio(
-    gateway: Gateway, setting: str, bind: str, middleware: Sequence[object]
-) -> AsyncGenerator[str, None]:
+async def _serving_in_trio(gateway: Gateway, setting: str, bind: str, client: _OfClient) -> AsyncGenerator[str, None]:
     registry = CollectorRegistry()
     registry.register(GatewayExporter(gateway))
-    registry.register(_OfMiddleware(middleware))
+    registry.register(client)
     listener = await HttpListener.open(setting, bind)
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:

@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
@@ -84,6 +85,15 @@ def _one(read: Callable[[S], float]) -> Callable[[S], Reading]:
 def _each(read: Callable[[S], Mapping[str, float]]) -> Callable[[S], Reading]:
     """Return a function that reads a metric with one label."""
     return lambda source: [((label,), value) for label, value in read(source).items()]
+
+
+CERTIFICATE: tuple[Metric[rpcnet.Security], ...] = (
+    Metric(
+        "rpcnet_certificate_expiry_timestamp_seconds",
+        "Unix time at which the certificate in use, or one of its issuers, expires.",
+        lambda security: [((), security.expires_at)] if security.expires_at < math.inf else [],
+    ),
+)
 
 
 # --- calls by method, served and made

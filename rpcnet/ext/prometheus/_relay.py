@@ -12,7 +12,7 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 
 from ._exporter import MetricsPage
-from ._metrics import Metric, _each, _one
+from ._metrics import CERTIFICATE, Metric, _each, _one
 
 if TYPE_CHECKING:
     from rpcnet._net.relay.server import Relay
@@ -47,7 +47,8 @@ class _RelayExporter(Collector):
         self._relay = relay
 
     def collect(self) -> Iterator[Family]:
-        return (metric.family(self._relay) for metric in RELAY)
+        yield from (metric.family(self._relay) for metric in RELAY)
+        yield from (metric.family(self._relay.security) for metric in CERTIFICATE)
 
 
 def metrics_application(relay: Relay) -> Starlette:

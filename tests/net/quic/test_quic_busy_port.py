@@ -17,6 +17,7 @@ from _pki import Files, root
 from rpcnet._net.addresses import Address, parse_address
 from rpcnet._net.quic.endpoint import CloseKind, QuicEndpoint, QuicLink
 from rpcnet._net.quic.engines import open_endpoint
+from rpcnet._net.security.certificates import NodeIdentity, with_claim
 from rpcnet._net.security.identity import Security
 from rpcnet._net.udp.udp import UdpPort
 from rpcnet.config import RpcConfig
@@ -254,3 +255,49 @@ async def test_no_ticket_outlives_the_trust_in_its_authority(
     network.run()
     assert client.closed.kind is CloseKind.UNAUTHENTICATED
     assert not any(server.received for server in b.accepted_from(a)[before:])
+
+
+@pytest.fixture
+def pool(tmp_path: Path) -> tuple[Security, Security]:
+    """Return the security of the names that begin with ``b``, and that of the node ``a``."""
+    top = root()
+    leaves = top.authority().leaf("b*", kind="p256"), top.leaf("a")
+    return tuple(Files(tmp_path / str(n)).write(ca=top.pem, leaf=leaf).security() for n, leaf in enumerate(leaves))
+
+
+async def test_replicas_with_one_certificate_keep_their_own_names_in_tickets(network: Network, pool) -> None:
+    shared, _ = pool
+    hub, replicas = network.start("b0", shared), {name: network.start(name, shared) for name in ("b1", "b2")}
+    network.keep_busy(hub, shared)
+    for is_resumed in (False, True, True):
+        outgoing = {name: network.dial(hub, host, name)[0] for name, host in replicas.items()}
+        incoming = {name: network.dial(host, hub, "b0")[0] for name, host in replicas.items()}
+        network.run()
+        for name, host in replicas.items():
+            accepted = hub.accepted_from(host)[-1]
+            assert (outgoing[name].peer_name, accepted.link.peer_name, incoming[name].peer_name) == (name, name, "b0")
+            assert outgoing[name].engine.is_resumed == bool(accepted.received) == is_resumed
+    successor = network.start("b3", shared, replacing=replicas["b1"])
+    _, client = network.dial(hub, successor, "b1")
+    network.run()
+    assert "is node 'b3', not 'b1'" in client.closed.message
+    assert not any(server.received for server in successor.accepted)
+
+
+class Overreaching(Careless):
+    """A holder of the prefix ``b`` that claims any name."""
+
+    def issue(self, name, now=None):
+        honest = self.real.issue("b")
+        return with_claim(attrs.evolve(honest, chain=honest.chain[:-1]), NodeIdentity("prod", name))
+
+
+async def test_a_name_outside_the_prefix_is_refused_in_both_directions(network: Network, pool) -> None:
+    shared, own = pool
+    a, other = network.start("a", own), network.start("ops", Overreaching(shared))
+    network.keep_busy(a, shared)
+    for _ in range(2):  # a ticket from the first round would not help either
+        clients = [network.dial(other, a)[1], network.dial(a, other, "ops")[1]]
+        network.run()
+        assert all("does not prove rpcnet://prod/ops" in client.closed.message for client in clients)
+    assert a.accepted_from(other) == []

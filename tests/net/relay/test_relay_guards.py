@@ -8,6 +8,7 @@ import logging
 import socket
 import struct
 import sys
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -43,6 +44,7 @@ from rpcnet._net.relay.proof import TunnelKeys, challenge_of
 from rpcnet._net.relay.server import RelayLimits, accept_upgrade
 from rpcnet._net.relay.tunnel import Tunnel
 from rpcnet._net.relay.urls import check_relay
+from rpcnet._net.security.certificates import NodeIdentity, with_claim
 
 QUIC = b"@ has the fixed bit of QUIC"
 
@@ -546,3 +548,21 @@ async def test_the_kernel_keeps_little_unsent_data_even_if_python_lacks_the_opti
     with socket.socket() as sock:
         Tunnel(trio.SocketStream(trio.socket.from_stdlib_socket(sock.dup())), is_client=True).close()
         assert sock.getsockopt(socket.IPPROTO_TCP, option) == 1 << 14
+
+
+@pytest.mark.slow
+async def test_the_names_under_a_prefix_have_one_share_and_no_other_name_gets_in(tmp_path):
+    authority = root()
+    pool = Files(tmp_path).write(ca=authority.pem, leaf=authority.leaf("web-*"), keys=GOSSIP_KEY).security()
+    claimed = with_claim(attrs.evolve(pool.issue("web-1"), chain=()), NodeIdentity("prod", "ops"))
+    overreaching = SimpleNamespace(issue=lambda _: claimed, refresh=pool.refresh, verify=pool.verify)
+    async with (
+        node("web-a", security=pool) as a,
+        relay_of(a, security=pool, max_clients_per_name=1) as (relay, url),
+        connect_cluster(url, security=pool) as client,
+    ):
+        for security in (pool, overreaching):
+            with pytest.raises((TunnelError, rpcnet.Unauthenticated)):
+                await open_tunnel(check_relay("url", url), security, "web-2", current_environment())
+            assert await client.stub(Echo).echo(b"x") == ("web-a", b"x")
+        assert relay.counters.connections == {"accepted": 1, "full": 1, "unauthenticated": 1}

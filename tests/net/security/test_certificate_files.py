@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from _pki import DAY, GOSSIP_KEY, Authority, Files, Issued, encrypted, root
-from rpcnet._net.security.certificates import MAX_KNOWN, key_usage
+from rpcnet._net.security.certificates import MAX_KNOWN, Credentials, NodeIdentity, key_usage, with_claim
 from rpcnet._net.security.identity import Security
 from rpcnet._net.security.sealing import Sealer
-from rpcnet.errors import SecurityError
+from rpcnet.errors import ConfigError, SecurityError
 
 
 @pytest.fixture
@@ -569,3 +569,89 @@ def test_a_certificate_written_before_its_key_applies_when_the_key_is_there(file
     assert security.issue("a").certificate == x509.load_pem_x509_certificate(
         leaf.certificate.public_bytes(Encoding.PEM)
     )
+
+
+# --- prefixes
+
+
+@pytest.mark.parametrize("kind", ["ed25519", "p256", "rsa2048"])
+def test_the_holder_of_a_prefix_proves_each_name_under_it(files: Files, kind: str) -> None:
+    top = root()
+    security = files.write(ca=top.pem, leaf=top.authority().leaf("web-*", kind=kind)).security()
+    assert (security.name, security.name_prefix) == (None, "web-")
+    for name in ("web-", "web-1", "web-*", "web-/../ops"):
+        shown = security.issue(name)
+        assert security.verify(shown.certificate, shown.chain) == name
+    with pytest.raises(SecurityError, match="belongs to the names that begin with 'web-'"):
+        security.issue("web")
+    with pytest.raises(ConfigError, match="1 to 256 characters"):
+        security.issue("web-" + "x" * 253)
+
+
+@pytest.mark.parametrize(
+    ("certified", "claimed"),
+    [
+        ("web-*", None),
+        ("web-*", NodeIdentity("prod", "ops")),
+        ("web-*", NodeIdentity("prod", "web")),
+        ("web-*", NodeIdentity("prod", "WEB-1")),
+        ("web-*", NodeIdentity("test", "web-1")),
+        ("web-*", NodeIdentity("prod", "web-1", is_prefix=True)),
+        ("web-", NodeIdentity("prod", "web-1")),
+        ("web-%2A", NodeIdentity("prod", "web-1")),  # what `rpcnet cert issue "web-*"` has always written
+        ("*", NodeIdentity("prod", "ops")),
+        ("w*b-*", NodeIdentity("prod", "web-1")),
+    ],
+)
+def test_a_claim_proves_no_name_that_the_certificate_does_not_cover(files: Files, certified, claimed) -> None:
+    authority = root()
+    leaf = authority.leaf(certified)
+    chain = with_claim(Credentials(leaf.certificate, leaf.key, 0), claimed).chain if claimed else ()
+    with pytest.raises(SecurityError, match=r"does not prove|malformed name"):
+        good(files, authority).security().verify(leaf.certificate, chain)
+
+
+def test_neither_a_claim_nor_the_certificate_of_another_node_stands_in_for_the_leaf(files: Files) -> None:
+    authority = root()
+    security = good(files, authority, name="web-*").security()
+    shown = security.issue("web-1")
+    with pytest.raises(SecurityError, match="not issued by an authority that is trusted"):
+        security.verify(shown.chain[-1], [shown.certificate, *shown.chain])
+    with pytest.raises(SecurityError, match="does not prove"):
+        security.verify(shown.certificate, [authority.leaf("ops").certificate])
+
+
+# --- renewal and expiry
+
+
+@pytest.mark.parametrize("flaw", ["not valid yet", "chmod"])
+def test_a_refused_file_is_tried_again_and_reported_once(files: Files, flaw: str, caplog) -> None:
+    authority, now = root(), time.time()
+    security = good(files, authority).security()
+    renewed = authority.leaf(begins=-60 if flaw == "chmod" else 600)
+    files.write(leaf=renewed, mode=0o644 if flaw == "chmod" else 0o600)
+    assert [security.refresh(second, now) for second in range(3)] == [0, 0, 0]
+    files.key.chmod(0o600)
+    assert [security.refresh(second, now + 1200) for second in (3, 4)] == [1, 1]
+    assert security.issue("a").certificate == renewed.certificate
+    assert [flaw in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize(("days", "ahead"), [(10, 2), (365, 30)])
+def test_expiry_is_announced_daily_and_reported_when_it_happens(files: Files, days: int, ahead: int, caplog) -> None:
+    security = good(files, begins=0, expires=days * DAY).security()
+    for hour in range(-24 * (ahead + 3), 12):
+        security.refresh(hour, security.expires_at + 3600 * hour)
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * ahead + ["ERROR"]
+    assert all(str(files.cert) in message for message in caplog.messages)
+
+
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_an_issuer_that_expires_first_counts_and_other_authorities_do_not(files: Files, is_trusted, caplog) -> None:
+    top = root()
+    issuer, retired = top.authority("issuer", expires=5 * DAY), top.authority("retired", expires=DAY)
+    files.write(ca=retired.pem + (issuer if is_trusted else top).pem, leaf=issuer.leaf(expires=90 * DAY))
+    security = files.security()
+    assert security.expires_at == issuer.own.certificate.not_valid_after_utc.timestamp()
+    security.refresh(0, security.expires_at - 60)
+    assert "of its authority 'CN=authority issuer' expires at" in caplog.text

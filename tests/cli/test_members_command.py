@@ -1,0 +1,54 @@
+"""``rpcnet members`` in a cluster with a name, and in one that many nodes have left."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import typer
+
+import rpcnet
+from rpcnet.cli._quick_ping import quick_ping
+from rpcnet.cli.app import app
+from rpcnet.testing import local_cluster
+
+pytestmark = pytest.mark.slow
+SECRET = "kh2OhM8AnJ0b7vIfVxyDzqEEJ3n5pJ5C"
+
+
+@pytest.fixture
+def address(monkeypatch):
+    monkeypatch.setenv("RPCNET_SECRET", SECRET)
+    with local_cluster(1, security=rpcnet.Security.shared_secret(SECRET, cluster="job-7")) as cluster:
+        yield cluster.addresses[0]
+
+
+def members(address, *options):
+    with pytest.raises(SystemExit) as ended:
+        typer.main.get_command(app).main(["members", "--node", address, *options])
+    return ended.value.code
+
+
+def test_the_option_or_the_variable_names_the_cluster(address, monkeypatch):
+    assert members(address) != 0
+    assert members(address, "--cluster", "job-7") == 0
+    monkeypatch.setenv("RPCNET_CLUSTER", "job-7")
+    assert members(address) == quick_ping([address]) == 0
+    assert members(address, "--cluster", "rpcnet") != 0
+    assert rpcnet.Security.default().cluster == "job-7"
+
+
+@pytest.mark.parametrize(("options", "count"), [([], 20), (["--all"], 50), (["--json"], 50)])
+def test_the_table_has_only_the_latest_departures(address, options, count, monkeypatch, capfd):
+    async def read_members(*_):
+        states = {age: rpcnet.NodeState.LEFT if age < 50 else rpcnet.NodeState.ALIVE for age in range(50, -1, -1)}
+        return [
+            rpcnet.MemberReport(f"w{age}", str(age), "host:1", state, age, None, None, 0, 0, {}, [])
+            for age, state in states.items()
+        ]
+
+    monkeypatch.setattr("rpcnet.cli.members.read_members", read_members)
+    assert members(address, "--cluster", "job-7", *options) == 0
+    printed = capfd.readouterr().out
+    assert sorted(map(int, re.findall(r"\bw(\d+)", printed))) == [*range(count), 50]
+    assert ("30 more have failed or left" in printed) == (not options)
