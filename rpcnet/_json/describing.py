@@ -39,7 +39,7 @@ from rpcnet._types.annotations import (
     union_tags,
 )
 from rpcnet._types.core_schemas import CoreSchema
-from rpcnet._types.models import is_root_model
+from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 
 from .keywords import constrained, notes_of

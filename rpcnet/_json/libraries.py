@@ -25,6 +25,8 @@ from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema, is_foreign_hook, schema_parts
 from rpcnet._types.custom_types import custom_type_of
 from rpcnet._types.models import read_model
+from rpcnet._types.pydantic_classes import validates_by_name
+from rpcnet._types.pydantic_kinds import has_validator
 
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
@@ -45,7 +47,7 @@ def comes_from(value: Any, *libraries: str) -> bool:
 
 def is_pydantic_class(cls: Any) -> bool:
     """Return whether a class is a model, or a dataclass with settings or decorators of pydantic."""
-    if hasattr(cls, "__pydantic_serializer__"):
+    if has_validator(cls):
         return True
     is_configured = hasattr(cls, "__pydantic_config__") or hasattr(cls, "__get_pydantic_core_schema__")
     members = (member for base in cls.__mro__ for member in vars(base).values())
@@ -86,7 +88,7 @@ def _pieces(written: Any, seen: list[Any]) -> Iterator[Any]:
 def written_fields(described: Annotation) -> dict[str, Any]:
     """Return the written annotations of the fields of a class, with pydantic's ``Field`` among their metadata."""
     cls = described.type
-    if hasattr(cls, "__pydantic_serializer__"):
+    if has_validator(cls):
         found = {name: Annotated[info.annotation, info] for name, info in cls.__pydantic_fields__.items()}
     else:
         found = dict(written_hints(cls))
@@ -155,7 +157,7 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
     )
     if not is_used or any(map(_is_beyond_pydantic, found)) or any(comes_from(one, "msgspec") for one in pieces):
         return None
-    if tuple(map(int, pydantic().VERSION.split(".")[:2])) < (2, 11):  # it cannot take both names and aliases
+    if not validates_by_name():
         return None
     try:
         return adapter_of(written)
@@ -168,8 +170,22 @@ def _is_beyond_pydantic(part: Annotation) -> bool:
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:
         is_limited = any(one.delegate and one.delegate.hashes for one in fields_of(part).values())
-        return is_limited or attrs.has(part.type) or hasattr(part.type, "__struct_fields__")
+        return is_limited or is_beyond_pydantic_class(part.type)
     return part.form in (Form.ARRAY, Form.BUFFER) or (part.form is Form.LEAF and comes_from(part.type, *_GUARDED))
+
+
+def is_beyond_pydantic_class(cls: type) -> bool:
+    """Return whether a class with fields is of a kind that pydantic cannot create."""
+    return attrs.has(cls) or hasattr(cls, "__struct_fields__")
+
+
+def needs_objects(written: Any) -> bool:
+    """Return whether pydantic would not convert the JSON data of a field, or not check all of its constraints."""
+    return any(
+        type(one).__name__ in ("InstanceOf", "SkipValidation", "Meta")
+        or getattr(one, "__name__", "") == "SkipValidation"
+        for one in _pieces(written, [])
+    )
 
 
 def customising_adapter(written: Any) -> Any | None:

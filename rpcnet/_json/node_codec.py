@@ -24,11 +24,11 @@ import attrs
 
 from rpcnet._core.codec.bulky import Bulky
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
-from rpcnet._core.codec.native import Engine
+from rpcnet._core.codec.native import Engine, NativeCodecs
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.schema import describe_type
-from rpcnet._types.annotations import Forwarded, class_fields, describe
+from rpcnet._types.annotations import Forwarded, class_fields, describe, parts
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 
@@ -36,6 +36,7 @@ from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
 from .codecs import VariantCodec
 from .layouts import hidden_fields, may_hide
 from .libraries import serializer_of, unknown_value, whole_adapter
+from .model_inputs import InputConversions, fields_seen_as_input
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text, json_text_with_vectors
@@ -81,8 +82,21 @@ class NodeCodec(VariantCodec):
         if head is None:
             raise self._refusal("the arguments are not those of a JSON call")
         if not head[1]:
-            return super().decode_arguments(rest)
+            return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
+
+    @functools.cached_property
+    def _inputs(self) -> MethodCodec:
+        return self._for_validators(self.definition) or self
+
+    def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
+        """Return the codec for what a gateway has converted; None if no validator would see a difference."""
+        annotations = [method.requests, *(one.annotation for one in method.parameters)]
+        if not any(fields_seen_as_input(part) for annotation in annotations for part in parts(annotation)):
+            return None
+        conversions = InputConversions(self._depth, self._limit)
+        native, method = NativeCodecs(None, conversions, self._depth), attrs.evolve(method, result=None, raises=())
+        return MethodCodec(method, conversions, native, max_depth=self._depth, max_bytes=self._limit)
 
     def _argument(self, parameter: Parameter, sent: object) -> object:
         if isinstance(sent, str):
@@ -90,7 +104,8 @@ class NodeCodec(VariantCodec):
         if isinstance(sent, bytes):
             if parameter.name not in self._single:
                 only = (Parameter(parameter.name, parameter.annotation),)
-                self._single[parameter.name] = self._compile(attrs.evolve(self.definition, parameters=only))
+                single = attrs.evolve(self.definition, parameters=only)
+                self._single[parameter.name] = self._for_validators(single) or self._compile(single)
             return self._single[parameter.name].decode_arguments(sent)[0]
         if sent is not None or parameter.is_required:
             raise self._refusal(f"parameter {parameter.name!r} is missing")
@@ -100,7 +115,7 @@ class NodeCodec(VariantCodec):
         """Decode one item of the request stream, which may be JSON."""
         text, method = embedded(body), self.definition
         if text is None:
-            return super().decode_request(body)
+            return self._inputs.request.decode(body)
         return self._from_json(method.requests_name, method.requests, text, never_ran=False)
 
     def request_decoder(self) -> Callable[[bytes], object]:

@@ -5,28 +5,53 @@ The rules of this file:
 * Fields are accepted by name and by alias, and a member of a union also as ``[name, value]``.
 * A field must not come under both its name and an alias: middleware in another process may have checked the first.
 * If a recursive union would take pydantic too long, its members are chosen by their literals, from the inside out.
+* None of this may skip a check: validators that see the input must accept it with aliases and bare members.
 * pydantic builds sets and dicts from any numbers, so those that were chosen to have one hash are refused first.
 """
 
 from __future__ import annotations
 
 import collections
+import enum
 import functools
 import types
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
+from rpcnet._core.codec.copies import copied, difference
 from rpcnet._core.codec.scalars import Mismatch
-from rpcnet._types.annotations import Annotation, Form, describe, parts, root_of, sent_literal, union_tags
-from rpcnet._types.core_schemas import containers_in, schema_parts
+from rpcnet._types.annotations import (
+    Annotation,
+    Form,
+    describe,
+    parts,
+    root_of,
+    runtime_types,
+    sent_literal,
+    union_tags,
+)
+from rpcnet._types.core_schemas import CoreSchema, containers_in, schema_parts
+from rpcnet._types.input_keys import has_ambiguous_keys, input_keys
 from rpcnet._types.iterables import with_lists
-from rpcnet._types.models import explain, is_root_model
+from rpcnet._types.models import explain, is_typed_dict
+from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limit
 
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .styles import Style
+
+
+class _Create(enum.Enum):
+    """Which members of unions become objects before the whole value is validated."""
+
+    NONE = enum.auto()
+    MISTAKEN = enum.auto()
+    """The named ones that pydantic would take for another member."""
+    NAMED = enum.auto()
+    BY_LITERALS = enum.auto()
+    """Also each dict whose literals fit only one member."""
 
 
 class PydanticReader:
@@ -35,10 +60,12 @@ class PydanticReader:
     Args:
         annotation: the annotation as the codecs see it.
         adapter: pydantic's adapter for it.
+        is_converted: whether the data comes from ``model_inputs.py``: by name, with checked types and hashes.
     """
 
-    def __init__(self, annotation: Any, adapter: Any) -> None:
-        self._described, self._validator = describe(annotation), _validator(adapter)
+    def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False) -> None:
+        validator = functools.partial(_Validator, is_converted=is_converted)
+        self._described, self._validator, self._is_converted = describe(annotation), validator(adapter), is_converted
         kinds = {part["type"] for part in schema_parts(adapter.core_schema)}
         self._is_lazy, self._parses_text = "generator" in kinds, "json" in kinds
         found = list(parts(annotation))
@@ -46,15 +73,16 @@ class PydanticReader:
         self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
         self._names = {tag for members in self._members.values() for tag in members}
         self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
-        classes = (part for part in found if part.form is Form.CLASS and not is_root_model(part.type))
+        unchecked = [] if is_converted else found
+        classes = (part for part in unchecked if part.form is Form.CLASS and not is_root_model(part.type))
         self._aliases = {pair for part in classes for pair in _aliases_in(self._layout(part))}
-        self._of_member = functools.cache(lambda member: _validator(adapter_of(member)))
-        is_limited = self._validator != adapter.validator.validate_python
-        self._make = with_shared_limit(self._made) if is_limited else self._made
+        self._of_member = functools.cache(lambda member: validator(adapter_of(member)))
+        self._make = with_shared_limit(self._made) if self._validator.is_limited and not is_converted else self._made
+        self._seen_as_input = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
         omit = pydantic().OnErrorOmit
         self._hashed = [
-            (part.form, _validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
-            for part in found
+            (part.form, validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
+            for part in unchecked
             if part.form in (Form.SET, Form.DICT) and describe(part.arguments[0]).type not in (str, bytes)
             if (part.form, describe(part.arguments[0]).form) != (Form.DICT, Form.ANY)  # keys stay text
         ]
@@ -82,13 +110,22 @@ class PydanticReader:
 
     def _made(self, data: Any) -> Any:
         try:
-            if self._names and any(map(self._is_named, containers_in(data))):
-                data = self._with_members(data, self._described, by_literals=False)
-            return _validate(self._validator, data)
+            has_names = self._names and any(map(self._is_named, containers_in(data)))
+            return self._validator(self._without_names(data) if has_names else data)
         except Mismatch as mismatch:
-            if TOO_DEEP not in mismatch.problem:
+            if TOO_DEEP not in mismatch.problem or self._seen_as_input & {"union", "tagged-union"}:
                 raise
-        return _validate(self._validator, self._with_members(data, self._described, by_literals=True))
+        return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
+
+    def _without_names(self, data: Any) -> Any:
+        if not self._seen_as_input:
+            return self._with_members(data, self._described, _Create.NAMED)
+        bare, exact = (
+            self._with_members(copied(data, {}), self._described, one) for one in (_Create.NONE, _Create.MISTAKEN)
+        )
+        if difference(exact, bare) is not None:
+            self._validator(bare)
+        return exact
 
     def _check_hashes(self, data: Any) -> None:
         """Check every long container: validators and aliases may move it to any place."""
@@ -96,9 +133,7 @@ class PydanticReader:
             if len(container) > MAX_COLLISIONS:
                 distinct = list({repr(one): one for one in container}.values())
                 for form, validator in self._hashed:
-                    _check_collisions(
-                        [hash(one) for one in _validate(validator, distinct) if type(one) not in _HOLDING], form
-                    )
+                    _check_collisions([hash(one) for one in validator(distinct) if type(one) not in _HOLDING], form)
 
     def _check_aliases(self, data: Any, described: Annotation) -> None:
         """Refuse a field that is given twice. In a union, that applies to every member that the data could be."""
@@ -123,19 +158,19 @@ class PydanticReader:
     def _is_named(self, value: Any) -> bool:
         return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
 
-    def _with_members(self, data: Any, described: Annotation, *, by_literals: bool) -> Any:
-        """Replace each ``[name, value]`` by its object, and optionally each dict whose literals fit only one member."""
+    def _with_members(self, data: Any, described: Annotation, create: _Create) -> Any:
+        """Replace each ``[name, value]`` by its value, and some members of unions by their objects."""
         if type(data) not in (list, dict):
             return data
         if described.form is Form.UNION:
-            return self._member(data, described, by_literals=by_literals)
+            return self._member(data, described, create)
         if described.form is Form.CLASS and is_root_model(described.type):
-            return self._with_members(data, describe(root_of(described)), by_literals=by_literals)
+            return self._with_members(data, describe(root_of(described)), create)
         annotation_at = self._annotations(described, type(data))
         for step, inner in list(data.items() if type(data) is dict else enumerate(data)):
             if type(inner) in (list, dict) and (annotation := annotation_at(step)) is not None:
                 try:
-                    data[step] = self._with_members(inner, describe(annotation), by_literals=by_literals)
+                    data[step] = self._with_members(inner, describe(annotation), create)
                 except Mismatch as mismatch:
                     raise mismatch.inside(f".{step:.40}" if type(step) is str else f"[{step}]") from None
         return data
@@ -145,25 +180,54 @@ class PydanticReader:
         arguments = described.arguments
         if described.form is Form.CLASS:
             fields = enumerate(self._layout(described).fields.items())
-            return {key: one.field.annotation for at, (name, one) in fields for key in (at, name, *one.aliases)}.get
+            return {
+                key: one.field.annotation
+                for at, (name, one) in fields
+                for key in (at, name, *(() if self._is_converted else one.aliases))
+            }.get
         if described.form is Form.TUPLE:
             return dict(enumerate(arguments)).get
         fits = described.form is Form.DICT if kind is dict else described.form in (Form.LIST, Form.SET, Form.RUN)
         return lambda _: arguments[-1] if fits else None
 
-    def _member(self, data: Any, union: Annotation, *, by_literals: bool) -> Any:
+    def _member(self, data: Any, union: Annotation, create: _Create) -> Any:
         member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
         if member is not None:
             data = data[1]
         else:
             fitting = [one for one in union.arguments if describe(one).form in _HOLDING[type(data)]]
             if len(fitting) == 1:
-                return self._with_members(data, describe(fitting[0]), by_literals=by_literals)
-            fitting = [one for one in fitting if by_literals and self._fits_literals(data, describe(one))]
+                return self._with_members(data, describe(fitting[0]), create)
+            fitting = [one for one in fitting if type(data) is dict and self._fits_literals(data, describe(one))]
             if len(fitting) != 1:
                 return data
             member = fitting[0]
-        return _validate(self._of_member(member), self._with_members(data, describe(member), by_literals=by_literals))
+            if create is not _Create.BY_LITERALS:
+                return self._with_members(data, describe(member), create)
+        data = self._with_members(data, describe(member), create)
+        if describe(member).form is Form.CLASS and is_typed_dict(describe(member).type):
+            return data  # pydantic would validate the result again
+        if create is _Create.NONE or (create is _Create.MISTAKEN and not self._is_mistaken(data, member, union)):
+            return data
+        return self._of_member(member)(data)
+
+    def _is_mistaken(self, data: Any, member: Any, union: Annotation) -> bool:
+        """Return whether pydantic would take the data of a member for that of another one."""
+        described = describe(member)
+        if type(data) is dict:
+            fitting = (one for one in map(describe, union.arguments) if one.form in _HOLDING[dict])
+            if [one for one in fitting if self._fits_literals(data, one)] == [described]:
+                return False
+        try:
+            chosen = self._of_member(union.type)(copied(data, {}))
+        except Mismatch:
+            return False
+        if type(chosen) not in runtime_types(member):
+            return True
+        return (
+            described.form is not Form.CLASS
+            and difference(chosen, self._of_member(member)(copied(data, {}))) is not None
+        )
 
     def _fits_literals(self, data: Any, member: Annotation) -> bool:
         if member.form is not Form.CLASS or is_root_model(member.type):
@@ -199,16 +263,44 @@ def _by_tag(union: Annotation) -> dict[str, Any]:
     return {tag: member for member, tag in union_tags(union.arguments).items()}
 
 
-def _validator(adapter: Any) -> Callable[..., Any]:
-    return with_work_limit(adapter.validator.validate_python, list(schema_parts(adapter.core_schema)))
+class _Validator:
+    """Validates data whose fields have their names or their aliases; raises ``Mismatch`` if it is invalid."""
+
+    def __init__(self, adapter: Any, *, is_converted: bool) -> None:
+        found = list(schema_parts(adapter.core_schema))
+        validate = with_work_limit(adapter.validator.validate_python, found)
+        self._by_alias = not (is_converted and has_ambiguous_keys(found))
+        self.is_limited = validate != adapter.validator.validate_python
+        self._validate = functools.partial(validate, strict=False) if is_converted else validate
+        self._keys, self._is_converted = input_keys(CoreSchema(adapter.core_schema)), is_converted
+
+    def __call__(self, data: Any) -> Any:
+        try:
+            if self._keys is None:
+                return self._validate(data, by_alias=self._by_alias, by_name=True)
+            return self._in_each_spelling(functools.partial(self._keys.renamed, data, is_by_name=self._is_converted))
+        except ValueError as error:
+            place, problem = explain(error)
+            raise Mismatch(problem, place) from None
+
+    def _in_each_spelling(self, renamed: Callable[..., Any]) -> Any:
+        aliased, named = renamed(keeps_names=False), renamed(keeps_names=True)
+        if aliased == named:
+            return self._validate(aliased)
+        # The class takes both, so its checks may look for either. A converted request has lost its own spelling.
+        preferred, other = (aliased, named) if self._is_converted else (named, aliased)
+        try:
+            made = self._validate(copied(other, {}))
+        except _MISSED_KEY:
+            return self._validate(preferred)
+        try:
+            return self._validate(preferred)
+        except _MISSED_KEY:
+            return made
 
 
-def _validate(validator: Callable[..., Any], data: Any) -> Any:
-    try:
-        return validator(data, by_alias=True, by_name=True)
-    except ValueError as error:
-        place, problem = explain(error)
-        raise Mismatch(problem, place) from None
+_MISSED_KEY = (KeyError, TypeError, AttributeError)
+"""What a validator raises that only knows the other spelling. Unlike a ``ValueError``, it is no verdict."""
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

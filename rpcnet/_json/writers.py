@@ -39,7 +39,8 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
-from rpcnet._types.models import is_root_model, is_typed_dict
+from rpcnet._types.models import is_typed_dict
+from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.text_types import text_type
 
 from .layouts import JsonField, Layout, layout_of

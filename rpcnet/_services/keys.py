@@ -30,7 +30,7 @@ from rpcnet._types.annotations import (
     wire_types,
 )
 from rpcnet._types.fields import Unsupported
-from rpcnet._types.models import is_root_model
+from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._util.checks import is_whole_number
 from rpcnet.errors import ConfigError
 

@@ -51,8 +51,9 @@ from .delegation import (
     serializes_field,
     without_opaque,
 )
-from .fields import Field, Unsupported, is_pydantic_dataclass, read_fields, type_hints
-from .models import is_model, is_root_model, is_typed_dict, model_of, read_model, without_pydantic
+from .fields import Field, Unsupported, read_fields, type_hints
+from .models import is_model, is_typed_dict, model_of, read_model, without_pydantic
+from .pydantic_kinds import has_validator, is_pydantic_dataclass, is_pydantic_model, is_root_model
 from .text_types import text_type
 
 __all__ = [
@@ -332,7 +333,7 @@ def _describe_class(cls: type) -> Annotation:
     if _is_class(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            is_checked = hasattr(cls, "__pydantic_validator__")
+            is_checked = has_validator(cls)
             return _describe_generic(cls, tuple(map(unspecified if is_checked else _unspecified, parameters)))
         return Annotation(Form.CLASS, cls)
     raise Unsupported(
@@ -635,7 +636,7 @@ def _filled(annotation: Any, owner: Annotation) -> Any:
 
 def _is_pydantic(described: Annotation) -> bool:
     cls = described.type
-    return described.form is Form.CLASS and (hasattr(cls, "__pydantic_root_model__") or is_pydantic_dataclass(cls))
+    return described.form is Form.CLASS and (is_pydantic_model(cls) or is_pydantic_dataclass(cls))
 
 
 def _adapted(owner: Annotation, field: Field) -> Field:
@@ -719,7 +720,7 @@ def written_hints(cls: type) -> Mapping[str, Any]:
     """Return the annotations of a class with their metadata, as they were when it was first used; none for a model."""
     if cls not in _WRITTEN:
         try:
-            _WRITTEN[cls] = {} if hasattr(cls, "__pydantic_validator__") else type_hints(cls, include_extras=True)
+            _WRITTEN[cls] = {} if has_validator(cls) else type_hints(cls, include_extras=True)
         except Unsupported:  # it got the name of another module after its fields were read
             _WRITTEN[cls] = {}
     return _WRITTEN[cls]
@@ -731,7 +732,7 @@ _CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyD
 def _constrained(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
     """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
     if cls not in _CONSTRAINED:
-        is_checked = hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__struct_fields__")
+        is_checked = has_validator(cls) or hasattr(cls, "__struct_fields__")
         hints = written_hints(cls)
         _CONSTRAINED[cls] = {
             name: with_constraints(hint, f"{cls.__name__}.{name}", converts=False, default=fields[name].default)

@@ -6,6 +6,11 @@ import importlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from .pydantic_kinds import has_validator
+
+Schema = Mapping[str, Any]
+"""Before pydantic 2.14, that of a named tuple's field has no ``type``."""
+
 
 def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
     """Yield a core schema and all schemas inside it that take part in validation."""
@@ -31,6 +36,37 @@ def input_paths(name: str, field: Mapping[str, Any]) -> list[list[Any]]:
     alias = field.get("validation_alias") or field.get("alias") or name
     paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
     return paths if [name] in paths else [*paths, [name]]
+
+
+def member_schemas(schema: Schema) -> list[Schema]:
+    """Return the schemas to which a union or a chain passes its input."""
+    found = schema.get("choices") or schema.get("steps", ())
+    return [one[0] if isinstance(one, tuple) else one for one in (found.values() if isinstance(found, dict) else found)]
+
+
+def wrapped_schema(schema: Schema, named: Mapping[str, Schema]) -> Schema | None:
+    """Return the only schema to which another one passes its input."""
+    if schema.get("type") == "definition-ref":
+        return named.get(schema["schema_ref"])
+    if schema.get("type") == "call":
+        return schema.get("arguments_schema")
+    return next((schema[key] for key in ("schema", "python_schema", "lax_schema") if key in schema), None)
+
+
+def item_schemas(schema: Schema) -> list[Any]:
+    """Return the schemas for the items of a sequence; the last one also stands for further items."""
+    if schema.get("type") in ("named-tuple", "arguments"):
+        return list(field_schemas(schema).values())
+    items = schema.get("items_schema", [])
+    return [items] if isinstance(items, dict) else items
+
+
+def field_schemas(schema: Schema) -> dict[str, Schema]:
+    """Return the schemas of the fields of a class, by name."""
+    if schema.get("type") in ("dataclass", "call"):  # the schema that they wrap has the fields
+        return {}
+    found = schema.get("fields") or schema.get("arguments_schema", ())
+    return found if isinstance(found, dict) else {one["name"]: one for one in found}
 
 
 def parsed_text(value: Any) -> Any:
@@ -64,16 +100,36 @@ def is_foreign_hook(function: Any) -> bool:
     return not module.startswith("pydantic.") or function.__name__ == "get_secret_value"
 
 
+def is_foreign_validator(function: Any) -> bool:
+    """Return whether something is a function, and not one of pydantic's own validators."""
+    if not callable(function):
+        return False
+    module = getattr(getattr(function, "func", function), "__module__", None) or ""
+    return not module.startswith("pydantic.") or module.endswith("_v1")  # which wraps the old kind of validators
+
+
+def _gets_input(part: Schema) -> bool:
+    """Return whether a schema passes its input to code of the application, before pydantic has validated it."""
+    if part["type"] in ("function-before", "function-wrap", "function-plain"):
+        return is_foreign_validator(part["function"]["function"])
+    return bool(part.get("custom_init")) or callable(part.get("discriminator"))
+
+
+def replaced_schema(part: Schema) -> Schema | None:
+    """Return the schema that a plain validator replaces, and to which it probably passes its input."""
+    return part.get("serialization", {}).get("schema") if part.get("type") == "function-plain" else None
+
+
 class CoreSchema:
-    """The schema from which pydantic builds its serializer."""
+    """The schema from which pydantic builds its validator and its serializer."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
-        self._root = schema
-        self._named = {part["ref"]: part for part in _all_parts(schema) if "ref" in part}
+        self.root = schema
+        self.named = {part["ref"]: part for part in _all_parts(schema) if "ref" in part}
 
     def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
         """Return the fields of a class by name, its computed fields, and its settings; None if it is customised."""
-        part, config = self._root, dict[str, Any]()
+        part, config = self.root, dict[str, Any]()
         while True:
             config = part.get("config", config)
             if self._has_serializer(part):
@@ -85,11 +141,32 @@ class CoreSchema:
             if part.get("root_model"):
                 return {"root": part}, [], config
             if part["type"] == "definition-ref":
-                part = self._named[part["schema_ref"]]
+                part = self.named[part["schema_ref"]]
             elif "schema" in part:
                 part = part["schema"]
             else:
                 return None
+
+    def seen_as_input(self) -> Iterator[Schema]:
+        """Yield the parts whose input code of the application can see, such as a validator with ``mode="before"``."""
+        return self._reachable([part for part in self._reachable(self.root) if _gets_input(part)])
+
+    def shows_input_of(self, name: str) -> bool:
+        """Return whether such code can see a field of the class, or a part of it."""
+        part = self.root
+        while not _gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
+            part = inner
+        return any(map(_gets_input, self._reachable(field_schemas(part).get(name, part))))
+
+    def _reachable(self, schemas: Any) -> Iterator[Schema]:
+        waiting, seen = [schemas], set[int]()
+        while waiting:
+            for part in schema_parts(waiting.pop()):
+                if id(part) not in seen:
+                    seen.add(id(part))
+                    yield part
+                    if inner := self.named.get(part.get("schema_ref")) or replaced_schema(part):
+                        waiting.append(inner)
 
     def is_customised(self, schema: Any, config: Mapping[str, Any], seen: set[str] | None = None) -> bool:
         """Return whether a part is customised. pydantic's own classes are not entered: they answer for themselves."""
@@ -105,11 +182,11 @@ class CoreSchema:
             return True
         if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
             return True
-        if kind in ("model", "dataclass") and hasattr(schema["cls"], "__pydantic_serializer__"):
+        if kind in ("model", "dataclass") and has_validator(schema["cls"]):
             return False
         if kind == "definition-ref" and schema["schema_ref"] not in seen:
             seen.add(schema["schema_ref"])
-            return self.is_customised(self._named[schema["schema_ref"]], config, seen)
+            return self.is_customised(self.named[schema["schema_ref"]], config, seen)
         return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
 
     def may_hide(self, schema: Mapping[str, Any]) -> bool:
@@ -123,7 +200,7 @@ class CoreSchema:
                     return True
                 if part["type"] == "definition-ref" and part["schema_ref"] not in seen:
                     seen.add(part["schema_ref"])
-                    waiting.append(self._named[part["schema_ref"]])
+                    waiting.append(self.named[part["schema_ref"]])
         return False
 
     def hidden_aliases(self) -> frozenset[str] | None:

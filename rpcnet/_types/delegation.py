@@ -29,6 +29,7 @@ from .core_schemas import CoreSchema, containers_in, schema_parts
 from .fields import Delegate, Field, Model
 from .iterables import has_raw_iterator
 from .pydantic_classes import class_parts
+from .pydantic_kinds import config_of, has_validator, is_root_model
 from .union_work import with_work_limit
 
 OPAQUE = object()
@@ -105,16 +106,11 @@ def has_own_schema(annotation: Any) -> bool:
 def serializes_field(cls: Any, name: str) -> bool:
     """Return whether a pydantic class may have its own way to write a field."""
     is_marked = has_serializer(cls.__pydantic_fields__[name].metadata)
-    return is_marked or _has_field_serializer(cls, name) or bool(_config(cls).get("json_encoders"))
+    return is_marked or _has_field_serializer(cls, name) or bool(config_of(cls).get("json_encoders"))
 
 
 def _has_field_serializer(cls: Any, name: str) -> bool:
     return any({name, "*"} & set(one.info.fields) for one in cls.__pydantic_decorators__.field_serializers.values())
-
-
-def _config(cls: Any) -> Mapping[str, Any]:
-    config: Mapping[str, Any] = cls.model_config if hasattr(cls, "model_config") else cls.__pydantic_config__
-    return config
 
 
 def delegated(cls: Any, field: Field) -> Field:
@@ -123,7 +119,7 @@ def delegated(cls: Any, field: Field) -> Field:
     info, name = cls.__pydantic_fields__[field.name], field.name
     try:  # a class refuses the settings, unless it is inside something else
         inside = typing.NewType("inside", info.rebuild_annotation())  # type: ignore[misc]
-        adapter = pydantic.TypeAdapter(inside, config={**_config(cls), "defer_build": False})
+        adapter = pydantic.TypeAdapter(inside, config={**config_of(cls), "defer_build": False})
     except (pydantic.PydanticUserError, ImportError):
         return field
     found = list(schema_parts(adapter.core_schema))
@@ -131,7 +127,7 @@ def delegated(cls: Any, field: Field) -> Field:
         return field
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # such a class only validates by alias
     by_class = _has_field_serializer(cls, name)
-    is_inside = by_class and not getattr(cls, "__pydantic_root_model__", False)
+    is_inside = by_class and not is_root_model(cls)
     kinds = {part["type"] for part in found}
     is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
@@ -186,26 +182,32 @@ def is_partly_typed(annotation: Any) -> bool:
     """Return whether an annotation has a union such as ``Filter | Any``, which rpcnet sends as plain data."""
     arguments = typing.get_args(annotation)
     if typing.get_origin(annotation) in (typing.Union, types.UnionType) and (Any in arguments or object in arguments):
-        return any(hasattr(one, "__pydantic_fields__") for one in arguments)
+        return any(map(has_validator, arguments))
     return any(map(is_partly_typed, arguments))
 
 
 def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     """Return a model that creates objects from the JSON data of their delegated fields."""
-    delegates = {name: field.delegate for name, field in fields.items() if field.delegate is not None}
-    build = functools.partial(_build, model.build, delegates)
+    build = functools.partial(_build, model.build, fields)
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 
-def _build(build: Callable[[dict[str, Any]], Any], delegates: Mapping[str, Delegate], found: dict[str, Any]) -> Any:
-    for name, delegate in delegates.items():
-        if delegate.hashes and name in found and _is_long(found[name], also_in_text=delegate.parses_text):
+def check_lengths(fields: Mapping[str, Field], found: Mapping[str, Any]) -> None:
+    """Raise ``ValueError`` if pydantic could take quadratic time for the data of a delegated field."""
+    for name, data in found.items():
+        delegate = fields[name].delegate if name in fields else None
+        if delegate and delegate.hashes and _is_long(data, also_in_text=delegate.parses_text):
             raise ValueError(
                 f"its field {name!r} has sets or keys, so its containers are limited to {MAX_HASHED} elements"
             )
+
+
+def _build(build: Callable[[dict[str, Any]], Any], fields: Mapping[str, Field], found: dict[str, Any]) -> Any:
+    check_lengths(fields, found)
     try:
         return build(found)
     except ValueError as error:
+        delegates = {name: field.delegate for name, field in fields.items() if field.delegate is not None}
         try:  # a strict field only accepts JSON data if pydantic has parsed it
             parsed = {name: delegates[name].parse(data) for name, data in found.items() if name in delegates}
         except Exception:  # noqa: BLE001 - code of the application

@@ -24,6 +24,7 @@ import attrs
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ApplicationError
 
+from .pydantic_kinds import is_pydantic_dataclass, is_pydantic_model
 from .rows import is_row_class
 
 _HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
@@ -150,7 +151,7 @@ def _parts(value: Any) -> Sequence[Any] | None:
         return value
     if isinstance(value, Mapping):
         return list(value.items())
-    if hasattr(value, "__pydantic_fields_set__"):
+    if is_pydantic_model(type(value)):
         return [value.__pydantic_fields_set__, *value]
     if attrs.has(type(value)):
         names = [field.name for field in attrs.fields(type(value)) if field.init or field.eq]
@@ -221,12 +222,6 @@ def _dataclass_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
             default = attrs.NOTHING
         field = Field(each.name, _hint(cls, each, hints), each.name if each.init else None, default, each.compare)
         yield _with_pydantic(field, cls.__pydantic_fields__.get(each.name)) if is_pydantic_dataclass(cls) else field
-
-
-def is_pydantic_dataclass(cls: type) -> bool:
-    """Return whether a class is a dataclass whose constructor pydantic has generated."""
-    owner = next(base for base in cls.__mro__ if "__init__" in vars(base))
-    return dataclasses.is_dataclass(cls) and "__pydantic_validator__" in vars(owner)
 
 
 def _with_pydantic(field: Field, info: Any) -> Field:

@@ -15,6 +15,7 @@ from typing import Any
 import attrs
 
 from .core_schemas import CoreSchema
+from .pydantic_kinds import has_validator, is_pydantic_model
 
 _LIST_REMEDY = "assign a list, or use a stream"
 MAX_ITERATED_BYTES = 128 << 20
@@ -50,7 +51,7 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
 
 
 def _is_data(cls: type) -> bool:
-    return issubclass(cls, _DATA) or hasattr(cls, "__pydantic_fields__") or dataclasses.is_dataclass(cls)
+    return issubclass(cls, _DATA) or has_validator(cls) or dataclasses.is_dataclass(cls)
 
 
 def _has_serializer(cls: type) -> bool:
@@ -65,7 +66,7 @@ def _inside(value: Any) -> Iterable[Any]:
         return value
     if isinstance(value, dict):
         return (*value, *value.values())
-    if hasattr(cls, "__pydantic_fields_set__"):
+    if is_pydantic_model(cls):
         return (*map(vars(value).get, cls.__pydantic_fields__), getattr(value, "__pydantic_extra__", None))
     names: Any = getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
@@ -151,7 +152,7 @@ class _Lister:
                 self.bytes_left -= sum(
                     size for size in map(_bytes_of, value) if size > _LEAST_BYTES
                 )  # others are shared
-        elif hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type):
+        elif is_pydantic_model(type(value)):
             for fields in (vars(value), value.__pydantic_extra__):
                 self._replace_inside(fields, name, is_item=is_item)
         elif dataclasses.is_dataclass(type(value)):

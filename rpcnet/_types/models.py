@@ -26,8 +26,9 @@ from typing import Any
 import attrs
 
 from .delegation import with_delegates
-from .fields import EXTRA_KEY, Field, Model, Unsupported, is_default, is_pydantic_dataclass, plain_model, type_hints
+from .fields import EXTRA_KEY, Field, Model, Unsupported, is_default, plain_model, type_hints
 from .pydantic_classes import aliases_of, field_adapters, read_pydantic_dataclass, read_pydantic_model, reject_repeated
+from .pydantic_kinds import config_of, is_pydantic_dataclass, is_pydantic_model
 
 _PYDANTIC_TYPES: Mapping[str, Any] = {
     "EmailStr": str,
@@ -57,11 +58,6 @@ def is_typed_dict(cls: Any) -> bool:
     return issubclass(cls, dict) and hasattr(cls, "__total__")
 
 
-def is_root_model(cls: type) -> bool:
-    """Return whether a class is a pydantic ``RootModel``, which is sent as its only field."""
-    return getattr(cls, "__pydantic_root_model__", False)
-
-
 def same_classes(cls: type) -> tuple[type, ...]:
     """Return the other classes that are accepted for a class: ``Page`` for the pydantic model ``Page[int]``."""
     origin = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
@@ -82,7 +78,7 @@ def _reader(cls: type) -> Callable[[Any], Model] | None:
         return _named_tuple
     if hasattr(cls, "__struct_fields__"):
         return _struct
-    return read_pydantic_model if hasattr(cls, "__pydantic_generic_metadata__") else None
+    return read_pydantic_model if is_pydantic_model(cls) else None
 
 
 _READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
@@ -161,7 +157,7 @@ def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
     for piece in pieces:
         pieces += typing.get_args(piece)
     found = aliases_of(piece for piece in pieces if type(piece).__name__ == "FieldInfo")
-    generate = getattr(cls, "__pydantic_config__", {}).get("alias_generator")
+    generate = config_of(cls).get("alias_generator")
     if generate is None:
         return found
     generated = (
@@ -183,7 +179,7 @@ def _extra_items(cls: Any) -> Any:
             )["it"]
         except NameError:
             return None
-    if setting := getattr(cls, "__pydantic_config__", {}).get("extra"):
+    if setting := config_of(cls).get("extra"):
         return Any if setting == "allow" else None
     bases = (typing.get_origin(base) or base for base in getattr(cls, "__orig_bases__", ()))
     return next(filter(None, map(_extra_items, bases)), None)

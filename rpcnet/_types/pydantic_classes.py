@@ -4,6 +4,7 @@ The rules of this file:
 
 * Fields are sent by name, with the values that the object has. Where pydantic takes other input than it stores
   (``Base64Bytes``, ``Json``), the value is encoded again for the validator.
+* Validators that see the input get the keys that the class takes; see ``input_keys.py``.
 * pydantic does not validate defaults, so a field that has its default is not given to the validator.
 * A field of a model that was never set stays unset. It is sent only if the receiver could not know its value: a factory
   created it, or it was modified.
@@ -14,6 +15,7 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
+import copy
 import functools
 import importlib
 import sys
@@ -25,11 +27,13 @@ from typing import Any
 
 import attrs
 
-from rpcnet._util.introspection import own_annotations, signature_of
+from rpcnet._util.introspection import own_annotations
 
-from .core_schemas import CoreSchema, schema_parts
+from .core_schemas import CoreSchema, is_foreign_validator, schema_parts
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
+from .input_keys import InputKeys, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists
+from .pydantic_kinds import has_validator
 from .union_work import with_work_limit
 
 _Adapter = Callable[[Any], Any]
@@ -45,7 +49,7 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
         Unsupported: pydantic is too old, an annotation contains an undefined name, or a field imports modules.
     """
     version = importlib.import_module("pydantic").VERSION
-    if not _validates_by_name(version):
+    if not validates_by_name():
         raise Unsupported(f"pydantic {version} is installed, at least 2.11 is needed")
     if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
@@ -112,11 +116,16 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     _reject_imports(cls)
     arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
     infos, fields = cls.__pydantic_fields__, plain.fields
-    encoders = _adapters({name: infos[name] for name in infos if name not in as_json}, _encoder)
+    encoders = encoders_of(cls, as_json)
     members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
     is_lazy, by_alias = has_iterators(cls), bool(as_json) and _accepts_aliases(infos)
     has_code = bool(encoders) or is_lazy or _has_code(cls)
-    by_name = {"by_name": True, "by_alias": by_alias} if _validates_by_name(pydantic.VERSION) else {}
+
+    def as_arguments(given: _Fields, **options: Any) -> Any:
+        return validator_of(cls)(arguments((), given), **options)
+
+    by_name = validates_by_name()
+    validate = _named_validator(cls, as_arguments, by_alias=by_alias) if by_name else as_arguments
 
     def build(found: _Fields) -> Any:
         given = {
@@ -125,7 +134,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
             if (argument := fields[name].argument) is not None and not is_default(found[name], fields[name].default)
         }
         made = new()
-        validator_of(cls)(arguments((), given), self_instance=made, **by_name)
+        validate(given, self_instance=made)
         for name, value in found.items():
             if fields[name].argument is None and not (has_code and hasattr(made, name)):
                 object.__setattr__(made, name, value)
@@ -151,8 +160,9 @@ def _extra_attributes(value: Any) -> _Fields:
     }
 
 
-def _validates_by_name(version: str) -> bool:
-    return tuple(map(int, version.split(".")[:2])) >= (2, 11)
+def validates_by_name() -> bool:
+    """Return whether the installed pydantic can be told to take both names and aliases."""
+    return tuple(map(int, importlib.import_module("pydantic").VERSION.split(".")[:2])) >= (2, 11)
 
 
 class _Models:
@@ -166,11 +176,11 @@ class _Models:
         self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
         # Other factories are not called in advance: they may count, or read a clock.
         self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
-        self._encoders = _adapters({name: infos[name] for name in infos if name not in as_json}, _encoder)
+        self._encoders = encoders_of(cls, as_json)
         self._is_lazy, self._is_open = has_iterators(cls), cls.model_config.get("extra") == "allow"
         self._by_alias = bool(as_json) and _accepts_aliases(infos)
-        aliased = infos.values() if self._by_alias or cls.__pydantic_custom_init__ else ()
-        self._aliases = frozenset(key for info in aliased for key in _alias_keys(info))
+        self._alias_keys = frozenset(key for info in infos.values() for key in _alias_keys(info))
+        self._aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
         self._names_by_alias = {
             alias: name
             for name, info in infos.items()
@@ -182,11 +192,10 @@ class _Models:
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
         self._members = _adapters(infos, _member) if cls.model_config.get("use_enum_values") else {}
-        self._paths = _input_paths(cls) if cls.__pydantic_custom_init__ and not self._is_root else {}
 
     @functools.cached_property
     def _validate(self) -> Callable[..., Any]:
-        return validator_of(self._cls)
+        return _named_validator(self._cls, validator_of(self._cls), by_alias=self._by_alias)
 
     @functools.cached_property
     def _hidden_aliases(self) -> frozenset[str]:
@@ -249,14 +258,10 @@ class _Models:
         given: Any = _adapted(found, self._encoders) if self.has_code else found
         if self._is_root:
             given = given["root"]
-        elif self._paths:
-            given = _by_alias(given, self._paths)
-        if self._is_open and EXTRA_KEY in found:
-            given = self._with_extra(given)
-        made = self._validate(given, by_name=True, by_alias=self._by_alias)
+        made = self._with_extra(given) if self._is_open and EXTRA_KEY in found else self._validate(given)
         return with_lists(made) if self._is_lazy else made
 
-    def _with_extra(self, found: _Fields) -> _Fields:
+    def _with_extra(self, found: _Fields) -> Any:
         given = found.copy()
         given.update(extra := given.pop(EXTRA_KEY))
         # It would stand in for a missing field, neither validated nor hidden. SDKs do repeat the fields that they have.
@@ -264,7 +269,15 @@ class _Models:
         if taken := self._aliases.union(missing).intersection(extra):
             raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
         reject_repeated(self._hidden_aliases, extra)
-        return given
+        if self._alias_keys.isdisjoint(extra) or _keys_of(self._cls) is None:
+            return self._validate(given)
+        if _extra_annotation(self._cls) is not Any:  # it could not be validated
+            reject_repeated(self._alias_keys, extra)
+        repeated = {key: given.pop(key) for key in extra if key in self._alias_keys}  # the field needs that key
+        made = self._validate(given)
+        made.__pydantic_extra__.update(repeated)
+        made.__pydantic_fields_set__.update(repeated)
+        return made
 
 
 def _field(name: str, info: Any, *, is_root: bool) -> Field:
@@ -276,28 +289,32 @@ def _field(name: str, info: Any, *, is_root: bool) -> Field:
     return Field(name, info.annotation, argument, info.default, may_be_absent=True)
 
 
-# --- models with an __init__ of their own, which pydantic calls, and which then validates by alias
+def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) -> Callable[..., Any]:
+    """Return a function that validates fields by name. Validators that could tell get the keys that the class takes."""
+    if (keys := _keys_of(cls)) is None:
+        return functools.partial(validate, by_name=True, by_alias=by_alias)
+    by_name = None if has_ambiguous_keys(class_parts(cls)) else True
+    needs_no_alias = by_name and all(map(_takes_names, class_parts(cls)))
+
+    def with_keys(given: Any, **options: Any) -> Any:
+        accepted = copy.copy(given) if needs_no_alias else keys.renamed(given, is_by_name=True, keeps_names=True)
+        try:
+            return validate(accepted, by_name=by_name, **options)
+        except KeyError as error:  # the class may take names too, although its validator only knows the aliases
+            if not any(key in error.args for key in aliases_of(cls.__pydantic_fields__.values())):
+                raise
+            return validate(keys.renamed(given, is_by_name=True, keeps_names=False), by_name=by_name, **options)
+
+    return with_keys
 
 
-def _input_paths(cls: Any) -> dict[str, Sequence[str]]:
-    """Return where the constructor expects the fields that it does not take by name."""
-    if cls.model_config.get("validate_by_alias") is False:
-        return {}
-    parameters = signature_of(cls.__init__).parameters
-    paths = {}
-    for name, info in cls.model_fields.items():
-        alias = getattr(info.validation_alias, "choices", [info.validation_alias])[0]
-        if alias is not None and name not in parameters:
-            paths[name] = getattr(alias, "path", [alias])
-    return paths
+@functools.lru_cache(maxsize=1024)
+def _keys_of(cls: Any) -> InputKeys | None:
+    return input_keys(CoreSchema(cls.__pydantic_core_schema__))
 
 
-def _by_alias(found: _Fields, paths: Mapping[str, Sequence[str]]) -> _Fields:
-    given: _Fields = {}
-    for name, value in found.items():
-        *outer, last = paths.get(name, [name])
-        functools.reduce(lambda place, step: place.setdefault(step, {}), outer, given)[last] = value
-    return given
+def _takes_names(part: Mapping[str, Any]) -> bool:
+    return "config" not in part or (part["config"].get("validate_by_name") and not part.get("custom_init"))
 
 
 # --- iterators
@@ -305,7 +322,7 @@ def _by_alias(found: _Fields, paths: Mapping[str, Sequence[str]]) -> _Fields:
 
 def has_iterators(cls: Any) -> bool:
     """Return whether a class is one of pydantic's, and has an ``Iterable`` at any depth."""
-    return hasattr(cls, "__pydantic_core_schema__") and any(part["type"] == "generator" for part in class_parts(cls))
+    return has_validator(cls) and any(part["type"] == "generator" for part in class_parts(cls))
 
 
 # --- code of the application in a schema
@@ -325,13 +342,13 @@ def validator_of(cls: Any) -> Callable[..., Any]:
 
 def has_work_limit(cls: Any) -> bool:
     """Return whether a class is one of pydantic's, and some data would take its validator exponential time."""
-    return hasattr(cls, "__pydantic_validator__") and validator_of(cls) != cls.__pydantic_validator__.validate_python
+    return has_validator(cls) and validator_of(cls) != cls.__pydantic_validator__.validate_python
 
 
 def _has_code(cls: Any) -> bool:
     """Return whether validating an object runs functions that are not pydantic's own."""
     return any(
-        part.get("post_init") or part.get("custom_init") or _is_foreign(part.get("function"))
+        part.get("post_init") or part.get("custom_init") or is_foreign_validator(part.get("function"))
         for part in class_parts(cls)
     )
 
@@ -339,13 +356,6 @@ def _has_code(cls: Any) -> bool:
 def _reject_imports(cls: Any) -> None:
     if any(getattr(part.get("function"), "__name__", "") == "import_string" for part in class_parts(cls)):
         raise Unsupported("it has an ImportString, with which a peer could import any module")
-
-
-def _is_foreign(function: Any) -> bool:
-    if not callable(function):
-        return False
-    module = getattr(getattr(function, "func", function), "__module__", None) or ""
-    return not module.startswith("pydantic.") or module.endswith("_v1")  # which wraps the old kind of validators
 
 
 # --- values that differ between the object, the validator and the message
@@ -363,6 +373,11 @@ def _adapted(found: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
 def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
     """Return an adapter for each field whose annotation has a part that needs one."""
     return field_adapters({name: info.rebuild_annotation() for name, info in infos.items()}, for_part)
+
+
+def encoders_of(cls: Any, as_json: Sequence[str] = ()) -> dict[str, _Adapter]:
+    """Return what encodes the fields that pydantic decodes, apart from those that arrive as JSON data."""
+    return _adapters({name: info for name, info in cls.__pydantic_fields__.items() if name not in as_json}, _encoder)
 
 
 def field_adapters(annotations: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from .pydantic_kinds import is_pydantic_model
+
 ROW_STATE = "_sa_instance_state"
 """The attribute that ties a row to its session. Two objects must never share it."""
 
@@ -42,7 +44,7 @@ def is_related_rows(value: object) -> bool:
 def row_problem(row: Any, fields: Collection[str]) -> tuple[str, str] | None:
     """Return the first attribute that would arrive with another value, and the reason; None if there is none."""
     stored, mapped = vars(row), row._sa_class_manager  # noqa: SLF001 - as above
-    is_model = hasattr(row, "__pydantic_fields_set__")  # pydantic reads the __dict__, which loads nothing
+    is_model = is_pydantic_model(type(row))  # pydantic reads the __dict__, which loads nothing
     for name in mapped:
         if name in fields and name not in stored and (is_model or not _can_load(row, name)):
             return name, _NOT_LOADED

@@ -21,9 +21,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any
 
-from .core_schemas import input_paths, parsed_text, schema_parts
+from .core_schemas import (
+    Schema,
+    field_schemas,
+    input_paths,
+    item_schemas,
+    member_schemas,
+    parsed_text,
+    schema_parts,
+    wrapped_schema,
+)
 
-_Schema = Mapping[str, Any]
 _MAX_REPEATS = 1000
 """How often the average step may be repeated."""
 _MAX_LARGE_REPEATS, _FREE_STEPS = 32, 250_000
@@ -35,11 +43,10 @@ _STEP_CHARACTERS = 256
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _CONTAINERS = (dict, *_SEQUENCES)
 _CLASSES = ("model", "dataclass")
-_WRAPPED = ("schema", "python_schema", "lax_schema")
 TOO_DEEP = "it nests too deep for a recursive union of which pydantic tries each member; use Field(discriminator=...)"
 
 
-def with_work_limit(validate: Callable[..., Any], parts: Sequence[_Schema]) -> Callable[..., Any]:
+def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Callable[..., Any]:
     """Return a validator that raises ``ValueError`` for such data, given the :func:`schema_parts` of its schema."""
     branches = _Branches(parts)
     if not branches.refs:
@@ -87,7 +94,7 @@ def _spend(steps: int, distinct: int) -> bool:
 class _Branches:
     """Knows the keys at which several members of a union lead back to it."""
 
-    def __init__(self, parts: Sequence[_Schema]) -> None:
+    def __init__(self, parts: Sequence[Schema]) -> None:
         self._parts = parts
         self.named = {part["ref"]: part for part in parts if "ref" in part}
         inside = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
@@ -121,11 +128,13 @@ class _Branches:
     @functools.cached_property
     def _keys(self) -> set[str]:
         """The attributes that pydantic may read. Others may form cycles."""
-        return {path[0] for part in self._parts for field in _fields(part).items() for path in input_paths(*field)}
+        return {
+            path[0] for part in self._parts for field in field_schemas(part).items() for path in input_paths(*field)
+        }
 
     def _most_readers(self, kind: type) -> tuple[dict[Any, int], int, int] | None:
         """Return how many members may read each key of a type, any other key, and the maximum; None if none does."""
-        places = [one for part in self._parts for one in (*_fields(part).values(), *_elements(part))]
+        places = [one for part in self._parts for one in (*field_schemas(part).values(), *_elements(part))]
         found = collections.Counter[Any]()
         for place in places:
             found |= self._readers(place, kind, self.refs)
@@ -135,26 +144,26 @@ class _Branches:
         readers = {key: count + others for key, count in found.items()}
         return readers, others or 1, max(readers.values(), default=others or 1)
 
-    def _branches(self, part: _Schema, ref: str) -> bool:
+    def _branches(self, part: Schema, ref: str) -> bool:
         found = (self._readers(part, kind, {ref}) for kind in (dict, list) if part["type"] == "union")
         return any(readers.pop(_EVERY_KEY, 0) + max(readers.values(), default=0) > 1 for readers in found)
 
     def _readers(
-        self, schema: _Schema, kind: type, refs: set[str], above: tuple[int, ...] = ()
+        self, schema: Schema, kind: type, refs: set[str], above: tuple[int, ...] = ()
     ) -> collections.Counter[Any]:
         """Count how often a schema passes each key of a value to one that leads to some definitions."""
         found = collections.Counter[Any]()
         if id(schema) in above or not _enters(schema, kind):
             return found
-        wrapped = _wrapped(schema, self.named)
+        wrapped = wrapped_schema(schema, self.named)
         if inner := [wrapped] if wrapped else list(_tried(schema, kind, self.named)):
             counts = (self._readers(one, kind, refs, (*above, id(schema))) for one in inner)
-            return functools.reduce(operator.or_ if schema["type"] == "tagged-union" else operator.add, counts)
+            return functools.reduce(operator.or_ if schema.get("type") == "tagged-union" else operator.add, counts)
         if issubclass(kind, _SEQUENCES):
-            others = _items(schema)
+            others = item_schemas(schema)
         else:
             others = [schema.get("values_schema"), schema.get("extras_schema")] if issubclass(kind, dict) else []
-            for name, field in _fields(schema).items():
+            for name, field in field_schemas(schema).items():
                 if self._leads_to(refs, field):
                     found.update({path[0] for path in input_paths(name, field)})
         if self._leads_to(refs, others):
@@ -169,58 +178,28 @@ class _Branches:
         return not refs.isdisjoint(found)
 
 
-def _refs(parts: Sequence[_Schema]) -> set[str]:
+def _refs(parts: Sequence[Schema]) -> set[str]:
     return {part["schema_ref"] for part in parts if part["type"] == "definition-ref"}
 
 
-def _members(schema: _Schema) -> list[_Schema]:
-    """Return the schemas to which a union or a chain passes its input."""
-    found = schema.get("choices") or schema.get("steps", ())
-    return [one[0] if isinstance(one, tuple) else one for one in (found.values() if isinstance(found, dict) else found)]
-
-
-def _wrapped(schema: _Schema, named: Mapping[str, _Schema]) -> _Schema | None:
-    """Return the only schema to which another one passes its input."""
-    if schema["type"] == "definition-ref":
-        return named.get(schema["schema_ref"])
-    if schema["type"] == "call":
-        return schema.get("arguments_schema")
-    return next((schema[key] for key in _WRAPPED if key in schema), None)
-
-
-def _tried(schema: _Schema, kind: type, named: Mapping[str, _Schema]) -> Iterator[_Schema]:
+def _tried(schema: Schema, kind: type, named: Mapping[str, Schema]) -> Iterator[Schema]:
     """Yield the members that get a value of some type. An exact match ends the search."""
-    for member in _members(schema):
+    for member in member_schemas(schema):
         yield member
         found = named.get(member.get("schema_ref", ""), member)
         if found["type"] in _CLASSES and found["cls"] is kind and not _reads_objects(found, is_own=True):
             break
 
 
-def _items(schema: _Schema) -> list[Any]:
-    """Return the schemas for the items of a sequence; the last one also stands for further items."""
-    if schema["type"] in ("named-tuple", "arguments"):
-        return list(_fields(schema).values())
-    items = schema.get("items_schema", [])
-    return [items] if isinstance(items, dict) else items
+def _elements(schema: Schema) -> list[Schema]:
+    return [*item_schemas(schema), *(schema[key] for key in ("values_schema", "extras_schema") if key in schema)]
 
 
-def _elements(schema: _Schema) -> list[_Schema]:
-    return [*_items(schema), *(schema[key] for key in ("values_schema", "extras_schema") if key in schema)]
-
-
-def _reads_objects(schema: _Schema, *, is_own: bool) -> bool:
+def _reads_objects(schema: Schema, *, is_own: bool) -> bool:
     """Return whether a class validates the attributes of its own objects, or of other ones."""
     config = schema.get("config", {})
     again = schema.get("revalidate_instances", config.get("revalidate_instances")) == "always"
     return bool(again if is_own else config.get("from_attributes"))
-
-
-def _fields(schema: _Schema) -> dict[str, _Schema]:
-    if schema["type"] in ("dataclass", "call"):  # the schema that they wrap has the fields
-        return {}
-    found = schema.get("fields") or schema.get("arguments_schema", ())
-    return found if isinstance(found, dict) else {one["name"]: one for one in found}
 
 
 # --- data
@@ -255,48 +234,48 @@ class _Place:
 class _StepCounter:
     """Counts the steps for one value."""
 
-    def __init__(self, named: Mapping[str, _Schema]) -> None:
+    def __init__(self, named: Mapping[str, Schema]) -> None:
         self._named = named
         self.distinct = 1
 
-    def steps(self, schema: _Schema, place: _Place) -> int:
+    def steps(self, schema: Schema, place: _Place) -> int:
         """Return the steps of validating a place, including the repeated ones."""
-        while (wrapped := _wrapped(schema, self._named)) is not None and _enters(schema, type(place.value)):
-            schema, place = wrapped, place.parsed if schema["type"] == "json" else place
+        while (wrapped := wrapped_schema(schema, self._named)) is not None and _enters(schema, type(place.value)):
+            schema, place = wrapped, place.parsed if schema.get("type") == "json" else place
         if id(schema) not in place.steps:
             value = place.value
             own = 1 + (len(value) // _STEP_CHARACTERS if isinstance(value, (str, bytes)) else 0)
             place.steps[id(schema)] = own  # a union may be its own member
             self.distinct += own
             counts = [0, *itertools.starmap(self.steps, self._next(schema, place))]
-            place.steps[id(schema)] += max(counts) if schema["type"] == "tagged-union" else sum(counts)
+            place.steps[id(schema)] += max(counts) if schema.get("type") == "tagged-union" else sum(counts)
         return place.steps[id(schema)]
 
-    def _next(self, schema: _Schema, place: _Place) -> Iterator[tuple[_Schema, _Place]]:
+    def _next(self, schema: Schema, place: _Place) -> Iterator[tuple[Schema, _Place]]:
         yield from ((member, place) for member in _tried(schema, type(place.value), self._named))
         yield from _inner_steps(schema, place)
 
 
-def _enters(schema: _Schema, kind: type) -> bool:
+def _enters(schema: Schema, kind: type) -> bool:
     """Return whether a schema passes the values of a type to the one that it wraps."""
     if kind is type(None):
         return False
-    if schema["type"] not in _CLASSES or issubclass(kind, dict):
+    if schema.get("type") not in _CLASSES or issubclass(kind, dict):
         return True
     is_own = schema["cls"] in kind.__mro__
     return _reads_objects(schema, is_own=is_own) or (bool(schema.get("root_model")) and not is_own)
 
 
-_ANY: _Schema = {"type": "any"}
+_ANY: Schema = {"type": "any"}
 
 
-def _inner_steps(schema: _Schema, place: _Place) -> Iterator[tuple[_Schema, _Place]]:
-    kind, value = schema["type"], place.value
+def _inner_steps(schema: Schema, place: _Place) -> Iterator[tuple[Schema, _Place]]:
+    kind, value = schema.get("type"), place.value
     if isinstance(value, _SEQUENCES):
-        items = _items(schema)
+        items = item_schemas(schema)
         yield from ((items[min(at, len(items) - 1)], one) for at, one in (place.inner.items() if items else ()))
     elif isinstance(value, dict) or kind in ("model-fields", "dataclass-args"):
-        fields = _fields(schema)
+        fields = field_schemas(schema)
         for name, field in fields.items():
             yield from ((field, one) for path in input_paths(name, field) if (one := place.at(path)) is not None)
         if others := schema.get("values_schema") or schema.get("extras_schema") or (fields and _ANY):

@@ -16,6 +16,7 @@ from typing import Any
 
 from .constraints import is_field_info
 from .pydantic_classes import class_parts
+from .pydantic_kinds import has_validator, is_pydantic_model
 
 
 class Validation(enum.Enum):
@@ -36,7 +37,7 @@ def validation_of(cls: Any) -> Validation:
     found = class_parts(cls)
     if any(map(_has_callback, found)):
         return Validation.CODE
-    is_plain = hasattr(cls, "model_fields") and all(map(_is_plain_schema, found)) and not _has_own_schema(cls, [])
+    is_plain = is_pydantic_model(cls) and all(map(_is_plain_schema, found)) and not _has_own_schema(cls, [])
     return Validation.TYPES if is_plain else Validation.CONSTRAINTS
 
 
@@ -117,7 +118,7 @@ def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
     inner += [getattr(annotation, name, None) for name in ("__supertype__", "__value__", "__bound__")]
     if is_field_info(annotation):
         inner += [annotation.annotation, *annotation.metadata]
-    elif isinstance(annotation, type) and hasattr(annotation, "__pydantic_fields__"):
+    elif has_validator(annotation):
         inner += annotation.__pydantic_fields__.values()
     return any(_has_own_schema(one, seen) for one in inner if one is not None)
 

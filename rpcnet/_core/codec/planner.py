@@ -45,8 +45,9 @@ from rpcnet._types.constraints import Constraint, constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
-from rpcnet._types.models import is_model, is_root_model, is_typed_dict, model_of, same_classes
+from rpcnet._types.models import is_model, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_classes import has_iterators, validator_of
+from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.time_zones import key_of, read_zoned
 from rpcnet._types.validation import Validation, is_pure, validation_of
 from rpcnet._util.introspection import signature_of

@@ -23,7 +23,7 @@ import attrs
 from rpcnet._core.codec import plans
 from rpcnet._types.annotations import Annotation, Form, describe, fields_of
 from rpcnet._types.fields import UNSET_KEY
-from rpcnet._types.models import is_root_model
+from rpcnet._types.pydantic_kinds import is_root_model
 
 from .array_plans import read_packed
 from .bulky import BULKY_PART_BYTES

@@ -45,7 +45,7 @@ from rpcnet._types.annotations import (
 )
 from rpcnet._types.arrays import ELEMENTS, ArrayType
 from rpcnet._types.fields import Field
-from rpcnet._types.models import is_root_model
+from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 
 from .scalar_types import SCALARS

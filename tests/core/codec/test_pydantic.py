@@ -588,3 +588,45 @@ def test_a_codec_for_released_callers_does_not_list_unset_fields() -> None:
     assert cbor2.loads(labels.encode_result([Labels()])) == [{"tags": []}]
     assert cbor2.loads(labels._for_bulky().encode_result([Labels()])) == [{"tags": []}]
     assert codec(Labels, result=Entry).without_unset() is None
+
+
+@pytest.mark.parametrize("takes_names", [False, True])
+def test_a_validator_reads_a_field_by_its_alias(takes_names: bool) -> None:
+    class Booking(BaseModel, alias_generator=to_camel, populate_by_name=takes_names):
+        first_day: int
+        last_day: int = Field(validation_alias=AliasPath("days", -1))
+        second_day: int = Field(validation_alias=AliasPath("days", 1))
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def check(cls, data: Any) -> Any:
+            if data["firstDay"] > data["days"][-1]:
+                raise ValueError("it ends too early")
+            return data
+
+    value = Booking(firstDay=1, days=[1, 2, 3])
+    assert round_trip(Booking, value) == value
+    with pytest.raises(InvalidArgument, match="it ends too early"):
+        received(Booking, {"first_day": 4, "second_day": 2, "last_day": 3})
+
+
+def test_a_validator_gets_names_if_its_class_takes_them() -> None:
+    seen = set()
+
+    class Booking(BaseModel, alias_generator=to_camel, populate_by_name=True):
+        first_day: int
+        _check = pydantic.model_validator(mode="before")(lambda data: seen.update(data) or data)
+
+    assert round_trip(Booking, Booking(first_day=1)).first_day == 1
+    assert seen == {"first_day"}
+
+
+def test_a_validator_may_write_aliases_and_an_extra_field_may_repeat_one() -> None:
+    class Embeddings(BaseModel, extra="allow"):
+        float_: list[float] = Field(alias="float")
+        _rename = pydantic.model_validator(mode="before")(lambda data: {key.rstrip("_"): data[key] for key in data})
+
+    value = Embeddings(float=[0.5], other=1)
+    assert round_trip(Embeddings, value) == value
+    value.float = [1.5]
+    assert round_trip(Embeddings, value) == value

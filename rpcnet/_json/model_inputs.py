@@ -1,0 +1,161 @@
+"""Gives validators the input that they get in FastAPI, although the gateway has converted the request.
+
+The ordinary codec creates objects from the inside out. A validator with ``mode="before"`` would get inner models and
+members of enums, and a check that looks for dicts and text would be skipped.
+
+The rules of this file:
+
+* A field whose input code of the application can see becomes JSON data again, and pydantic validates all of it at once.
+* A value that pydantic would not read back from JSON, such as bytes or an array, is given as an object.
+* The types of values are checked as strictly as by the ordinary codec, and have the same limits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import types
+import uuid
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from rpcnet._core.codec.conversion import Conversions, members_by_wire
+from rpcnet._core.codec.copies import copied
+from rpcnet._core.codec.scalars import Conversion, Mismatch
+from rpcnet._types.annotations import Annotation, Form, describe, extra_of, fields_of, strip, union_tags
+from rpcnet._types.core_schemas import CoreSchema
+from rpcnet._types.delegation import check_lengths
+from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.pydantic_classes import encoders_of, validates_by_name
+from rpcnet._types.pydantic_kinds import has_validator, is_root_model
+from rpcnet._types.rows import is_row_class
+
+from .libraries import adapter_of, is_beyond_pydantic_class, needs_objects, written_fields
+from .readers import PydanticReader
+
+_Convert = Callable[[Any], Any]
+
+
+def fields_seen_as_input(described: Annotation) -> frozenset[str]:
+    """Return the fields of a pydantic class whose input code of the application can see; none for other types."""
+    cls = described.type
+    if described.form is not Form.CLASS or not has_validator(cls) or is_row_class(cls) or not validates_by_name():
+        return frozenset()
+    schema = CoreSchema(cls.__pydantic_core_schema__)
+    return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))
+
+
+class InputConversions(Conversions):
+    """Unpacks the arguments of JSON calls."""
+
+    def __init__(self, max_depth: int, max_bytes: int) -> None:
+        super().__init__(max_depth, max_bytes)
+        self._adapter = functools.cache(lambda described: adapter_of(described.type))
+        self._converters = functools.cache(self._field_converters)
+        self._reader = functools.cache(_reader)
+        self._seen = functools.cache(fields_seen_as_input)
+
+    def _make(self, described: Annotation) -> Conversion:
+        usual = super()._make(described)
+
+        def unpack(packed: Any, _: Any) -> Any:
+            if not (seen := self._seen(described)) or not _is_object(packed, described):
+                return usual.unpack(packed, None)
+            data = self._object(packed, described, seen)
+            try:
+                return self._reader(described).read(data)
+            except Mismatch as mismatch:
+                raise Mismatch(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path) from None
+
+        return Conversion(usual.exact, usual.pack, unpack) if described.form is Form.CLASS else usual
+
+    def _value(self, annotation: Any, packed: Any) -> Any:
+        return self.of(annotation).unpack(packed, None)
+
+    def _data(self, annotation: Any, packed: Any) -> Any:
+        """Return the JSON data for a packed value, with the names of fields, and ``[name, value]`` in unions."""
+        described = describe(annotation)
+        form, arguments, kind = described.form, described.arguments, type(packed)
+        if kind is list and form is Form.LIST and describe(arguments[0]).form is Form.PLAIN:
+            return self._value(types.GenericAlias(list, strip(arguments[0])), packed)  # quicker for vectors
+        if form is Form.CLASS and _is_object(packed, described):
+            return self._object(packed, described, None)
+        if form is Form.UNION and (tags := union_tags(arguments)):
+            for member, tag in tags.items():
+                if kind is list and len(packed) == 2 and packed[0] == tag:
+                    data = self._data(member, packed[1])
+                    return [tag, data] if type(data) in (dict, list, str, int) else data
+        elif form is Form.UNION and kind in (dict, list) and (member := members_by_wire(arguments).get(kind)):
+            return self._data(member, packed)
+        elif form is Form.DICT and kind is dict:
+            self._value(
+                types.GenericAlias(dict, (strip(arguments[0]), None)), dict.fromkeys(packed)
+            )  # checks the hashes
+            items = ((key, arguments[1], one) for key, one in packed.items())
+            return dict(zip([self._data(arguments[0], key) for key in packed], self._each(items), strict=True))
+        elif form is Form.TUPLE and kind is list and len(packed) == len(arguments):
+            return self._each(zip(range(len(packed)), arguments, packed, strict=True))
+        elif form in (Form.LIST, Form.RUN, Form.SET) and kind is list:
+            if form is Form.SET:
+                self._value(types.GenericAlias(set, strip(arguments[0])), copied(packed, {}))  # as above
+            return self._each((at, arguments[0], one) for at, one in enumerate(packed))
+        return self._scalar(described, packed)
+
+    def _each(self, items: Iterable[tuple[Any, Any, Any]]) -> list[Any]:
+        found = []
+        for step, annotation, packed in items:
+            try:
+                found.append(self._data(annotation, packed))
+            except Mismatch as mismatch:
+                raise mismatch.inside(f"[{step!r:.40}]") from None
+        return found
+
+    def _scalar(self, described: Annotation, packed: Any) -> Any:
+        value = self.without_constraints(described).unpack(packed, None)
+        data = str(value) if type(value) is uuid.UUID else packed
+        if data is not value and type(data) in (str, int) and described.form is not Form.CUSTOM:
+            with contextlib.suppress(Exception):  # pydantic does not know the type, or reads it in another way
+                read = self._adapter(described).validate_python(data)
+                if type(read) is type(value) and read == value:
+                    return data
+        return value
+
+    def _object(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
+        converters, extra = self._converters(described, seen), extra_of(described)
+        is_root = is_root_model(described.type)
+        packed, found = {"root": packed} if is_root else packed, {}
+        check_lengths(fields_of(described), packed)
+        for name, inner in packed.items():
+            try:
+                if name in converters:
+                    found[name] = converters[name](inner)
+                elif extra is not None:
+                    found[name] = self._data(extra, inner)
+            except Mismatch as mismatch:
+                raise mismatch.inside(f".{name!s:.40}") from None
+        return found["root"] if is_root else found
+
+    def _field_converters(self, described: Annotation, seen: frozenset[str] | None) -> dict[str, _Convert]:
+        """Return what converts each field, given those that become data; None stands for all."""
+        written = written_fields(described)
+        encoders = encoders_of(described.type) if has_validator(described.type) else {}
+
+        def converter(name: str, annotation: Any) -> _Convert:
+            if name in encoders and not fields_of(described)[name].delegate:
+                return lambda packed: encoders[name](self._value(annotation, packed))
+            is_data = (seen is None or name in seen) and not needs_objects(written.get(name))
+            return functools.partial(self._data if is_data else self._value, annotation)
+
+        return {name: converter(name, one.annotation) for name, one in fields_of(described).items() if one.argument}
+
+
+def _is_object(packed: Any, described: Annotation) -> bool:
+    """Return whether pydantic can create an object from the data. Only the default of an argument has unset fields."""
+    if is_beyond_pydantic_class(described.type) or is_row_class(described.type):
+        return False
+    return is_root_model(described.type) or (type(packed) is dict and UNSET_KEY not in packed)
+
+
+def _reader(described: Annotation) -> PydanticReader:
+    annotation = described.type[described.arguments] if described.arguments else described.type
+    return PydanticReader(annotation, adapter_of(annotation), is_converted=True)

@@ -1,0 +1,32 @@
+"""Recognizes pydantic's classes by their attributes, without importing it."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+
+def has_validator(cls: Any) -> bool:
+    """Return whether a class has pydantic's fields, schema, validator and serializer, even if only by inheritance."""
+    return hasattr(cls, "__pydantic_validator__") and hasattr(cls, "__pydantic_fields__")
+
+
+def is_pydantic_model(cls: Any) -> bool:
+    """Return whether a class derives from ``BaseModel``."""
+    return hasattr(cls, "__pydantic_generic_metadata__")
+
+
+def is_root_model(cls: type) -> bool:
+    """Return whether a class is a ``RootModel``, which is sent as its only field."""
+    return getattr(cls, "__pydantic_root_model__", False)
+
+
+def is_pydantic_dataclass(cls: type) -> bool:
+    """Return whether a class is a dataclass whose constructor pydantic has generated."""
+    owner = next(base for base in cls.__mro__ if "__init__" in vars(base))
+    return dataclasses.is_dataclass(cls) and "__pydantic_validator__" in vars(owner)
+
+
+def config_of(cls: Any) -> Any:
+    """Return pydantic's settings for a model, a dataclass or a typed dict; empty if it has none."""
+    return cls.model_config if is_pydantic_model(cls) else getattr(cls, "__pydantic_config__", {})

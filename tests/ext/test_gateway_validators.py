@@ -1,0 +1,362 @@
+"""Validators see behind the gateway what they see in FastAPI, however a request spells its keys.
+
+Each seed nests some classes, with aliases of every kind and validators of every mode. Each validator records its input,
+and refuses an administrator at any depth. FastAPI gets the request with aliases, and the gateway with any spelling.
+"""
+
+import collections
+import copy
+import dataclasses
+import datetime as dt
+import enum
+import json
+import random
+import uuid
+from collections.abc import AsyncIterator
+from decimal import Decimal
+from fractions import Fraction
+from typing import Annotated, Any, Literal, NamedTuple
+from zoneinfo import ZoneInfo
+
+import attrs
+import fastapi
+import pydantic
+import pytest
+from _sites import LINES, call, client_of, in_asyncio, in_both_styles, refusal, site
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, field_validator, model_validator
+from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
+
+import rpcnet
+
+Role = enum.Enum("Role", {"GUEST": "guest", "ADMIN": "admin"})
+
+
+def has_admin(data):
+    """Look for the aliases in plain data, as a check that was written for FastAPI does."""
+    if isinstance(data, dict):
+        return any(has_admin(inner) for key, inner in data.items() if "_" not in key)
+    return any(map(has_admin, data)) if isinstance(data, list) else data == "admin"
+
+
+def no_admin(data):
+    if has_admin(data):
+        raise ValueError("no administrators")
+    return data
+
+
+def service_of(annotations, received):
+    """Return a service and a FastAPI application, with the methods m0, m1 and so on."""
+    app, methods = fastapi.FastAPI(), {}
+    for number, annotation in enumerate(annotations):
+
+        async def method(self, value: annotation) -> None:
+            received.append(value)
+
+        async def route(value: Annotated[annotation, fastapi.Body(embed=True)]) -> None:
+            received.append(value)
+
+        method.__name__ = f"m{number}"
+        methods[method.__name__] = rpcnet.rpc(method)
+        app.post(f"/Users/m{number}")(route)
+    return rpcnet.service(type("Users", (), methods))(), app
+
+
+class Other(BaseModel):
+    kind: Literal["other"]
+
+
+class Classes:
+    """Generates types, each with a function that returns one request with aliases and in a random spelling."""
+
+    def __init__(self, rng, style):
+        self.rng, self.style, self.seen, self.count = rng, style, [], 0
+
+    def check(self, data):
+        self.seen.append(copy.deepcopy(data))
+        return no_admin(data)
+
+    def leaf(self):
+        roles = ["guest", "guest", "admin"]
+        others = [(dt.date, ["2030-01-02"]), (uuid.UUID, [str(uuid.UUID(int=7))]), (set[int], [[1]])]
+        kind, values = self.rng.choice(
+            [(str, roles), (Role, roles), (pydantic.SecretStr, roles), self.rng.choice(others)]
+        )
+        return kind, lambda: [self.rng.choice(values)] * 2
+
+    def nested(self, depth):
+        cls, make = self.cls(depth, self.rng.choice(["model", "model", "dataclass", "typed dict"]))
+
+        def member():
+            aliased, spelled = make()
+            return aliased, self.rng.choice([spelled, [cls.__name__, spelled]])
+
+        return self.rng.choice(
+            [
+                (cls, make),
+                (cls | None, make),
+                (cls | Other, member),
+                (Annotated[cls | Other, Field(discriminator="kind")], member),
+                (list[cls], lambda: [[one] for one in make()]),
+                (pydantic.RootModel[list[cls]], lambda: [[one] for one in make()]),
+                (tuple[int, cls], lambda: [[1, one] for one in make()]),
+                (dict[str, cls], lambda: [{"key": one} for one in make()]),
+            ]
+        )
+
+    def alias(self, name):
+        """Return the settings of a field, and the path of its value."""
+        key = name.replace("_", "-")
+        return self.rng.choice(
+            [
+                (Field(), [to_camel(name)]),
+                (Field(alias=key), [key]),
+                (Field(validation_alias=key), [key]),
+                (Field(validation_alias=AliasChoices(key, key.upper())), [key]),
+                (Field(validation_alias=AliasPath(key, "in")), [key, "in"]),
+                (Field(validation_alias=AliasPath(key, 0)), [key, 0]),
+            ]
+        )
+
+    def field_check(self, annotation):
+        check, validate = self.check, pydantic.TypeAdapter(annotation).validate_python
+        return self.rng.choice(
+            [
+                *[None] * 3,
+                pydantic.BeforeValidator(check),
+                pydantic.AfterValidator(check),
+                pydantic.WrapValidator(lambda data, handler: handler(check(data))),
+                pydantic.PlainValidator(lambda data: validate(check(data))),
+            ]
+        )
+
+    def class_check(self, kind):
+        check = self.check
+        choices = [
+            {},
+            {"check": model_validator(mode="before")(lambda cls, data: check(data))},
+            {"check": model_validator(mode="wrap")(lambda cls, data, handler: handler(check(data)))},
+            {"check": model_validator(mode="after")(lambda self: check(self))},  # noqa: PLW0108 - it needs a function
+            {"check": field_validator("the_first", mode="before")(lambda cls, data: check(data))},
+            {"__init__": lambda self, **data: BaseModel.__init__(self, **check(data))},
+        ]
+        return self.rng.choice(choices if kind == "model" else choices[:-1])
+
+    def cls(self, depth, kind="model"):
+        rng, hints, fields = self.rng, {"kind": Literal["own"]}, {}
+        for name in ("the_first", "the_second"):
+            annotation, make = self.nested(depth - 1) if depth and rng.random() < 0.6 else self.leaf()
+            settings, path = self.alias(name)
+            hints[name], fields[name] = Annotated[annotation, self.field_check(annotation), settings], (path, make)
+        self.count += 1
+        name, config = f"Class{self.count}", {"alias_generator": to_camel, "extra": rng.choice(["ignore", "forbid"])}
+        body = {"__annotations__": hints, "__module__": __name__, **self.class_check(kind)}
+        if kind == "model":
+            cls = type(name, (BaseModel,), {**body, "model_config": config})
+        elif kind == "dataclass":
+            cls = pydantic.dataclasses.dataclass(type(name, (), body), config=config)
+        else:
+            cls = pydantic.with_config(config)(TypedDict(name, hints))
+        return cls, lambda: self.request(fields)
+
+    def request(self, fields):
+        aliased, spelled = {"kind": "own"}, {"kind": "own"}
+        for name, ((key, *rest), make) in fields.items():
+            values = make()
+            inside = [[one] if rest == [0] else {"in": one} if rest else one for one in values]
+            aliased[key] = inside[0]
+            if self.rng.random() < 0.5 or (rest and (self.style == "rpcnet" or "Class" in str(values))):
+                spelled[name] = values[1]  # the default style has no paths, and no member is named inside one
+            else:
+                spelled[key] = inside[1]
+        return aliased, spelled
+
+
+@in_both_styles
+@pytest.mark.parametrize("seed", range(40))
+@in_asyncio
+async def test_generated_validators_see_and_refuse_what_they_do_in_fastapi(seed, style):
+    classes, statuses = Classes(random.Random(seed), style), set()
+    kinds, seen = [classes.cls(depth) for depth in (0, 0, 1, 1, 2, 2)], classes.seen
+    service, app = service_of([cls for cls, _ in kinds], seen)
+    async with site(service, style) as (http, _), client_of(app) as reference:
+        for number, (_, make) in 6 * list(enumerate(kinds)):
+            aliased, spelled = make()
+            seen.clear()
+            theirs = await reference.post(f"/Users/m{number}", json={"value": aliased})
+            expected = seen.copy()
+            seen.clear()
+            ours = await http.post(f"/Users/m{number}", json={"value": spelled})
+            assert (theirs.status_code, ours.status_code) in ((200, 200), (422, 400)), (spelled, ours.text)
+            if ours.is_success:
+                assert [one for one in expected if one not in seen] == [], spelled
+                assert [one for one in seen if one not in expected] == [], spelled
+            else:
+                assert "no administrators" in ours.text
+            statuses.add(ours.status_code)
+    assert statuses == {200, 400}
+
+
+class Guarded(BaseModel, alias_generator=to_camel, arbitrary_types_allowed=True):
+    _check = model_validator(mode="before")(no_admin)
+
+
+class User(Guarded):
+    user_role: Role = Role.GUEST
+
+
+def guarded(annotation):
+    return pydantic.create_model("Holder", __base__=Guarded, the_value=(annotation, ...))
+
+
+@in_both_styles
+@pytest.mark.parametrize("checked", ["userRole", "user_role"])
+@pytest.mark.parametrize("look_up", [dict.get, dict.__getitem__])
+@in_asyncio
+async def test_a_class_that_takes_names_too_is_checked_in_both_spellings(style, checked, look_up):
+    class Both(BaseModel, alias_generator=to_camel, populate_by_name=True):
+        user_role: str
+
+        @model_validator(mode="before")
+        @classmethod
+        def check(cls, data):
+            no_admin(look_up(data, checked))
+            return data
+
+    async with site(service_of([Both], received := [])[0], style) as (http, _):
+        for key in (checked, "user_role"):
+            await call(http, "/Users/m0", value={key: "guest"})
+            assert received.pop().user_role == "guest"
+            assert "no administrators" in await refusal(http, "/Users/m0", value={key: "admin"})
+
+
+class Cat(BaseModel, alias_generator=to_camel):
+    pet_name: str
+
+
+class Dog(Cat):
+    pass
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_named_member_keeps_its_class_and_is_checked(style):
+    async with site(service_of([guarded(Cat | Dog)], received := [])[0], style) as (http, _):
+        for cls in (Cat, Dog):
+            await call(http, "/Users/m0", value={"the_value": [cls.__name__, {"pet_name": "Rex"}]})
+            assert received.pop().the_value == cls(petName="Rex")
+            value = {"the_value": [cls.__name__, {"pet_name": "admin"}]}
+            assert "no administrators" in await refusal(http, "/Users/m0", value=value)
+
+
+class And(BaseModel):
+    op: Literal["and"]
+    name: str = ""
+    inner: "And | Or | None" = None
+
+
+class Or(And):
+    op: Literal["or"]
+
+
+@in_both_styles
+@in_asyncio
+async def test_deep_nesting_does_not_hide_a_value_from_a_validator(style):
+    value = {"op": "or", "name": "admin"}
+    for _ in range(20):
+        value = {"op": "and", "inner": value}
+    async with site(service_of([guarded(And)], [])[0], style) as (http, _):
+        assert "discriminator" in await refusal(http, "/Users/m0", value={"theValue": value})
+
+
+TODAY = Field(default_factory=dt.date.today)
+
+
+@attrs.frozen
+class Envelope:
+    user: User
+
+
+@rpcnet.service
+class Imports:
+    @rpcnet.rpc
+    async def wrapped(self, when: dt.date = TODAY, envelope: Envelope | None = None) -> str:
+        return envelope.user.user_role.name
+
+    @rpcnet.rpc
+    async def many(self, users: AsyncIterator[User]) -> list[str]:
+        return [user.user_role.name async for user in users]
+
+
+@in_both_styles
+@pytest.mark.parametrize(("role", "status"), [("guest", 200), ("admin", 400)])
+@in_asyncio
+async def test_models_in_streams_and_in_other_classes_are_checked(style, role, status):
+    async with site(Imports(), style) as (http, _):
+        wrapped = await http.post("/Imports/wrapped", json={"envelope": {"user": {"user_role": role}}})
+        many = await http.post("/Imports/many", content=json.dumps({"user_role": role}), headers=LINES)
+    assert (wrapped.status_code, many.status_code) == (status, status)
+
+
+class Point(NamedTuple):
+    x: int
+
+
+@dataclasses.dataclass
+class Plain:
+    day: dt.date
+
+
+class Swapped(BaseModel):
+    one: int = Field(0, alias="two")
+    two: int = Field(0, alias="one")
+
+
+class Open(BaseModel, extra="allow", strict=True):
+    day: dt.date
+
+
+DAY = dt.date(2030, 1, 2)
+CONVERTED = [
+    (bytes, "AP8=", b"\0\xff"),
+    (pydantic.Base64Bytes, "AP8=", b"\0\xff"),
+    (pydantic.Json[Cat], {"pet_name": "Rex"}, Cat(petName="Rex")),
+    (float, "Infinity", float("inf")),
+    (Role, "GUEST", Role.GUEST),
+    (Literal[Role.GUEST], "guest", Role.GUEST),
+    (int | Decimal, "5", Decimal(5)),
+    (str | dt.date, ["date", "2030-01-02"], DAY),
+    (list[int] | set[int], ["set", [1]], {1}),
+    (Cat | dict[str, str], ["dict", {"name": "Rex"}], {"name": "Rex"}),
+    (dict[dt.date, int], {"2030-01-02": 1}, {DAY: 1}),
+    (collections.deque[int], [1], collections.deque([1])),
+    (pydantic.SkipValidation[dt.date], "2030-01-02", DAY),
+    (pydantic.InstanceOf[Plain], {"day": "2030-01-02"}, Plain(DAY)),
+    (Fraction, "1/3", Fraction(1, 3)),
+    (ZoneInfo, "Europe/Paris", ZoneInfo("Europe/Paris")),
+    (complex, "1+2j", 1 + 2j),
+    (Point, {"x": 1}, Point(1)),
+    (Envelope, {"user": {}}, Envelope(User())),
+    (Swapped, {"one": 1}, Swapped(two=1)),
+    (Open, {"day": "2030-01-02", "more": [1]}, Open(day=DAY, more=[1])),
+    (Any, {"the_value": 1}, {"the_value": 1}),
+]
+
+
+@in_asyncio
+async def test_a_validator_does_not_change_how_the_default_style_converts_values():
+    service, _ = service_of([guarded(annotation) for annotation, _, _ in CONVERTED], received := [])
+    async with site(service, "rpcnet") as (http, _):
+        for number, (_, data, expected) in enumerate(CONVERTED):
+            await call(http, f"/Users/m{number}", value={"the_value": data})
+            assert repr(received.pop().the_value) == repr(expected)
+
+
+@in_asyncio
+async def test_a_name_means_its_own_field_in_the_default_style():
+    class Checked(Swapped):
+        note: Annotated[str, pydantic.BeforeValidator(no_admin)] = ""
+
+    async with site(service_of([Checked], received := [])[0], "rpcnet") as (http, _):
+        await call(http, "/Users/m0", value={"one": 1})
+    assert received == [Checked(two=1)]
