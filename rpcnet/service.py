@@ -69,6 +69,7 @@ _MARK = "__rpcnet_rpc__"
 _DEFINITION = "__rpcnet_service__"
 _SERVED = "__rpcnet_served__"
 _CONTRACTS = "__rpcnet_contracts__"
+_MAX_CONCURRENCY = 1_000_000
 
 
 # The overloads go from specific to general: an async generator is also a function that returns something.
@@ -126,6 +127,7 @@ def rpc(
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
+    concurrency: int | None = None,
 ) -> _Decorator: ...
 @overload
 def rpc(
@@ -136,6 +138,7 @@ def rpc(
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
+    concurrency: int | None = None,
 ) -> _AsyncioDecorator: ...
 
 
@@ -149,6 +152,7 @@ def rpc(
     allow: str | Selector | None = None,
     key: str | None = None,
     spill_over: float | None = None,
+    concurrency: int | None = None,
 ) -> Callable[..., Any]:
     """Mark a method of a service as callable from other nodes.
 
@@ -182,19 +186,36 @@ def rpc(
             the same process, as long as it is available and not much busier than the others.
         spill_over: a call goes to the next owner of its key if the first has this many calls more than twice the
             average of the others; ``math.inf`` for never. The default is 8, or the size of a batch if that is larger.
+        concurrency: how many calls of the method may run concurrently in each process. Further calls wait at their
+            callers until some node can start them. It is not a part of the contract, so an override may change it.
 
     Raises:
         ConfigError: the decorated object is not a plain function, or an option is invalid; for a selector, with the
             column.
     """
     mark = functools.partial(
-        _mark, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow, key=key, spill_over=spill_over
+        _mark,
+        idempotent=idempotent,
+        raises=raises,
+        asyncio=asyncio,
+        allow=allow,
+        key=key,
+        spill_over=spill_over,
+        concurrency=concurrency,
     )
     return mark if method is None else mark(method)
 
 
 def _mark(
-    method: object, *, idempotent: bool, raises: Any, asyncio: bool | None, allow: Any, key: Any, spill_over: Any
+    method: object,
+    *,
+    idempotent: bool,
+    raises: Any,
+    asyncio: bool | None,
+    allow: Any,
+    key: Any,
+    spill_over: Any,
+    concurrency: Any,
 ) -> Callable[..., Any]:
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"rpc: {method!r} is not a method written with def")
@@ -211,7 +232,10 @@ def _mark(
         selector = None if allow is None else Selector.parse(allow)
     except ConfigError as error:
         raise ConfigError(f"rpc: allow of {name}: {error}") from None
-    setattr(method, _MARK, Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio))
+    if concurrency is not None:
+        check_whole(f"rpc: {name}: concurrency", concurrency, 1, _MAX_CONCURRENCY)
+    mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency)
+    setattr(method, _MARK, mark)
     return direct(awaitable(method, asyncio=asyncio))
 
 
@@ -415,8 +439,9 @@ def _marked_methods(cls: type) -> dict[str, Mark]:
         for name, member in vars(base).items():
             mark = _mark_of(member)
             if mark is not None:
-                before = marks.get(name)
-                marks[name] = attrs.evolve(mark, allow=both(before.allow, mark.allow)) if before else mark
+                before = marks.get(name, Mark())
+                allow, concurrency = both(before.allow, mark.allow), mark.concurrency or before.concurrency
+                marks[name] = attrs.evolve(mark, allow=allow, concurrency=concurrency)
             elif _hidden_mark(base, name) is not None:
                 raise ConfigError(f"{base.__name__}.{name}: there is another decorator above @rpc; put @rpc on top")
             if name in marks:

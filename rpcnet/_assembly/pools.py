@@ -118,7 +118,8 @@ class ProcessPools:
             definition, forwarders = definition_from(described), {}
             supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
-                forwarders[name] = Forwarder(supervisor, number, method, self._owner)
+                place = described.get("places", {}).get(name, "task")
+                forwarders[name] = Forwarder(supervisor, number, method, self._owner, place)
                 number += 1
             self._table.add_forwarded(definition, described["hashes"], forwarders)
 

@@ -13,11 +13,11 @@ import trio
 
 from rpcnet._builtin.health import HealthState
 from rpcnet._core.registry.readiness import ALL_SERVICES
-from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._handlers.handler_table import HandlerTable, place_of
 from rpcnet._handlers.handlers import Handler
 from rpcnet._handlers.processes.app_metrics import AppMetrics, Family
 from rpcnet._handlers.processes.claims import ClaimHolder
-from rpcnet._handlers.processes.described import describe
+from rpcnet._handlers.processes.described import Described, describe
 from rpcnet._handlers.processes.json_descriptions import JsonDescriber
 from rpcnet._handlers.processes.logs import log_for_node, offer_own_log
 from rpcnet._handlers.processes.process_socket import Message, ProcessSocket
@@ -36,6 +36,7 @@ from rpcnet._util.threads import enter_run
 from rpcnet.call import CallHost, Peer, ServerCall
 from rpcnet.client import ClientHost, ClusterClient
 from rpcnet.config import RpcConfig
+from rpcnet.service import definition_of
 
 from .client import ClientAssembly
 from .common import check_seeds
@@ -151,10 +152,7 @@ class WorkerProcessAssembly:
         async with self._open_client() as client, entered:
             if self._node_passes_log:
                 offer_own_log(self._socket)
-            self._socket.tell(
-                Message.ENTERED,
-                [describe(one, node_fetches_json=self._node_fetches_json) for one in self._table.definitions],
-            )
+            self._socket.tell(Message.ENTERED, list(map(self._describe, self._services)))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._join_node, client)
                 nursery.start_soon(self._describer.run)
@@ -165,6 +163,11 @@ class WorkerProcessAssembly:
             await self._send_metrics()
         if self._crash is not None:
             raise self._crash
+
+    def _describe(self, service: object) -> Described:
+        definition = definition_of(service)
+        places = {name: place_of(service, method) for name, method in definition.methods.items()}
+        return {**describe(definition, node_fetches_json=self._node_fetches_json), "places": places}
 
     def _count_client(self) -> dict[str, Any]:
         return attrs.asdict(self._node.client.statistics())
@@ -183,6 +186,7 @@ class WorkerProcessAssembly:
             self._describer.take(*argument)
         elif message is Message.DRAIN:
             self._draining.set()
+            self._server.hand_back(self._name if argument else None)
         elif message is Message.METRICS:
             self._metrics_wanted.release()
         else:

@@ -48,8 +48,9 @@ class CallReport:
     caller: str
     """The name of the calling node or client."""
     state: str
-    """``"running"``, ``"queued"``, ``"waiting for thread"``, ``"waiting for batch"``, ``"waiting for process"``,
-    ``"cancelled"`` if its handler has not stopped yet, or ``"unresponsive"`` if its worker process does not respond."""
+    """``"running"``, ``"queued"``, ``"waiting for slot"``, ``"waiting for thread"``, ``"waiting for batch"``,
+    ``"waiting for process"``, ``"cancelled"`` if its handler has not stopped yet, or ``"unresponsive"`` if its worker
+    process does not respond."""
     age: float
     """Seconds since it arrived."""
     time_left: float | None
@@ -91,6 +92,7 @@ class LocalCalls:
         table = self._table
         states = dict.fromkeys(map(id, tuple(self._queued)), "queued")
         states |= dict.fromkeys(table.threads.waiting_identities(), "waiting for thread")
+        states |= dict.fromkeys(map(id, table.held_calls()), "waiting for slot")
         for batcher in table.batchers.values():
             states |= dict.fromkeys(map(id, batcher.waiting_calls()), "waiting for batch")
         suspended = {running.call: running for running in tuple(table.suspended)}
@@ -143,7 +145,7 @@ def _arrivals(
 ) -> Iterable[tuple[float, IncomingCall, Handler]]:
     """Yield each call of the application with the earliest time that is known of it."""
     begun = {each.call: (each.suspended_at or now) - each.first_step_seconds for each in table.suspended}
-    for call in (*begun, *(each for each in queued if not each.is_cancelled)):
+    for call in (*begun, *table.held_calls(), *(each for each in queued if not each.is_cancelled)):
         handler = table.get(call.number)
         if handler is not None and not handler.is_builtin:
             times = (call.arrived_at, call.waits_since, begun.get(call), now)

@@ -174,12 +174,19 @@ class Dispatcher:
             if self._wake_leader():
                 self.lead.reads = self.lead.pump.take_reading()
             else:
-                self.calls.shedder.on_full()
+                self.calls.on_full()
 
     def start_own(self, call: IncomingCall) -> None:
         """Start a call that did not come through the port, for which the leader may be waiting, in a new task."""
         self._queue.accept((call,))
         self._start_task(self._waiting.pop())
+
+    def start_alone(self, call: IncomingCall) -> RunningCall | None:
+        """Start a call in a task that does not lead; see ``ActiveCalls.start``."""
+        running = self.calls.start(call, self.new_context, self.calls.watch.clock())
+        if self._threads.has_short_calls:
+            self._threads.wait_briefly(may_block=False)
+        return running
 
     def claim_lead(self) -> bool:
         """Become the leader after being woken, unless another task has, or should after a turn of the scheduler."""
@@ -195,7 +202,7 @@ class Dispatcher:
         self.lead.pump.uncork()
         if not self._wake_leader(method):
             if self._waiting:
-                self.calls.shedder.on_full()
+                self.calls.on_full()
             self.lead.give_up()
 
     def run_slice(self) -> tuple[RunningCall | None, bool]:
@@ -338,7 +345,7 @@ class _HandlerTask:
     async def _run_first(self) -> None:
         first, self._first = self._first, None
         if isinstance(first, IncomingCall):
-            first = self._calls.start(first, self._dispatcher.new_context, self._calls.watch.clock())
+            first = self._dispatcher.start_alone(first)
         if first is not None:
             await self._drive(first)
 

@@ -16,6 +16,7 @@ The rules of this file:
 from __future__ import annotations
 
 import contextvars
+import math
 from collections.abc import Callable, Iterable
 
 import trio
@@ -27,18 +28,19 @@ from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.definitions import MethodDefinition
 from rpcnet.config import RpcConfig
-from rpcnet.errors import ResourceExhausted
+from rpcnet.errors import ResourceExhausted, StatusError, Unavailable
 
 DEFAULT_QUEUE_TIMEOUT = 30.0
+DRAINING = "the node is draining"
 
 
-def overloaded(call: IncomingCall, message: str) -> ResourceExhausted:
+def overloaded(call: IncomingCall, message: str) -> StatusError:
     """Return the error that refuses a call on its way through middleware; unlike a handler's, it says "never ran"."""
-    call.final_error = error = ResourceExhausted(message, never_ran=True)
+    call.final_error = error = (Unavailable if message is DRAINING else ResourceExhausted)(message, never_ran=True)
     return error
 
 
-def no_thread(call: IncomingCall, error: BaseException) -> ResourceExhausted:
+def no_thread(call: IncomingCall, error: BaseException) -> StatusError:
     """Return the error that refuses a call because its thread could not be started."""
     return overloaded(call, f"the node is full: the operating system refuses another thread ({error})")
 
@@ -85,7 +87,7 @@ class Shedder:
         self._nursery = nursery
         self._queue = queue
         self._max_waiting = config.max_waiting_calls
-        self._timeout = DEFAULT_QUEUE_TIMEOUT if config.queue_timeout is None else config.queue_timeout
+        self._timeout = math.inf if config.queue_timeout is None else config.queue_timeout
         self._refuse = refuse
         self._drop = drop
         self._is_exempt = is_exempt
@@ -155,7 +157,7 @@ class Shedder:
             self._shed_call(
                 waiting.pop(), f"the node is full: {self._max_waiting} calls wait already (max_waiting_calls)"
             )
-        if waiting and not self._is_watching:
+        if waiting and not self._is_watching and self._timeout != math.inf:
             self._is_watching = True
             contextvars.Context().run(self._nursery.start_soon, self._watch)
 

@@ -67,6 +67,8 @@ class Mark:
     """The threshold for calls to go to the next owner of their key; None for the default."""
     declines_asyncio: bool = False
     """Whether ``asyncio=False`` was passed explicitly."""
+    concurrency: int | None = None
+    """How many of its calls may run concurrently in one process."""
 
 
 def names_in(cls: type) -> Mapping[str, type]:
@@ -126,7 +128,14 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         key=_key(function, parameters, mark, where),
         annotations=_written(function, names, where),
         doc=function.__doc__ or "",
+        concurrency=_concurrency(function, mark.concurrency, where),
     )
+
+
+def _concurrency(function: Callable[..., Any], concurrency: int | None, where: str) -> int | None:
+    if concurrency is not None and batching_of(function) is not None:
+        raise ConfigError(f"{where}: concurrency cannot be combined with @batched, which runs one batch at a time")
+    return concurrency
 
 
 def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Mark, where: str) -> KeyRule | None:
@@ -370,7 +379,8 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     kind = _kind(function, method.shape, mark, where)
     _check_streams(_streams_of(cls, function, kind), kind, where)
     allow = functools.reduce(both, [mark.allow for mark in marks], method.allow)
-    return attrs.evolve(method, kind=kind, allow=allow)
+    concurrency = next((mark.concurrency for mark in marks if mark.concurrency is not None), method.concurrency)
+    return attrs.evolve(method, kind=kind, allow=allow, concurrency=_concurrency(function, concurrency, where))
 
 
 def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:

@@ -119,8 +119,10 @@ class RpcServerTask:
 
     @enable_ki_protection
     async def _end_handlers(self, dispatcher: Dispatcher) -> None:
-        """Wait for the end of this task, and make sure that no handler delays it."""
+        """Hand back the waiting calls when the node drains, and make sure that no handler delays this task's end."""
         try:
+            await self._endpoint.draining.wait()
+            dispatcher.calls.hand_back(self._endpoint.name)
             await trio.sleep_forever()
         finally:
             with trio.CancelScope(shield=True):

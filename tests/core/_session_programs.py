@@ -436,7 +436,7 @@ async def against_a_client(program: bytes) -> None:
         await _end_of_callers(driver)
         assert len(done) == 6
         assert session.calls_in_flight == 0
-        assert not session._slots
+        assert not session._blocked
         assert session._request_bytes._taken == 0
         kinds = [stream.kind for stream in session._streams.values() if stream.call_id is not None]
         assert kinds == []

@@ -12,6 +12,8 @@ The rules of this file:
 
 from __future__ import annotations
 
+import enum
+import math
 import struct
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,6 +29,8 @@ from rpcnet._services.keys import KeyRule
 from rpcnet.errors import Hop, InvalidArgument, ProtocolError, ResourceExhausted, StatusError, error_for_status
 from rpcnet.service import Shape
 
+from .framing import MAX_TIMEOUT_MS, timeout_to_wire
+
 _MAX_MESSAGE_CHARS = 8192
 _MAX_CHAR_BYTES = 4
 _ERROR_OVERHEAD = 64
@@ -34,6 +38,7 @@ _MAX_HOPS = 32
 _MAX_TRACEBACK_CHARS = 1 << 16
 _MAX_NAME_CHARS = 256
 _MAX_NUMBER = (1 << 64) - 1
+_MAX_SLOTS = 1_000_000
 _SHAPES = tuple(Shape)
 _TABLES_KEPT = 64
 _SHORT_HELLO_BYTES = 16 << 10
@@ -255,6 +260,27 @@ def _check_metadata_size(size: int, limit: int) -> None:
 # --- HELLO
 
 
+class SlotKind(enum.Enum):
+    """What limits the calls of a method on a node."""
+
+    CONCURRENCY = 1
+    """The method's own declaration."""
+    SHARED = 2
+    """``max_threads`` or ``max_running_handlers``."""
+    LIMIT = 3
+    """``method_limits``, for which only clients with a ``LoadLimit`` wait."""
+
+
+@attrs.frozen
+class SlotRule:
+    """The slots of a method, when all processes of its node are ready."""
+
+    kind: SlotKind
+    slots: int
+    queue_timeout: float = math.inf
+    """Seconds for which a call may wait for one."""
+
+
 @attrs.frozen
 class MethodEntry:
     """One method in the table of a HELLO."""
@@ -273,6 +299,13 @@ class MethodEntry:
     """Where its calls have their key."""
     takes_key: bool = False
     """Whether calls with a key should be CALL_WITH_KEY frames, because the sender chooses among worker processes."""
+    slots: SlotRule | None = None
+    """Its slots, if calls may wait for them at the caller."""
+
+    @property
+    def concurrency(self) -> bool:
+        """Whether the method declares ``concurrency``, so that its calls are jobs."""
+        return self.slots is not None and self.slots.kind is SlotKind.CONCURRENCY
 
 
 @attrs.frozen(cache_hash=True)
@@ -317,6 +350,8 @@ class Hello:
     """Whether the sender keeps calls that arrive before the HELLO of their caller until that has arrived."""
     knows_unset: bool = True
     """Whether the sender knows the key that lists the unset fields of a model."""
+    knows_slots: bool = True
+    """Whether the sender announces the slots of its methods, so that one without them takes every call."""
     services: tuple[ServiceEntry, ...] = ()
     """The services that the sender offers."""
 
@@ -340,6 +375,7 @@ def encode_hello(hello: Hello) -> bytes:
             "two_way": hello.two_way,
             "holds": hello.holds_calls,
             "unset": hello.knows_unset,
+            "slots": hello.knows_slots,
             "services": services,
         }
     )
@@ -347,9 +383,12 @@ def encode_hello(hello: Hello) -> bytes:
 
 def _encode_method(method: MethodEntry) -> list[object]:
     entry: list[object] = [method.name, method.number, method.idempotent, _SHAPE_NUMBERS[method.shape], method.schema]
+    options: dict[str, object] = {}
     if method.key is not None or method.takes_key:
-        entry.append({"key": method.key and attrs.astuple(method.key), "slot": method.takes_key})
-    return entry
+        options = {"key": method.key and attrs.astuple(method.key), "slot": method.takes_key}
+    if (rule := method.slots) is not None:
+        options["slots"] = [rule.kind.value, rule.slots, timeout_to_wire(rule.queue_timeout)]
+    return [*entry, options] if options else entry
 
 
 def decode_hello(body: bytes) -> Hello:
@@ -396,6 +435,7 @@ def _decode_hello(body: bytes) -> Hello:
                 two_way=more.get("two_way") is True,
                 holds_calls=more.get("holds") is True,
                 knows_unset=more.get("unset") is True,
+                knows_slots=more.get("slots") is True,
                 services=_shared(tuple(_decode_service(entry) for entry in services)),
             )
     raise ProtocolError("HELLO frame: a field is missing, of the wrong type or out of range")
@@ -433,8 +473,19 @@ def _decode_method(entry: object) -> MethodEntry:
         ):
             options = more[0] if more and isinstance(more[0], dict) else {}
             key, takes_key = _decode_key(options.get("key")), options.get("slot") is True
-            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key)
+            slots = _decode_slots(options.get("slots"))
+            return MethodEntry(name, number, idempotent, _SHAPES[shape], schema, key, takes_key, slots)
     raise ProtocolError("HELLO frame: a method must be [name, number, idempotent, shape, schema]")
+
+
+def _decode_slots(entry: object) -> SlotRule | None:
+    """Return the rule for slots; None if it has a form that this version does not know, since calls work without it."""
+    match entry:
+        case [1 | 2 | 3 as kind, int() as slots, int() as milliseconds, *_] if (
+            0 < slots <= _MAX_SLOTS and 0 <= milliseconds <= MAX_TIMEOUT_MS
+        ):
+            return SlotRule(SlotKind(kind), slots, milliseconds / 1000 or math.inf)
+    return None
 
 
 def _decode_key(entry: object) -> KeyRule | None:

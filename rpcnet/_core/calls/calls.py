@@ -15,17 +15,28 @@ from collections.abc import Iterator
 from itertools import chain, repeat
 from typing import TypeVar
 
-from rpcnet.errors import ProtocolError, StatusError
+from rpcnet.errors import ProtocolError, ResourceExhausted, StatusError
 
 from .bodies import decode_error
 from .framing import Frame, FrameKind
 
 T = TypeVar("T")
 _MAX_ID = 0xFFFF_FFFF
+RETURNED = 2
+"""The number ``b`` of an ERROR frame that returns a loose call."""
+
+
+class Returned(ResourceExhausted):
+    """A node has no room for a loose call, which goes back into its caller's queue. That is no failure."""
+
+    def __init__(self, message: str = "the node has no free slot") -> None:
+        super().__init__(message, never_ran=True)
 
 
 def status_error_of(frame: Frame) -> StatusError:
     """Build the exception for an ERROR frame."""
+    if frame.b == RETURNED and frame.a == Returned.status:
+        return Returned()
     return decode_error(frame.a, frame.body, never_ran=frame.b == 1)
 
 

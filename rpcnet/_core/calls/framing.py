@@ -67,7 +67,7 @@ class FrameKind(enum.IntEnum):
     Body: the result.
     """
     ERROR = 2
-    """``a``: the status; ``b``: 1 if no handler ran; body: see ``bodies.encode_error``."""
+    """``a``: the status; ``b``: 1 if no handler ran, 2 for a returned call; body: see ``bodies.encode_error``."""
     CANCEL = 3
     """The caller has cancelled the call. Empty body."""
     CALL_WITH_METADATA = 4
@@ -91,10 +91,18 @@ class FrameKind(enum.IntEnum):
     """The side that dialled also accepts calls on this connection; sent only if the peer understands it. Empty body."""
     CALL_WITH_KEY = 12
     """Like CALL, for methods whose entry in HELLO asks for it; body: see ``bodies.join_key``."""
+    LOOSE_CALL = 13
+    """Like CALL, for methods with slots in HELLO: a full server may return it."""
+    LOOSE_CALL_WITH_METADATA = 14
+    """Likewise for CALL_WITH_METADATA."""
+    DEMAND = 15
+    """``a``: a method whose calls wait at the client; ``b`` and body: see ``scheduling.messages.Demand``."""
+    OFFER = 16
+    """``a``: a method for which the server has room; ``b`` and body: see ``scheduling.messages.Offer``."""
 
 
-CALL, CALL_WITH_METADATA, CALL_WITH_KEY, RESULT, ITEM = (
-    int(FrameKind[name]) for name in ("CALL", "CALL_WITH_METADATA", "CALL_WITH_KEY", "RESULT", "ITEM")
+CALL, CALL_WITH_METADATA, CALL_WITH_KEY, LOOSE_CALL, RESULT, ITEM = (
+    int(FrameKind[name]) for name in ("CALL", "CALL_WITH_METADATA", "CALL_WITH_KEY", "LOOSE_CALL", "RESULT", "ITEM")
 )
 """Plain integers for the busiest code: in Python 3.11, looking up a member of an enum is as slow as a function call."""
 

@@ -81,7 +81,7 @@ class QueuePolicy:
     """
 
     def __init__(self, servers: int) -> None:
-        self._servers = servers
+        self.servers = servers
         self._samples: dict[int, deque[float]] = {}
         self._measured_at: dict[int, float] = {}
         self._reviewed_at = self._refused_at = self._counted_at = -math.inf
@@ -104,6 +104,10 @@ class QueuePolicy:
         self._samples[method].append(seconds)
         self._measured_at[method] = now
 
+    def assume(self, servers: int, seconds: float, now: float) -> None:
+        """Take the servers and the cost of method 0 from others, for a queue that does not see its calls run."""
+        self.servers, self._samples[0], self._measured_at[0] = servers, deque([seconds] * _MIN_SAMPLES), now
+
     def on_empty(self, now: float, free: int = 1) -> None:
         """Record that no call waits, and how many servers are free from now on."""
         self._count_idle(now)
@@ -111,7 +115,7 @@ class QueuePolicy:
 
     def _count_idle(self, now: float) -> None:
         if self.is_standing:
-            unused = self._free / self._servers - _TOLERATED_IDLE
+            unused = self._free / self.servers - _TOLERATED_IDLE
             self._idle = max(self._idle + unused * (now - self._counted_at), 0.0)
         self._counted_at = now
 
@@ -126,7 +130,7 @@ class QueuePolicy:
         self._check_standing(now)
         costs = {method: self._cost(method, now) for method in self._samples}
         free_at = [_expected_end(begun, costs.get(method, _UNKNOWN).mean, now) for method, begun in running]
-        free_at += [now] * max(min(self._servers - len(free_at), len(waiting)), 0)
+        free_at += [now] * max(min(self.servers - len(free_at), len(waiting)), 0)
         heapq.heapify(free_at)
         queued: dict[int, float] = {}
         refused: dict[C, float] = {}
@@ -137,7 +141,7 @@ class QueuePolicy:
                 self._refused_at = now
             else:
                 heapq.heapreplace(free_at, free_at[0] + cost.mean)
-                queued[call.number] = ahead + cost.mean / self._servers
+                queued[call.number] = ahead + cost.mean / self.servers
         self._reviewed_at = now
         self.review_at = now + _REVIEW_INTERVAL + _REVIEW_INTERVAL_PER_CALL * (len(waiting) + len(free_at))
         return refused

@@ -32,6 +32,7 @@ def describe(definition: ServiceDefinition, *, node_fetches_json: bool = False) 
         **describe_service(definition),
         "hashes": dict(contract_of(definition).hashes),
         "allow": allow,
+        "concurrency": {name: method.concurrency for name, method in definition.methods.items()},
         "json": json,
         "periodic": {name: _fields(each.schedule) for name, each in definition.periodic.items() if each.schedule},
     }
@@ -50,7 +51,10 @@ def definition_from(described: Described) -> ServiceDefinition:
         method = definition_of(described_service(description)).methods[name]
         parameters = tuple(attrs.evolve(parameter, annotation=Forwarded) for parameter in method.parameters)
         methods[name] = attrs.evolve(
-            method, parameters=parameters, allow=None if allow is None else Selector.parse(allow)
+            method,
+            parameters=parameters,
+            allow=None if allow is None else Selector.parse(allow),
+            concurrency=described.get("concurrency", {}).get(name),
         )
     schedules = described.get("periodic", {}).items()
     periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
@@ -84,6 +88,7 @@ def _methods(services: Iterable[Described]) -> dict[str, object]:
             service["allow"].get(name),
             method["idempotent"],
             method.get("key"),
+            service.get("concurrency", {}).get(name),
         )
         for place, service in enumerate(services)
         for name, method in service["methods"].items()

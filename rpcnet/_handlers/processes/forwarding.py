@@ -22,13 +22,14 @@ import trio
 
 from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding
 from rpcnet._handlers.handlers import Invoke, Offload, Owner
+from rpcnet._handlers.method_slots import Usage
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import CHUNK
 from rpcnet.errors import ResourceExhausted, RpcNetError, StatusError
 from rpcnet.service import MethodDefinition, Shape
 
-from .process import NotStarted, WorkerProcess
+from .process import NotStarted, Route, WorkerProcess
 from .process_socket import CallHeader
 from .supervisor import PoolSupervisor
 
@@ -68,14 +69,20 @@ class Forwarder:
         number: of the method in their table.
         method: the method.
         owner: knows the callers.
+        place: where the method runs in them.
     """
 
-    def __init__(self, pool: PoolSupervisor, number: int, method: MethodDefinition, owner: Owner) -> None:
-        self._pool = pool
-        self._number = number
+    def __init__(self, pool: PoolSupervisor, number: int, method: MethodDefinition, owner: Owner, place: str) -> None:
+        self.pool = pool
         self._method = method
         self._owner = owner
         self._config = pool.config.rpc
+        self.place, self.n_processes = place, pool.settings.workers
+        self._route = Route(method.service_name, number, method.concurrency, uses_threads=place == "thread")
+
+    def usage(self) -> Usage:
+        """Return the state of the processes."""
+        return self.pool.usage(self._route)
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task."""
@@ -106,19 +113,18 @@ class Forwarder:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
     def _send_now(self, call: IncomingCall) -> _Attempt | None:
-        process = self._pool.choose_now(self._method.service_name, call.affinity)
+        process = self.pool.choose_now(self._route, call.affinity)
         return None if process is None else self._send_to(process, call)
 
     async def _send(self, call: IncomingCall) -> _Attempt:
-        process = await self._pool.choose(self._method.service_name, call.affinity)
+        process = await self.pool.choose(self._route, call.affinity)
         attempt = self._send_to(process, call)
         if attempt is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {process}", never_ran=True)
         return attempt
 
     def _send_to(self, process: WorkerProcess, call: IncomingCall) -> _Attempt | None:
-        service, room = self._method.service_name, self._config.max_request_bytes
-        stream = process.start_call(service, self._number, partial(self._header, call), call, room)
+        stream = process.start_call(self._route, partial(self._header, call), call, self._config.max_request_bytes)
         return None if stream is None else _Attempt(process, stream)
 
     async def _finish(self, call: IncomingCall, attempt: _Attempt) -> bytes:

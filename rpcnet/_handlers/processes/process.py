@@ -31,7 +31,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -62,6 +62,16 @@ class NotStarted(RpcNetError):
     """The worker process has not started the call and never will, so another one can run it."""
 
 
+class Route(NamedTuple):
+    """A method of the worker processes."""
+
+    service: str
+    number: int
+    """In their table."""
+    concurrency: int | None
+    uses_threads: bool
+
+
 class State(enum.Enum):
     """The states of a worker process, in their order."""
 
@@ -81,6 +91,9 @@ class WorkerProcess:
         on_message: takes the messages about the process.
     """
 
+    calls_of: Counter[int]
+    """How many calls of each method it has not answered, by number."""
+
     def __init__(
         self, app: str, index: int, window: int, on_message: Callable[[WorkerProcess, Message, Any], None]
     ) -> None:
@@ -89,14 +102,14 @@ class WorkerProcess:
         self._process: trio.Process | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
-        self._n_taken_back = self._last_keyed = 0
+        self._n_taken_back = self._last_keyed = self._plain_calls = self._without_thread = 0
         self._progress = (0, False)
         """At the last check: how many calls it had started, and whether others waited."""
         self._metrics_arrived: trio.Event | None = None
-        self._origins: dict[int, tuple[str, IncomingCall]] = {}
-        """The service and the incoming call, by id."""
+        self._origins: dict[int, tuple[Route, IncomingCall]] = {}
+        """The method and the incoming call, by id."""
         self._waiting_inside: Mapping[str, int] = {}
-        self.inspector = Inspector()
+        self.inspector, self.calls_of = Inspector(), Counter[int]()
         self.state = State.STARTING
         self.calls: dict[int, CallStream] = {}
         """The calls that it has not answered, by id."""
@@ -299,6 +312,7 @@ class WorkerProcess:
             stream.fail(Unavailable(f"{self} {cause}"))
         self.calls.clear()
         self._origins.clear()
+        self.calls_of.clear()
         self.cancelled.clear()
 
     async def fetch_metrics(self) -> None:
@@ -318,13 +332,12 @@ class WorkerProcess:
     # --- calls
 
     def start_call(
-        self, service: str, number: int, header: Callable[[int], CallHeader], call: IncomingCall, room: int
+        self, route: Route, header: Callable[[int], CallHeader], call: IncomingCall, room: int
     ) -> CallStream | None:
         """Send a call and return this side's end of it; None if too much waits for the worker process already.
 
         Args:
-            service: the name of the service.
-            number: of the method in the worker process's table.
+            route: the method.
             header: returns the header for a claim.
             call: has the encoded arguments and the key.
             room: how many bytes may wait to be sent.
@@ -338,10 +351,17 @@ class WorkerProcess:
         key = 0
         if call.affinity is not None:
             key, self._last_keyed = call.affinity[0] << 16 | call.affinity[1], self._claims.issued
-        self._socket.send(CALL_WITH_METADATA, call_id, number, key, call.body, prefix=header(claim).encode())
+        self._socket.send(CALL_WITH_METADATA, call_id, route.number, key, call.body, prefix=header(claim).encode())
         stream = self.calls[call_id] = self._socket.open_stream(call_id, credit=0, window=self._window)
-        self._origins[call_id] = service, call
+        self._origins[call_id] = route, call
+        self.calls_of[route.number] += 1
+        self._plain_calls += route.uses_threads
         return stream
+
+    @property
+    def busy_threads(self) -> int:
+        """The calls that count against its ``max_threads``, or wait for that."""
+        return max(self._plain_calls - self._without_thread, 0)
 
     def cancel(self, stream: CallStream) -> None:
         """Cancel the handler of a call that has not ended."""
@@ -368,7 +388,7 @@ class WorkerProcess:
         if not self.calls:
             return Counter()
         unclaimed = islice(reversed(self._origins.values()), self._claims.unclaimed)
-        return Counter(service for service, _ in unclaimed) + Counter(self._waiting_inside)
+        return Counter(route.service for route, _ in unclaimed) + Counter(self._waiting_inside)
 
     def forwarded(self) -> list[tuple[IncomingCall, int, bool]]:
         """Return each call that it has not answered, with its id there and whether it has started."""
@@ -410,7 +430,9 @@ class WorkerProcess:
 
     def _forget(self, call_id: int) -> CallStream | None:
         self.cancelled.pop(call_id, None)
-        self._origins.pop(call_id, None)
+        if (origin := self._origins.pop(call_id, None)) is not None:
+            self.calls_of[origin[0].number] -= 1
+            self._plain_calls -= origin[0].uses_threads
         return self.calls.pop(call_id, None)
 
     def _take(self, frames: list[Frame]) -> None:
@@ -455,7 +477,9 @@ class WorkerProcess:
         owners: Sequence[int],
         loaded: Mapping[str, Any],
         client: ClientCounts | None = None,
+        *more: int,
     ) -> None:
+        self._without_thread = more[0] if more else 0
         self.client = client or {}
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
         for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch

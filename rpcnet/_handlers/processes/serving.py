@@ -23,6 +23,7 @@ import trio
 from rpcnet._core.calls.bodies import encode_error, split_metadata
 from rpcnet._core.calls.calls import status_error_of
 from rpcnet._core.calls.framing import CALL_WITH_METADATA, ITEM, RESULT, Frame, FrameKind
+from rpcnet._handlers.active_calls import ActiveCalls
 from rpcnet._handlers.call_listing import LocalCalls
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.handler_table import HandlerTable
@@ -36,6 +37,7 @@ from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._services.keys import NEVER
 from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, StatusError, Unavailable
+from rpcnet.service import Kind
 
 from .claims import ClaimHolder
 from .counters import ClientCounts
@@ -163,6 +165,8 @@ class ProcessServer:
         self._count_client: Callable[[], ClientCounts] = dict
         self._client: ClientCounts | None = None
         """As last reported; None for a node of an earlier version, which does not expect them."""
+        self._counts_threads = False
+        self._active: ActiveCalls | None = None
 
     async def run(self, inspection: int | None = None, count_client: Callable[[], ClientCounts] = dict) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers.
@@ -179,6 +183,7 @@ class ProcessServer:
         async with trio.open_nursery() as nursery:
             pump = _SocketPump(self._socket, self._take_all)
             dispatcher = self._dispatcher(nursery, pump)
+            self._active = dispatcher.calls
             try:
                 nursery.start_soon(self._socket.keep_sending)
                 nursery.start_soon(self._report_counters)
@@ -188,6 +193,11 @@ class ProcessServer:
                 with trio.CancelScope(shield=True):
                     await dispatcher.end()
                 self._send_counters()
+
+    def hand_back(self, draining_node: str | None) -> None:
+        """Refuse the waiting calls if the node of that name drains; a process that is only replaced finishes them."""
+        if draining_node is not None and self._active is not None:
+            self._active.hand_back(draining_node)
 
     def _inspect(self, local: LocalCalls, asked: list[tuple[int, str]], stacks: bool) -> list[object]:  # noqa: FBT001
         """Give calls the ids that the node shows, and return the details of each, or None. May run in a thread."""
@@ -226,6 +236,9 @@ class ProcessServer:
         if self._client is not None:
             self._client = self._count_client()
             counters.append(self._client)
+        if self._counts_threads:  # those in middleware, and those that have stepped aside
+            plain = [each for each in self._table.suspended if each.handler.definition.kind is Kind.THREAD]
+            counters.append(max(len(plain) - self._table.threads.usage()[1], 0))
         self._socket.tell(Message.COUNTERS, counters)
         if self._table.loaded.on_thrashing is not None:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
@@ -271,7 +284,7 @@ class ProcessServer:
 
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.NODE_RUNS and argument.get("counts_clients"):
-            self._client = {}
+            self._client, self._counts_threads = {}, argument.get("counts_threads", False)
         if message is Message.NODE_RUNS and argument.get("moves_keys") and self._table.loaded:
             self._table.loaded.on_thrashing = self._report_thrashing
             self._send_counters()

@@ -11,6 +11,8 @@ The rules of this file:
 * A process whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
 * A call goes to the process with the fewest calls. One that starts none of its waiting calls is stalled: it gets no
   more, and those that wait go to others.
+* A slot belongs to a process: a call waits here for one that is below the ``concurrency`` of its method. With no more
+  ``max_running_handlers`` than processes, it waits for one without any call.
 * A call with a key goes to the first process in the key's order that is not crowded. It bears with a short stall,
   because what it needs is in that process. ``placement.py`` changes the order for keys that evict each other.
 * After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
@@ -38,6 +40,7 @@ from trio.lowlevel import ParkingLot, enable_ki_protection
 
 from rpcnet._core.balancing.affinity import first_uncrowded, process_order
 from rpcnet._core.calls.bodies import Affinity
+from rpcnet._handlers.method_slots import Usage
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT
 from rpcnet._services.keys import NEVER
 from rpcnet.config import NodeConfig
@@ -53,7 +56,7 @@ from .json_descriptions import JsonDescriptions
 from .launching import Launcher
 from .logs import log_levels
 from .placement import Placement
-from .process import State, WorkerProcess, spawn
+from .process import Route, State, WorkerProcess, spawn
 from .process_socket import Message
 
 log = logging.getLogger("rpcnet.node")
@@ -123,6 +126,7 @@ class PoolSupervisor:
         self._on_described, self._set_ready = on_described, set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._slots = [_Slot(index) for index in range(settings.workers)]
+        self._is_exclusive = config.rpc.max_running_handlers <= settings.workers
         self._placement = Placement(settings.workers)
         self._room_since: dict[WorkerProcess, dict[str, float]] = {}
         self._processes: list[WorkerProcess] = []
@@ -242,7 +246,7 @@ class PoolSupervisor:
         Args:
             node: the argument of ``Message.NODE_RUNS``.
         """
-        self._node = node = {**node, "moves_keys": len(self._slots) > 1, "counts_clients": True}
+        self._node = node = {**node, "moves_keys": len(self._slots) > 1, "counts_clients": True, "counts_threads": True}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
@@ -289,7 +293,7 @@ class PoolSupervisor:
         await self._draining.wait()
         for process in self._processes:
             if process.has_entered:
-                process.tell(Message.DRAIN)
+                process.tell(Message.DRAIN, argument=True)
         self._note_change()
 
     # --- the life of a process
@@ -464,20 +468,30 @@ class PoolSupervisor:
 
     # --- calls
 
-    async def choose(self, service: str, affinity: Affinity | None = None) -> WorkerProcess:
+    def usage(self, route: Route) -> Usage:
+        """Return the state of the processes, for the slots of a method."""
+        ready = threads = retiring = vacant = 0
+        for process in self._processes:
+            if process.state is State.READY:
+                ready, threads, vacant = ready + 1, threads + process.busy_threads, vacant + (not process.calls)
+            else:
+                retiring += process.calls_of[route.number]
+        return Usage(ready, threads, retiring, vacant if self._is_exclusive else None)
+
+    async def choose(self, route: Route, affinity: Affinity | None = None) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
 
         Raises:
             Unavailable: none became ready in time.
         """
-        if process := self.choose_now(service, affinity):
+        if process := self.choose_now(route, affinity):
             return process
-        process = await self._wait_for_process(service)
-        return self.choose_now(service, affinity) or process
+        process = await self._wait_for_process(route)
+        return self.choose_now(route, affinity) or process
 
-    def choose_now(self, service: str, affinity: Affinity | None = None) -> WorkerProcess | None:
+    def choose_now(self, route: Route, affinity: Affinity | None = None) -> WorkerProcess | None:
         """Return the process for a call; None if none is ready."""
-        process = (affinity and self._owner(service, *affinity)) or self._least_busy(service)
+        process = (affinity and self._owner(route.service, *affinity)) or self._least_busy(route)
         return None if process is None else self._count_call(process)
 
     def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
@@ -519,22 +533,29 @@ class PoolSupervisor:
             self._idle.unpark()
         return process
 
-    async def _wait_for_process(self, service: str) -> WorkerProcess:
+    async def _wait_for_process(self, route: Route) -> WorkerProcess:
         timeout = self.config.rpc.queue_timeout
-        self._waiting[service] += 1
+        self._waiting[route.service] += 1
         try:
-            with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
-                await self._until(lambda: self._least_busy(service) is not None or self._draining.is_set())
+            while True:
+                with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
+                    await self._until(lambda: self._least_busy(route) is not None or self._draining.is_set())
+                if (process := self._least_busy(route)) is not None:
+                    return process
+                state = "free" if self.usage(route).processes else "running"
+                if timeout is not None or self._draining.is_set() or state != "free":
+                    raise Unavailable(f"no worker process of {self.settings.app} is {state}", never_ran=True)
         finally:
-            self._waiting[service] -= 1
-        process = self._least_busy(service)
-        if process is None:
-            raise Unavailable(f"no worker process of {self.settings.app} is running", never_ran=True)
-        return process
+            self._waiting[route.service] -= 1
 
-    def _least_busy(self, service: str) -> WorkerProcess | None:
+    def _least_busy(self, route: Route) -> WorkerProcess | None:
+        service, ready = route.service, [process for process in self._processes if process.state is State.READY]
+        if self._is_exclusive:
+            ready = [process for process in ready if not process.calls]
+        elif route.concurrency is not None:
+            ready = [process for process in ready if process.calls_of[route.number] < route.concurrency]
         return min(
-            [process for process in self._processes if process.state is State.READY],
+            ready,
             key=lambda each: (
                 each.stalled_since is not None,
                 service in each.not_ready,
@@ -559,6 +580,8 @@ class PoolSupervisor:
                     self._stop(process)
                 if now >= process.kill_at:
                     process.kill(f"was killed, because it did not stop within {self.config.drain_timeout:g} s")
+            if self._waiting.total():
+                self._changes.unpark_all()
             if calls == self._calls and not any(map(_needs_watching, self._processes)):
                 await self._idle.park()
 

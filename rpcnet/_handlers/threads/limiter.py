@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import os
 from collections import OrderedDict, defaultdict
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence, Sized
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
@@ -31,7 +31,7 @@ from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.handlers import Pending
-from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, no_thread, overloaded, too_late, too_slow
+from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._util.context import serving_run, while_calling
 from rpcnet._util.threads import check_thread, run_from_thread, run_in_thread, uses_trio_threads
@@ -127,6 +127,17 @@ class ThreadLimiter:
     def waiting(self) -> int:
         """The number of calls that wait for a thread."""
         return len(self._waiting)
+
+    def usage(self) -> tuple[int, int, int, None]:
+        """Return the fields of ``Usage`` for this process."""
+        return 1, len(self._running) + len(self._waiting) + len(self._returning), 0, None
+
+    def hand_back(self, identities: Iterable[int]) -> None:
+        """Refuse those of some calls, given by their ``id()``, that wait for a thread, because the node drains."""
+        chosen, now = set(identities), trio.current_time()
+        for use in [each for each in self._waiting if each.call_identity in chosen]:
+            use.refusal = DRAINING
+            self._leave_queue(use, now)
 
     def waiting_numbers(self) -> list[int]:
         """Return the method number of each call that waits for a thread."""

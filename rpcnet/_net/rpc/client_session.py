@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import cycle
 
 import trio
@@ -38,6 +39,8 @@ from rpcnet._core.calls.framing import (
     pack_head,
     unpack_head,
 )
+from rpcnet._core.scheduling.backlog import RemoteSlots
+from rpcnet._core.scheduling.messages import Demand, decode_offer, encode_demand
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import (
     CLOSE_HANDSHAKE_TIMEOUT,
@@ -94,10 +97,12 @@ class ClientSession(Session):
         self._cancelled, self._cancelled_streams = CancelledCalls(), CancelledCalls()
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
         """The server's description of each method, by the names of its service and of itself."""
+        self.slots: dict[int, RemoteSlots] = {}
+        """The slots of the methods that have been called, by number."""
         self._lanes: list[int] = []
         self._lane, self._max_calls = -1, 0
         self._next_lanes: Iterator[int] = iter(())
-        self._slots: deque[trio.Event] = deque()
+        self._blocked: deque[trio.Event] = deque()
         self._request_bytes = ByteSemaphore(config.max_request_bytes)
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
         self._lane_limit = config.lane_limit_bytes
@@ -158,6 +163,23 @@ class ClientSession(Session):
             raise Unimplemented(f"{self.peer_name} does not serve {'.'.join(name)}", never_ran=True)
         return entry
 
+    def slots_of(self, method: MethodEntry) -> RemoteSlots | None:
+        """Return the slots of a method at the server; None if it has announced none."""
+        if method.slots is not None and method.number not in self.slots:
+            self.slots[method.number] = RemoteSlots(method.slots, partial(self._send_demand, method.number))
+        return self.slots.get(method.number)
+
+    def _send_demand(self, number: int, demand: Demand) -> None:
+        if self._lanes and self._closed is None:
+            lane = self._lanes[0]  # always the same, so that demands keep their order
+            if lane not in self._streams:
+                self._begin_lane(lane)
+            self.write(lane, encode_demand(number, demand))
+
+    def _begin_lane(self, lane: int) -> None:
+        self.write(lane, bytes([StreamKind.LANE]))
+        self.expect(lane, StreamKind.LANE)
+
     async def call(
         self, kind: FrameKind, number: int, body: bytes, timeout_ms: int, *, even_draining: bool = False
     ) -> bytes:
@@ -174,7 +196,7 @@ class ClientSession(Session):
             StatusError: the error that the call ended with.
         """
         if len(self._calls) >= self._max_calls:
-            await self._wait_for_slot()
+            await self._wait_for_room()
         if len(body) > self._lane_limit:
             return await self._call_on_stream(kind, number, body, timeout_ms)
         self._check_open(even_draining=even_draining)
@@ -204,8 +226,7 @@ class ClientSession(Session):
                 return
         waiter.lane = lane = self._lane = next(self._next_lanes)
         if lane not in self._streams:
-            self.write(lane, bytes([StreamKind.LANE]))
-            self.expect(lane, StreamKind.LANE)
+            self._begin_lane(lane)
         pump, link = self._pump, self._link
         if len(self._calls) > 1 or self._flush_after or pump.busy:
             self.write(lane, frame)
@@ -249,7 +270,7 @@ class ClientSession(Session):
         """Wait until the connection has room for a request, and the server accepts another call."""
         await self.senders.wait_to_call(self.link, size)
         while self._closed is None and len(self._calls) >= self._max_calls:
-            await self._wait_for_slot()
+            await self._wait_for_room()
             await self.senders.wait_to_call(self.link, size)
 
     async def open_call(
@@ -308,7 +329,7 @@ class ClientSession(Session):
 
     def _cancel_call(self, stream: CallStream) -> None:
         self._calls.end(stream.call_id)
-        self._free_slot()
+        self._make_room()
         if stream.stream_id >= 0:
             self._cancel_stream(stream.stream_id, is_awaited=self._cancelled_streams.add(stream.stream_id))
 
@@ -358,7 +379,7 @@ class ClientSession(Session):
         if waiter.lane >= 0:
             self._calls.cancel(waiter.call_id)
         elif self._calls.end(waiter.call_id) is not None:
-            self._free_slot()
+            self._make_room()
 
     def send_cancel(self, waiter: PendingCall) -> None:
         """Tell the server that the caller has stopped waiting."""
@@ -376,22 +397,22 @@ class ClientSession(Session):
         if self.is_draining and not even_draining:
             raise Unavailable(f"{self.peer_name} is draining", never_ran=True)
 
-    async def _wait_for_slot(self) -> None:
+    async def _wait_for_room(self) -> None:
         while self._closed is None and len(self._calls) >= self._max_calls:
             event = trio.Event()
-            self._slots.append(event)
+            self._blocked.append(event)
             try:
                 await event.wait()
             except BaseException:
                 if event.is_set():
-                    self._free_slot()
+                    self._make_room()
                 else:
-                    self._slots.remove(event)
+                    self._blocked.remove(event)
                 raise
 
-    def _free_slot(self) -> None:
-        if self._slots:
-            self._slots.popleft().set()
+    def _make_room(self) -> None:
+        if self._blocked:
+            self._blocked.popleft().set()
 
     def _why_closed(self, *, never_ran: bool) -> RpcNetError:
         return error_of_end(self._closed, self.failure, self.peer_name or "the peer", never_ran=never_ran)
@@ -418,7 +439,7 @@ class ClientSession(Session):
         self.message_limit: int = min(self._config.max_message_bytes, hello.max_message_bytes)
         self._request_bytes = ByteSemaphore(hello.max_request_bytes)
         self._lane_limit = min(self._lane_limit, self.message_limit)
-        self.methods = methods_of(hello.services)
+        self.methods, self.slots = methods_of(hello.services), {}
 
     def set_open(self) -> None:
         """Wake the callers that wait for the connection."""
@@ -470,7 +491,7 @@ class ClientSession(Session):
         This is what :meth:`on_frame` does, in half the time, for what is most of the input of a busy client.
         """
         calls, limit = self._calls, self._lane_limit
-        if self._slots or self._streams[lane].reader.buffered_bytes:
+        if self._blocked or self._streams[lane].reader.buffered_bytes:
             return data
         offset, size, before = 0, len(data), len(calls)
         while size - offset >= HEADER_BYTES:
@@ -500,14 +521,17 @@ class ClientSession(Session):
         if stream.kind in _OWN_KINDS:
             self._on_own_stream(stream_id, stream, frame)
             return
+        if kind == FrameKind.OFFER and stream.kind is StreamKind.LANE and frame.a in self.slots:
+            self.slots[frame.a].on_offer(decode_offer(frame))
+            return
         error = None
         if kind == FrameKind.ERROR:
             error = status_error_of(frame)
         elif kind != FrameKind.RESULT:
             raise refuse_unexpected(frame, stream.kind.name.lower())
         waiter = self._calls.end(frame.call_id)
-        if self._slots:
-            self._free_slot()
+        if self._blocked:
+            self._make_room()
         if waiter is None:
             self._cancelled.has_ended(frame.call_id)
             return
@@ -547,7 +571,7 @@ class ClientSession(Session):
                 waiter.succeed(frame.body)
             else:
                 waiter.fail(error)
-            self._free_slot()
+            self._make_room()
         if call_stream is not None and not call_stream.is_over:
             self.write_last(stream_id, b"")
 
@@ -571,7 +595,7 @@ class ClientSession(Session):
         waiter = None if stream.call_id is None else self._calls.end(stream.call_id)
         if waiter is not None:
             waiter.fail(Unavailable(message))
-            self._free_slot()
+            self._make_room()
             self.link.reset(stream_id, STREAM_CANCELLED)
 
     def on_closed(self, reason: LinkClosed) -> None:
@@ -586,8 +610,9 @@ class ClientSession(Session):
         self._cancelled_streams.end_all()
         for waiter in self._calls.end_all():
             waiter.fail(self._why_closed(never_ran=False))
-        while self._slots:
-            self._slots.popleft().set()
+        self.slots = {}
+        while self._blocked:
+            self._blocked.popleft().set()
 
     def fail(self, error: ProtocolError | VersionMismatch) -> None:
         """Close the connection because the server violated the protocol, and take no more calls."""
@@ -649,7 +674,7 @@ class LivenessCheck:
 
     def check(self, session: ClientSession) -> int:
         """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
-        if not session.calls_in_flight:
+        if not (session.calls_in_flight or any(slots.backlogs for slots in session.slots.values())):
             self._silent_ticks, self._last = 0, None
             return 0
         state = session.link.statistics()

@@ -27,9 +27,11 @@ One connection carries the calls of both nodes, whichever side has dialled it:
 
 from __future__ import annotations
 
+import enum
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Protocol
@@ -48,13 +50,14 @@ from rpcnet._core.calls.bodies import (
     split_key,
     split_metadata,
 )
-from rpcnet._core.calls.calls import IncomingCalls, refuse_unexpected, status_error_of
+from rpcnet._core.calls.calls import RETURNED, IncomingCalls, Returned, refuse_unexpected, status_error_of
 from rpcnet._core.calls.framing import (
     CALL,
     CALL_WITH_KEY,
     CALL_WITH_METADATA,
     HEADER_BYTES,
     LONG_BYTES,
+    LOOSE_CALL,
     RESULT,
     Frame,
     FrameKind,
@@ -64,6 +67,7 @@ from rpcnet._core.calls.framing import (
     pack_head,
     unpack_head,
 )
+from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, decode_demand, encode_offer
 from rpcnet._net.pump import PortPump
 from rpcnet._net.quic.endpoint import LinkClosed, QuicLink
 from rpcnet.config import RpcConfig
@@ -73,16 +77,35 @@ from .call_stream import CallStream
 from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
 
-_CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY)
+_LOOSE_CALLS = (LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA))
+_CALLS = (CALL, CALL_WITH_METADATA, CALL_WITH_KEY, *_LOOSE_CALLS)
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
 _CONTROL_STREAM = 0
 _MAX_OVERTAKING = 64 << 10
 _MAX_LANES = 64
 _MAX_STATES = 4
 _MAX_LOAD = 0xFFFF
+_MAX_UNREAD_OFFERS = 1 << 16
+_UPLOAD_PAUSE = 1.0
 _CANCELLED = encode_error(CallCancelled("given up by the caller"))
 _BACK = (1, 2)
 """The last two bits of a stream's number (RFC 9000, 2.1), if it belongs to a call of the side that was dialled."""
+
+
+class Binding(enum.Enum):
+    """How a call that has not started stands to the slots of its method."""
+
+    BOUND = enum.auto()
+    """It stays at this node."""
+    LOOSE = enum.auto()
+    """It may be returned to its caller."""
+    QUEUED = enum.auto()
+    """It stays, and waits because of ``max_running_handlers``."""
+    GRANTED = enum.auto()
+    """It was held, and now has a slot."""
+
+
+BOUND, LOOSE = Binding.BOUND, Binding.LOOSE
 
 
 class HandlerScope(Protocol):
@@ -133,6 +156,7 @@ class IncomingCall:
     affinity: Affinity | None = None
     """What the caller says about its key. It only chooses among worker processes, and is not checked."""
     deadline: float = math.inf
+    binding: Binding = BOUND
     scope: HandlerScope | None = None
     is_cancelled: bool = False
     is_early: bool = False
@@ -193,6 +217,8 @@ class CallSink(Protocol):
     """The number of calls that the node is processing, including the one that is being answered."""
     waiting: deque[IncomingCall]
     """Calls that have arrived and not started."""
+    on_demand: Callable[[ServerSession, int, Demand], None] | None
+    """Takes the demand of a caller for a method; raises ProtocolError if that has no slots."""
 
     def accept(self, calls: Sequence[IncomingCall]) -> None:
         """Accept calls, in this order; must not raise."""
@@ -206,6 +232,7 @@ class ServerSession(Session):
     """The serving side of one connection: the side that was dialled or, on a two-way connection, also the other one."""
 
     __slots__ = (  # Python 3.11 finds the attributes of an object much more slowly if its dict has more than 30
+        "_demands",
         "_held",
         "_incoming",
         "_lane_count",
@@ -220,6 +247,7 @@ class ServerSession(Session):
         "_sink",
         "_state_sink",
         "_states",
+        "_unread_offers",
         "_watermark",
         "began_early",
         "is_client_draining",
@@ -259,6 +287,9 @@ class ServerSession(Session):
         """Calls the client; None before the first call."""
         self._overtaking: list[tuple[int, bytes, bool]] = []
         self._lane_count = 0
+        self._demands: dict[int, int] = {}
+        """The lane of the latest demand for each method."""
+        self._unread_offers = 0
         self._lane_limit = min(config.max_message_bytes, LONG_BYTES)
         self._watermark = config.send_watermark_bytes
         self._held: deque[Callable[[], None]] = deque()
@@ -289,6 +320,32 @@ class ServerSession(Session):
         if self.peer_hello is not None and not self.is_closed:
             self.write(self._control, encode_frame(FrameKind.GOAWAY, 0))
 
+    # --- slots
+
+    @property
+    def is_uploading(self) -> bool:
+        """Whether a large request is arriving."""
+        since = trio.current_time() - _UPLOAD_PAUSE
+        return any(each.counted and each.call_id is None and each.since > since for each in self._streams.values())
+
+    def send_offer(self, number: int, offer: Offer) -> None:
+        """Answer the client's demand for a method."""
+        if self._closed is None:
+            self._unread_offers = self._unread_offers + 1 if self._is_full else 0
+            self.write(self._demands[number], encode_offer(number, offer))
+
+    def _on_demand(self, lane: int, frame: Frame) -> None:
+        if self.link.is_early or self._unread_offers > _MAX_UNREAD_OFFERS:
+            raise ProtocolError("DEMAND frame before the handshake is complete, or while the offers are not read")
+        demand = decode_demand(frame)
+        if self._sink.on_demand is not None:
+            self._demands[frame.a] = lane
+            try:
+                self._sink.on_demand(self, frame.a, demand)
+            except ProtocolError:
+                del self._demands[frame.a]
+                raise
+
     # --- answers
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
@@ -317,7 +374,8 @@ class ServerSession(Session):
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""
         body = encode_error(error, self.message_limit)
-        head = encode_head(FrameKind.ERROR, call.call_id, error.status, int(error.never_ran), len(body))
+        outcome = RETURNED if error.never_ran and isinstance(error, Returned) else int(error.never_ran)
+        head = encode_head(FrameKind.ERROR, call.call_id, error.status, outcome, len(body))
         self._send(call, head, body)
 
     def forget(self, call: IncomingCall) -> None:
@@ -439,6 +497,9 @@ class ServerSession(Session):
                 break
             if kind == CALL:
                 call = IncomingCall(self, lane, call_id, number, data[start:end])
+            elif kind == LOOSE_CALL:
+                call = IncomingCall(self, lane, call_id, number, data[start:end])
+                call.binding = LOOSE
             elif kind == CALL_WITH_KEY and (affinity := key_alone(data, start, end)) is not None:
                 call = IncomingCall(self, lane, call_id, number, data[start + KEY_BYTES : end])
                 call.affinity = affinity
@@ -518,6 +579,8 @@ class ServerSession(Session):
                 running.cancel()
             elif frame.call_id in self._long_results:
                 self._stop_result(*self._long_results.pop(frame.call_id))
+        elif kind == FrameKind.DEMAND and stream.kind is _LANE:
+            self._on_demand(stream_id, frame)
         elif stream.call_stream is not None:
             self._on_call_stream(stream.call_stream, frame)
         elif is_call and stream.kind is StreamKind.CALL and stream.call_id is None:
@@ -550,7 +613,9 @@ class ServerSession(Session):
         call = IncomingCall(self, stream_id, frame.call_id, frame.a, frame.body)
         if frame.b:
             call.deadline = trio.current_time() + frame.b / 1000
-        if frame.kind != CALL:
+        if frame.kind in _LOOSE_CALLS:
+            call.binding = LOOSE
+        if frame.kind not in (CALL, LOOSE_CALL):
             call.metadata, call.body = split_metadata(frame.body)
             if frame.kind == CALL_WITH_KEY:
                 call.affinity, call.metadata = split_key(call.metadata)
@@ -653,6 +718,9 @@ class ServerSession(Session):
             call.cancel()
             if call.stream is not None:
                 call.stream.fail(Unavailable(f"connection with {self.peer_name} ended: {reason.message}"))
+        for number in self._demands:
+            if self._sink.on_demand is not None:
+                self._sink.on_demand(self, number, Demand(0, declined=MAX_OFFERS))
         self._on_end(self)
 
 
@@ -754,6 +822,11 @@ class ReverseClientSession(ClientSession):
         """Call a streaming method; see :class:`ClientSession`."""
         self._prepare()
         return await super().open_call(kind, number, body, timeout_ms, even_draining=even_draining)
+
+    def _send_demand(self, number: int, demand: Demand) -> None:
+        with suppress(Unavailable):  # the connection is closed
+            self._prepare()
+        super()._send_demand(number, demand)
 
     def _prepare(self) -> None:
         if self._lanes or not self.link.is_ready or self.peer_hello is None:

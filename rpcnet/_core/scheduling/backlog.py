@@ -1,0 +1,360 @@
+"""The caller's side of late binding: the calls that wait, and the nodes that they ask. ``slots.py`` is the other side.
+
+The rules of this file:
+
+* A caller sends a node no more calls than it has room for. The others wait in a :class:`Backlog`, one for all calls
+  that can use the same workers. While any wait, a node's slots are only reached through its offers.
+* An offer goes to the oldest call that fits. One that no call can use is declined immediately.
+* A backlog first asks the worker that the strategy prefers. It asks more when they are full, as it grows, and as time
+  passes, and every worker that joins. So one call costs a few messages in a cluster of any size.
+* Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue and ask nobody.
+* A worker of an earlier version does not say when it is full. It gets an equal share of the calls, as it used to.
+* Each backlog is reported to one node, so that the sum over all nodes counts a call once.
+* Calls that would miss their deadline are refused by the policy of a node's own queues.
+"""
+
+from __future__ import annotations
+
+import enum
+import heapq
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol
+
+import attrs
+
+from rpcnet._core.calls.bodies import SlotRule
+from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet.events import NodeInfo
+
+from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
+
+if TYPE_CHECKING:
+    from random import Random
+
+_STEP, _QUICK_WIDTH = 8, 32
+"""How many more workers are asked at each review, and how many may be asked before the first one."""
+REVIEW_INTERVAL, _CALM_INTERVAL = 0.1, 0.5
+
+
+class Reach(enum.Enum):
+    """What a caller knows about a worker that it cannot ask for slots."""
+
+    DIALLING = enum.auto()
+    UNREACHABLE = enum.auto()
+    UNLIMITED = enum.auto()
+    """It takes every call."""
+    UNANNOUNCED = enum.auto()
+    """It does not say when it is full."""
+
+
+class Workers(Protocol):
+    """The workers that the calls of one backlog can use."""
+
+    def usable(self) -> tuple[NodeInfo, ...]:
+        """Return them, however busy they are."""
+
+    def reach(self, node: NodeInfo) -> RemoteSlots | Reach:
+        """Return the slots of one, and dial it if necessary."""
+
+    def in_flight(self, node: NodeInfo) -> int:
+        """Return how many calls the client has on a worker, including those that were just woken for it."""
+
+    def is_at_limit(self, node: NodeInfo) -> bool:
+        """Return whether the client's own limit forbids another call."""
+
+
+@attrs.frozen
+class Grant:
+    """The worker for a call."""
+
+    node: NodeInfo
+    slots: RemoteSlots | None = None
+    """Those that have made an offer, which the call must use or decline."""
+
+
+@attrs.define(eq=False)
+class QueuedCall:
+    """A call in a backlog."""
+
+    order: int
+    """Grows with each new call, so that a call that is returned or retried keeps its place."""
+    deadline: float
+    waits_since: float | None
+    wake: Callable[[Grant | float | None], None]
+    """Gets its worker, the expected wait if it is refused, or None if it has to look for workers again."""
+    number: int = 0
+
+    def __lt__(self, other: QueuedCall) -> bool:
+        """Return whether it is older."""
+        return self.order < other.order
+
+
+class RemoteSlots:
+    """The slots of one method at the other end of a connection, for all clients that share it.
+
+    Args:
+        rule: what the node has announced.
+        send: sends it a demand.
+    """
+
+    def __init__(self, rule: SlotRule, send: Callable[[Demand], None]) -> None:
+        self.rule: SlotRule = rule
+        self._send = send
+        self.slots: int = rule.slots
+        self.room: int = rule.slots
+        self.cost: float = 0.0
+        """These three are as in the latest offer."""
+        self.in_flight: int = 0
+        self.backlogs: dict[Backlog, NodeInfo] = {}
+        """Those that wait for offers."""
+        self._told = Demand(0)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a call may be sent without an offer."""
+        return self.in_flight < self.room and not self.backlogs
+
+    def on_offer(self, offer: Offer) -> None:
+        """Wake the oldest calls, and decline the rest."""
+        left, self.slots, self.room, self.cost = offer
+        if not left:
+            for backlog in list(self.backlogs):
+                backlog.on_full()
+        for backlog in list(self.backlogs):
+            backlog.check_workers()
+        while left and self.backlogs:
+            backlog = min(self.backlogs, key=Backlog.oldest)
+            node = self.backlogs[backlog]
+            if backlog.workers.is_at_limit(node):
+                backlog.on_worker(node)
+            else:
+                self.in_flight += 1
+                left -= 1
+                backlog.grant(Grant(node, self))
+        if left:
+            self.tell(declined=left)
+
+    def release(self, *, declines: bool = False) -> None:
+        """End a call; ``declines`` says that it had an offer, and was not sent."""
+        self.in_flight -= 1
+        if declines:
+            self.tell(declined=1)
+
+    def tell(self, *, declined: int = 0, refused: int = 0, repeats: bool = False) -> None:
+        """Send the demand if it has changed."""
+        wanted = min(sum([backlog.wanted for backlog in self.backlogs]), MAX_OFFERS)
+        reported = sum([backlog.reported for backlog in self.backlogs if backlog.reports_to is self])
+        demand = Demand(wanted, reported, declined, refused)
+        if repeats or demand != self._told:
+            self._told = Demand(wanted, reported)
+            self._send(demand)
+
+
+class Backlog:
+    """The waiting calls of one client that can use the same workers.
+
+    Args:
+        workers: those workers.
+        rng: chooses the ones to ask.
+        policy: refuses late calls; None if the calls do not wait for slots, so that every worker is considered.
+    """
+
+    def __init__(self, workers: Workers, rng: Random, policy: QueuePolicy | None) -> None:
+        self.workers: Workers = workers
+        self._rng, self._policy = rng, policy
+        self._calls: dict[QueuedCall, None] = {}
+        self._heap: list[QueuedCall] = []
+        """Also has calls that have left."""
+        self._nodes: tuple[NodeInfo, ...] = ()
+        self._considered: dict[str, tuple[NodeInfo, RemoteSlots | Reach]] = {}
+        self._asked: dict[RemoteSlots, None] = {}
+        self._direct: dict[str, tuple[NodeInfo, Reach]] = {}
+        """The considered workers that take calls without offers."""
+        self._with_deadline = 0
+        self._repeated_at = math.inf
+        self.wanted: int = 0
+        """The number of calls, rounded up so that it seldom changes."""
+        self.reported: int = 0
+        """The number of calls and of those that are still to be made, at the last review."""
+
+    def __len__(self) -> int:
+        """Return the number of calls."""
+        return len(self._calls)
+
+    @property
+    def reports_to(self) -> RemoteSlots | None:
+        """The slots whose node counts these calls as waiting."""
+        return next(iter(self._asked), None)
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether there is no worker, or each has proved unreachable."""
+        return sum([reach is Reach.UNREACHABLE for _, reach in self._considered.values()]) == len(self._nodes)
+
+    # --- calls
+
+    def add(self, call: QueuedCall, preferred: NodeInfo | None = None) -> None:
+        """Queue a call, with the worker to ask first."""
+        self._calls[call] = None
+        heapq.heappush(self._heap, call)
+        self._with_deadline += call.deadline != math.inf
+        if not self.wanted:
+            self._nodes = self.workers.usable()
+        if preferred is not None and not any(node is preferred for node in self._nodes):
+            preferred = None
+        if self.wanted < min(len(self), MAX_OFFERS):
+            self.wanted = 2 * self.wanted or 1
+            for slots in self._asked:
+                slots.tell()
+        if preferred is not None:
+            self._consider(preferred)
+        least = len(self._nodes) if self._policy is None else 1 if preferred else _STEP
+        self._widen(max(least, len(self)))
+
+    def remove(self, call: QueuedCall) -> None:
+        """Take a call out of the queue, if it is still there."""
+        if call not in self._calls:
+            return
+        del self._calls[call]
+        self._with_deadline -= call.deadline != math.inf
+        if len(self._heap) > 2 * len(self):
+            self._heap = sorted(self._calls)
+        if not self._calls:
+            self.wanted = self.reported = 0
+            for node_id in reversed(list(self._considered)):
+                self._drop(node_id)
+
+    def oldest(self) -> QueuedCall:
+        """Return the next call; there must be one."""
+        while self._heap[0] not in self._calls:
+            heapq.heappop(self._heap)
+        return self._heap[0]
+
+    def grant(self, grant: Grant) -> None:
+        """Give a worker to the oldest call."""
+        call = self.oldest()
+        self.remove(call)
+        call.wake(grant)
+
+    def release_all(self) -> None:
+        """Let all calls look for workers again."""
+        for call in sorted(self._calls):
+            self.remove(call)
+            call.wake(None)
+
+    # --- workers
+
+    def check_workers(self) -> None:
+        """Notice that a worker must no longer be used, before its offer is."""
+        if self.workers.usable() != self._nodes:
+            self.refresh()
+
+    def refresh(self) -> None:
+        """Follow changes of the workers and their connections."""
+        before, self._nodes = self._nodes, self.workers.usable()
+        nodes = [node for node, _ in self._considered.values()]
+        if self._calls and before != self._nodes:
+            known, current = {node.id for node in before}, {node.id for node in self._nodes}
+            for node in nodes:
+                if node.id not in current:
+                    self._drop(node.id)
+            joined = [node for node in self._nodes if node.id not in known]
+            nodes = [node for node in self._nodes if node.id in self._considered] + joined[:_QUICK_WIDTH]
+        for node in nodes:
+            self._consider(node)
+        self._widen(len(self._nodes) if self._policy is None else len(self))
+
+    def on_worker(self, node: NodeInfo) -> None:
+        """Look at one worker again, because a call on it or a dial has ended."""
+        self.check_workers()
+        if node.id in self._considered:
+            self._consider(self._considered[node.id][0])
+            self._serve_directly()
+
+    def on_full(self) -> None:
+        """Ask more workers, because one has no room."""
+        self._widen(min(max(len(self._considered) + 1, _STEP), _QUICK_WIDTH))
+
+    def _widen(self, width: int) -> None:
+        nodes = self._nodes
+        while self._calls and len(self._considered) < min(width, len(nodes)):
+            index = int(self._rng.random() * len(nodes))
+            while nodes[index].id in self._considered:
+                index -= 1
+            self._consider(nodes[index])
+        self._serve_directly()
+
+    def _consider(self, node: NodeInfo) -> None:
+        reach, is_at_limit = self.workers.reach(node), self.workers.is_at_limit(node)
+        if node.id in self._considered and (is_at_limit or self._considered[node.id][1] is not reach):
+            self._drop(node.id)
+        self._considered[node.id] = node, reach
+        if is_at_limit:
+            return
+        if isinstance(reach, Reach):
+            if reach in (Reach.UNLIMITED, Reach.UNANNOUNCED):
+                self._direct[node.id] = node, reach
+        elif reach not in self._asked:
+            self._asked[reach], reach.backlogs[self] = None, node
+            reach.tell()
+
+    def _drop(self, node_id: str) -> None:
+        _, reach = self._considered.pop(node_id)
+        self._direct.pop(node_id, None)
+        if isinstance(reach, RemoteSlots) and reach in self._asked:
+            del self._asked[reach], reach.backlogs[self]
+            reach.tell()
+
+    def _serve_directly(self) -> None:
+        in_flight = self.workers.in_flight
+        if not self._direct:
+            return
+        share = (len(self) + sum([in_flight(node) for node, _ in self._considered.values()])) / len(self._considered)
+        while free := [
+            node
+            for node, reach in self._direct.values()
+            if (reach is Reach.UNLIMITED or in_flight(node) < share) and not self.workers.is_at_limit(node)
+        ]:
+            self.grant(Grant(min(free, key=in_flight)))
+
+    # --- time
+
+    def review(self, now: float, unsent: int = 0) -> float:
+        """Refuse late calls, ask more workers, and report the backlog; return the seconds until the next review.
+
+        Args:
+            now: the time, on the clock of the deadlines.
+            unsent: the calls that a batch has yet to make.
+        """
+        self.refresh()
+        self.refuse_late(now)
+        if not self._calls:
+            return _CALM_INTERVAL
+        self.reported = len(self) + unsent
+        repeats = now >= self._repeated_at + REFRESH_INTERVAL
+        self._repeated_at = now if repeats else min(now, self._repeated_at)
+        for slots in self._asked:
+            slots.tell(repeats=repeats)
+        is_calm = len(self._considered) >= len(self._nodes) and not self._with_deadline
+        self._widen(len(self._considered) + _STEP)
+        return _CALM_INTERVAL if is_calm else REVIEW_INTERVAL
+
+    def refuse_late(self, now: float) -> None:
+        """Refuse the calls that would miss their deadline, if it is time to look for them."""
+        policy = self._policy
+        if policy is None or not self._with_deadline or now < policy.review_at:
+            return
+        measured = [slots for slots in self._asked if slots.cost]
+        if not measured:
+            return
+        cost = sum([slots.slots or 1 for slots in measured]) / sum([(each.slots or 1) / each.cost for each in measured])
+        # Callers take turns, so this one can count on the slots that it has now.
+        servers = sum([min(slots.in_flight, slots.slots) for slots in self._asked])
+        servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
+        policy.assume(servers, cost, now)
+        late = policy.review(sorted(self._calls), [(0, now - cost * (n + 1) / servers) for n in range(servers)], now)
+        for call, wait in late.items():
+            self.remove(call)
+            call.wake(wait)
+        measured[0].tell(refused=len(late))

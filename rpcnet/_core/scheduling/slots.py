@@ -1,0 +1,275 @@
+"""The node's side of late binding: which call gets a free slot. ``backlog.py`` is the caller's side.
+
+A call that waits at a node cannot move to one that becomes free, and is lost with its node. So it waits at its caller
+until some node can start it, as in Sparrow (Ousterhout and others, 2013).
+
+The rules of this file:
+
+* The machine does not count running calls. It gets their :class:`Capacity` with each input, so no slot can leak.
+* A *loose* call could go to another node. It is returned to its caller if there is no room, or if other callers wait.
+* A *bound* call has no choice. It is held here for a slot of ``concurrency``; threads have a queue of their own.
+* Waiting callers get offers in turn. A caller whose offer expires gets no other until it is heard again.
+* A bound call that has to wait overtakes the waiting callers. So one of them may send a call when the next one ends.
+* Room is the slots, plus the short calls that they finish in two round trips. A prefetched call that does not start
+  soon is returned after all, and its method is measured again.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import OrderedDict, deque
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+import attrs
+
+from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
+
+OFFER_TIMEOUT = 1.0
+"""Seconds for which an offer holds a slot, in addition to four round trips."""
+UPLOAD_TIMEOUT = 60.0
+"""Further seconds, while a large request of its caller keeps arriving."""
+_FORGET_AFTER = 3 * REFRESH_INTERVAL
+_MIN_HORIZON, _MAX_HORIZON = 0.03, 1.0
+_SHORT = 5
+"""Calls are short if they take less than so many horizons."""
+_WEIGHT = 0.125
+
+
+class Caller(Protocol):
+    """The connection of a caller."""
+
+    @property
+    def round_trip(self) -> float:
+        """In seconds."""
+
+    @property
+    def is_uploading(self) -> bool:
+        """Whether a large request is arriving."""
+
+
+C = TypeVar("C")
+P = TypeVar("P", bound=Caller)
+
+
+class Capacity(NamedTuple):
+    """What the running calls leave for others."""
+
+    slots: int
+    """How many calls can run concurrently."""
+    free: int
+    """How many could start now; negative if some wait for a thread."""
+    allowed: float = math.inf
+    """How many could start as far as ``concurrency`` is concerned."""
+
+
+class Verdict(enum.Enum):
+    """What happens to a call that arrives."""
+
+    START = enum.auto()
+    HOLD = enum.auto()
+    RETURN = enum.auto()
+
+
+class _Reservation(NamedTuple):
+    expires_at: float
+    binds: bool
+    """False for a prefetched call, which can still be returned."""
+
+
+class _Held(NamedTuple):
+    method: int
+    returns_at: float = math.inf
+
+    @property
+    def is_loose(self) -> bool:
+        return self.returns_at != math.inf
+
+
+@attrs.define(eq=False)
+class _Waiter(Generic[P]):
+    caller: P
+    method: int
+    demand: Demand
+    heard_at: float
+    offers: deque[_Reservation] = attrs.field(factory=deque)
+
+
+@attrs.frozen
+class Actions(Generic[C, P]):
+    """What the node has to do."""
+
+    start: list[C] = attrs.field(factory=list)
+    """Held calls, each of which keeps its slot until :meth:`SlotScheduler.on_started`."""
+    give_back: list[C] = attrs.field(factory=list)
+    offers: list[tuple[P, int, Offer]] = attrs.field(factory=list)
+    """Each with its caller and its method."""
+
+
+def _horizon(caller: Caller) -> float:
+    return min(max(2 * caller.round_trip, _MIN_HORIZON), _MAX_HORIZON)
+
+
+class SlotScheduler(Generic[C, P]):
+    """The slots of one method, or of the methods that share threads. :meth:`advance` follows every change."""
+
+    def __init__(self) -> None:
+        self.held: OrderedDict[C, _Held] = OrderedDict()
+        """The calls that wait here, the oldest first."""
+        self._waiters: dict[tuple[P, int], _Waiter[P]] = {}
+        self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
+        """The waiters that can use another offer, the next first."""
+        self._unanswered: dict[_Waiter[P], int] = {}
+        self._offered = self._starting = 0
+        self._costs: dict[int, float] = {}
+        self._ended_at = -math.inf
+        self._is_overtaken = False
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether anybody waits. If not, a call that finds a free slot need not ask."""
+        return bool(self._waiters or self.held or self._starting)
+
+    @property
+    def _promised(self) -> int:
+        return self._offered + self._starting + len(self.held)
+
+    def backlogs(self) -> list[tuple[int, int]]:
+        """Return the method and the number of the calls that each caller has reported."""
+        return [(waiter.method, waiter.demand.backlog) for waiter in self._waiters.values()]
+
+    # --- calls
+
+    def on_loose_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict:
+        """Decide about a call that may be returned."""
+        offer = self.settle(caller, method)
+        if offer is not None and offer.binds:
+            return self.on_bound_call(call, method, capacity)
+        if offer is None and (
+            self._turns or capacity.free + self._prefetch(caller, method, capacity, now) <= self._promised
+        ):
+            return Verdict.RETURN
+        if not self.held and capacity.free > self._starting:
+            return Verdict.START
+        self.held[call] = _Held(method, now + 2 * _SHORT * _horizon(caller))
+        return Verdict.HOLD
+
+    def on_bound_call(self, call: C, method: int, capacity: Capacity) -> Verdict:
+        """Decide about a call that stays at this node."""
+        if capacity.allowed > self._starting + len(self.held):
+            return Verdict.START
+        self.held[call] = _Held(method)
+        return Verdict.HOLD
+
+    def settle(self, caller: P, method: int) -> _Reservation | None:
+        """Use up the oldest offer to a caller, if there is one, because its call has arrived."""
+        waiter = self._waiters.get((caller, method))
+        if waiter is None:
+            return None
+        offer = waiter.offers[0] if waiter.offers else None
+        self._take_back(waiter, 1)
+        return offer
+
+    def on_overtaken(self, capacity: Capacity | None = None) -> None:
+        """Record that a bound call waits for these slots or, with their capacity, for something that they may share."""
+        if self._turns and (capacity is None or capacity.allowed > self._promised):
+            self._is_overtaken = True
+
+    def on_started(self) -> None:
+        """Record that a call of ``Actions.start`` counts in the capacity, or has ended."""
+        self._starting -= 1
+
+    def record(self, method: int, seconds: float, now: float) -> None:
+        """Record the duration of a call with a result. Errors do not count, or a broken node would prefetch most."""
+        cost = self._costs.get(method, seconds)
+        self._costs[method], self._ended_at = cost + _WEIGHT * (seconds - cost), now
+
+    # --- callers
+
+    def on_demand(self, caller: P, method: int, demand: Demand, now: float) -> None:
+        """Record what a caller wants."""
+        waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now))
+        if demand.wanted and not waiter.demand.wanted:
+            self._unanswered[waiter] = 0
+        waiter.demand, waiter.heard_at = demand, now
+        self._take_back(waiter, demand.declined)
+
+    def forget_callers(self) -> None:
+        """Withdraw all offers, and make no others."""
+        for waiter in list(self._waiters.values()):
+            self._forget(waiter)
+
+    def _forget(self, waiter: _Waiter[P]) -> None:
+        waiter.demand = Demand(0)
+        self._take_back(waiter, MAX_OFFERS)
+
+    def _take_back(self, waiter: _Waiter[P], count: int) -> None:
+        for _ in range(min(count, len(waiter.offers))):
+            waiter.offers.popleft()
+            self._offered -= 1
+        if len(waiter.offers) < waiter.demand.wanted:
+            self._turns[waiter] = None
+            return
+        self._turns.pop(waiter, None)
+        if not waiter.offers:
+            del self._waiters[waiter.caller, waiter.method]
+
+    # --- decisions
+
+    def expire(self, capacity: Capacity, now: float) -> Actions[C, P]:
+        """Take back late offers, forget silent callers, return stuck calls, and then :meth:`advance`."""
+        for waiter in list(self._waiters.values()):
+            overdue = now - waiter.offers[0].expires_at if waiter.offers else -math.inf
+            if 0 <= overdue < UPLOAD_TIMEOUT and waiter.caller.is_uploading:
+                continue
+            if now >= waiter.heard_at + _FORGET_AFTER:
+                self._forget(waiter)
+            elif overdue >= 0:
+                self._take_back(waiter, MAX_OFFERS)
+                self._turns.pop(waiter, None)
+        stuck = [call for call, held in self.held.items() if held.returns_at <= now]
+        for call in stuck:
+            self._costs.pop(self.held.pop(call).method, None)
+        return attrs.evolve(self.advance(capacity, now), give_back=stuck)
+
+    def advance(self, capacity: Capacity, now: float, *, has_ended: bool = False) -> Actions[C, P]:
+        """Give free slots to held calls, and offer the rest; ``has_ended`` says that a call has just ended."""
+        actions: Actions[C, P] = Actions()
+        while self.held:
+            is_loose = next(iter(self.held.values())).is_loose
+            if (capacity.free if is_loose else capacity.allowed) <= self._starting:
+                break
+            actions.start.append(self.held.popitem(last=False)[0])
+            self._starting += 1
+        counts, self._unanswered = self._unanswered, {}
+        while self._turns:
+            waiter = next(iter(self._turns))
+            binds = capacity.free > self._promised or (has_ended and self._is_overtaken)
+            if (
+                not binds
+                and capacity.free + self._prefetch(waiter.caller, waiter.method, capacity, now) <= self._promised
+            ):
+                break
+            self._reserve(waiter, _Reservation(now + OFFER_TIMEOUT + 2 * _horizon(waiter.caller), binds))
+            counts[waiter] = counts.get(waiter, 0) + 1
+        for waiter, count in counts.items():
+            room = capacity.slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
+            offer = Offer(count, capacity.slots, room, self._costs.get(waiter.method, 0.0))
+            actions.offers.append((waiter.caller, waiter.method, offer))
+        return actions
+
+    def _reserve(self, waiter: _Waiter[P], offer: _Reservation) -> None:
+        waiter.offers.append(offer)
+        self._offered += 1
+        self._is_overtaken &= not offer.binds
+        del self._turns[waiter]
+        if len(waiter.offers) < waiter.demand.wanted:
+            self._turns[waiter] = None
+
+    def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
+        """Return how many calls may wait here, so that no slot is idle while an offer travels."""
+        horizon, cost = _horizon(caller), self._costs.get(method, math.inf)
+        if max(cost, now - self._ended_at) >= _SHORT * horizon:
+            return 0
+        work = capacity.slots * horizon
+        return MAX_OFFERS if work > cost * MAX_OFFERS else int(work and work / cost)

@@ -1,0 +1,98 @@
+"""How many calls of a method a node can run: the least of ``concurrency``, the threads and the other limits."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import attrs
+
+from rpcnet._core.calls.bodies import SlotKind, SlotRule
+from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._core.scheduling.messages import PATIENT_AFTER
+from rpcnet._core.scheduling.slots import Capacity, SlotScheduler
+from rpcnet._net.rpc.server_session import IncomingCall, ServerSession
+from rpcnet.config import RpcConfig
+
+
+@attrs.define(eq=False)
+class RunLimit:
+    """How many handlers of one kind may run at once on a node."""
+
+    what: str
+    """What is limited: a service or a method."""
+    most: int
+    """The limit."""
+    setting: str
+    """The setting that defines the limit."""
+    running: int = 0
+    """How many are running."""
+
+    def __str__(self) -> str:
+        """Return the message for a caller that exceeds the limit."""
+        return f"{self.what} is full: {self.running} calls run, and RpcConfig.{self.setting} allows {self.most}"
+
+
+class Usage(NamedTuple):
+    """The state of the processes that run a method: the node's own, or those of a pool."""
+
+    processes: int
+    """How many take calls."""
+    threads: int
+    """The calls that have a thread in those, or wait for one."""
+    retiring: int = 0
+    """The calls of the method in processes that take no more."""
+    vacant: int | None = None
+    """The processes without a call, if each call has one of its own."""
+
+
+@attrs.define(eq=False, kw_only=True)
+class MethodSlots:
+    """The slots of one method with ``concurrency``, or of all other methods with the same limits."""
+
+    config: RpcConfig
+    concurrency: int | None
+    uses_threads: bool
+    limits: Sequence[RunLimit]
+    usage: Callable[[], tuple[int, int, int, int | None]]
+    """Returns the fields of :class:`Usage`."""
+    running: int = 0
+    scheduler: SlotScheduler[IncomingCall, ServerSession] = attrs.field(factory=SlotScheduler)
+    policy: QueuePolicy = attrs.field(factory=lambda: QueuePolicy(1))
+    """Refuses the held calls that would be late."""
+
+    def rule(self, processes: int) -> SlotRule | None:
+        """Return what HELLO announces; None if calls are to come as they are made."""
+        config, slots = self.config, self._size(processes)
+        timeout = math.inf if config.queue_timeout is None else config.queue_timeout
+        if self.concurrency is not None or self.limits:
+            return SlotRule(SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY, slots, timeout)
+        # A short queue was chosen in order to refuse calls, which a queue at the caller would undo.
+        is_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
+        return (
+            None if is_short or slots >= config.max_calls_per_connection else SlotRule(SlotKind.SHARED, slots, timeout)
+        )
+
+    def _size(self, processes: int) -> int:
+        sizes = [self.config.max_running_handlers, *[limit.most for limit in self.limits]]
+        if self.uses_threads:
+            sizes.append(self.config.max_threads * processes)
+        return min(sizes if self.concurrency is None else [*sizes, self.concurrency * processes])
+
+    def free(self, room: int) -> int:
+        """Return how many calls could start now, given how many ``max_running_handlers`` allows."""
+        processes, threads, retiring, vacant = self.usage()
+        if self.uses_threads and (left := self.config.max_threads * processes - threads) < room:
+            room = left
+        if self.concurrency is not None:
+            room = min(room, self.concurrency * processes + retiring - self.running)
+        for limit in self.limits:
+            room = min(room, limit.most - limit.running)
+        return room if vacant is None else min(room, vacant)
+
+    def capacity(self, room: int) -> Capacity:
+        """Return the input of the scheduler; see :meth:`free`."""
+        processes, _, retiring, _ = self.usage()
+        allowed = math.inf if self.concurrency is None else self.concurrency * processes + retiring - self.running
+        return Capacity(self._size(processes), self.free(room), allowed)

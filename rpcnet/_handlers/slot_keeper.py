@@ -1,0 +1,266 @@
+"""Decides whether a call can start now, and offers free slots to callers; ``_core/scheduling/slots.py`` has the rules.
+
+The rules of this file:
+
+* A call is held or returned before its hooks begin. So a returned call leaves no trace in hooks, logs and metrics.
+* Slots become free when calls end. A timer, which only runs while somebody waits, notices all other causes, such as a
+  worker process that has started.
+* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``, and is handed back when the node drains.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextvars import Context
+from typing import cast
+
+import attrs
+import trio
+
+from rpcnet._core.calls.calls import Returned
+from rpcnet._core.scheduling.messages import Demand, Offer
+from rpcnet._core.scheduling.slots import Actions, Verdict
+from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.rpc.server_session import BOUND, Binding, IncomingCall, ServerSession
+from rpcnet._net.udp.deadline_timer import DeadlineTimer
+from rpcnet.config import RpcConfig
+from rpcnet.errors import DeadlineExceeded, ProtocolError, ResourceExhausted, StatusError, Unavailable
+
+from .handler_table import HandlerTable
+from .handlers import Handler
+from .method_slots import MethodSlots
+from .shedding import DRAINING, too_late
+
+_FIRST_INTERVAL, _LONGEST_INTERVAL = 0.05, 0.5
+
+
+@attrs.frozen
+class _HeldScope:
+    """Cancels a held call; see ``HandlerScope``."""
+
+    cancel: Callable[[], None]
+    cancel_called: bool = False
+
+
+class SlotKeeper:
+    """The slots of one server.
+
+    Args:
+        nursery: runs the timer.
+        queue: the calls that have not been started.
+        table: the methods that are served.
+        config: limits.
+        room: returns how many more handlers may suspend.
+        start: lets a new task start a call.
+        refuse: answers a call with an error.
+        drop: ends a call that its caller has cancelled.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        queue: CallQueue,
+        table: HandlerTable,
+        config: RpcConfig,
+        *,
+        room: Callable[[], int],
+        start: Callable[[IncomingCall], None],
+        refuse: Callable[[IncomingCall, StatusError], None],
+        drop: Callable[[IncomingCall], None],
+    ) -> None:
+        self._nursery, self._queue, self._table, self._config = nursery, queue, table, config
+        self._handler_room, self._start, self._refuse, self._drop = room, start, refuse, drop
+        self._now = trio.lowlevel.current_clock().current_time
+        self.contended: dict[MethodSlots, None] = {}
+        """The slots for which somebody waits."""
+        self._timer: DeadlineTimer | None = None
+        self._due, self._interval = math.inf, _FIRST_INTERVAL
+        self._is_draining = False
+
+    def _room(self) -> int:
+        """Return how many more handlers may suspend, after the calls that wait for that."""
+        waiting = self._queue.waiting
+        return self._handler_room() - (len(waiting) if waiting and waiting[0].binding is Binding.QUEUED else 0)
+
+    # --- calls
+
+    def admit(self, call: IncomingCall, handler: Handler, slots: MethodSlots) -> bool:
+        """Return whether a call goes on; otherwise it has been held or answered."""
+        binding, call.binding, scheduler = call.binding, BOUND, slots.scheduler
+        if binding is Binding.GRANTED:
+            scheduler.on_started()
+            return True
+        capacity, session = slots.capacity(self._room()), cast(ServerSession, call.session)
+        if binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:
+            verdict = scheduler.on_loose_call(call, session, call.number, capacity, self._now())
+        elif handler.is_forwarded and call.affinity is not None:
+            verdict = Verdict.START  # it waits in the process that owns its key
+        else:  # a large request is not sent twice
+            verdict = scheduler.on_bound_call(call, call.number, capacity)
+            if binding is Binding.LOOSE and not scheduler.settle(session, call.number):
+                binding = BOUND
+            if binding is BOUND and verdict is Verdict.HOLD:
+                scheduler.on_overtaken()
+        if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
+            self._on_overtaken()
+        if verdict is Verdict.RETURN:
+            self.give_back(call)
+        elif verdict is Verdict.HOLD:
+            self._hold(call, slots)
+        return verdict is Verdict.START
+
+    def screen(self) -> None:
+        """Take the new calls that need not stay out of the queue, while no handler can be started."""
+        waiting, new = self._queue.waiting, list[IncomingCall]()
+        while waiting and waiting[-1].binding not in (Binding.QUEUED, Binding.GRANTED):
+            new.append(waiting.pop())
+        for call in reversed(new):
+            handler = self._table.get(call.number)
+            if handler is not None and handler.slots is not None and call.binding is Binding.LOOSE:
+                if not (call.is_cancelled or self.admit(call, handler, handler.slots)):
+                    continue
+                self.forget(call)
+            elif handler is not None and not handler.is_builtin:
+                self._on_overtaken()
+            call.binding = Binding.QUEUED
+            waiting.append(call)
+
+    def forget(self, call: IncomingCall) -> None:
+        """Release what was promised to a call that ends without being admitted."""
+        binding, call.binding, handler = call.binding, BOUND, self._table.get(call.number)
+        if handler is not None and handler.slots in self.contended:
+            if binding is Binding.GRANTED:
+                handler.slots.scheduler.on_started()
+            elif binding is Binding.LOOSE:
+                handler.slots.scheduler.settle(cast(ServerSession, call.session), call.number)
+            self._watch(handler.slots)
+
+    def give_back(self, call: IncomingCall) -> None:
+        """Return a loose call to its caller."""
+        call.scope = call.arrived_at = None  # it is not measured
+        self._refuse(call, Returned())
+
+    def _on_overtaken(self) -> None:
+        for slots in self.contended:
+            slots.scheduler.on_overtaken(slots.capacity(self._room()))
+
+    def _hold(self, call: IncomingCall, slots: MethodSlots) -> None:
+        now, most = self._now(), self._config.max_waiting_calls
+        call.waits_since, call.scope = now, _HeldScope(lambda: self._end_held(call, slots, None))
+        if len(slots.scheduler.held) > most:
+            self._shed(call, slots, f"the node is full: {most} calls wait already (max_waiting_calls)")
+        elif call.deadline != math.inf:
+            self._refuse_late(slots, now)
+        self._watch(slots)
+
+    def _shed(self, call: IncomingCall, slots: MethodSlots, why: str) -> None:
+        self._queue.shed += not slots.scheduler.held[call].is_loose
+        self._end_held(call, slots, ResourceExhausted(why, never_ran=True))
+
+    def _end_held(self, call: IncomingCall, slots: MethodSlots, error: StatusError | None) -> None:
+        held, call.scope = slots.scheduler.held.pop(call), None
+        if error is None:
+            self._drop(call)
+        elif held.is_loose:
+            self.give_back(call)
+        else:
+            self._refuse(call, error)
+
+    def _refuse_late(self, slots: MethodSlots, now: float) -> None:
+        if slots.concurrency is None or now < slots.policy.review_at or not self._config.refuse_late_calls:
+            return
+        running = [
+            (one.call.number, one.suspended_at or now) for one in self._table.suspended if one.handler.slots is slots
+        ]
+        slots.policy.servers = max(slots.capacity(0).slots, 1)
+        for call, wait in slots.policy.review(slots.scheduler.held, running, now).items():
+            self._shed(call, slots, too_late("a slot (concurrency)", wait, call.deadline - now))
+
+    def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
+        """Make no more offers, and hand back the held calls, because the node drains or stops."""
+        self._is_draining = True
+        for slots in self.contended:
+            slots.scheduler.forget_callers()
+            for call in [each for each in slots.scheduler.held if not stays(each)]:
+                self._end_held(call, slots, Unavailable(DRAINING, never_ran=True))
+
+    # --- callers
+
+    def on_demand(self, session: ServerSession, number: int, demand: Demand) -> None:
+        """Take note of the calls that wait at a caller.
+
+        Raises:
+            ProtocolError: the method has no slots.
+        """
+        handler = self._table.get(number)
+        if handler is None or handler.slots is None:
+            raise ProtocolError(f"DEMAND frame: no method with slots has the number {number}")
+        if self._is_draining:
+            return
+        if demand.wanted and not _is_allowed(session, number, handler):
+            session.send_offer(
+                number, Offer(demand.wanted, 0, 0, 0.0)
+            )  # without a slot, so that its calls get the error
+            return
+        self._queue.shed += demand.refused
+        handler.slots.scheduler.on_demand(session, number, demand, self._now())
+        self._watch(handler.slots)
+        self.advance()
+
+    def advance(self, *, has_ended: bool = False) -> None:
+        """Give away the slots that are free; ``has_ended`` says that a call has just ended."""
+        now = self._now()
+        for slots in tuple(self.contended):
+            self._perform(slots, slots.scheduler.advance(slots.capacity(self._room()), now, has_ended=has_ended), now)
+
+    def _perform(self, slots: MethodSlots, actions: Actions[IncomingCall, ServerSession], now: float) -> None:
+        for call in actions.start:
+            call.binding, call.scope = Binding.GRANTED, None
+            self._start(call)
+        for call in actions.give_back:
+            self.give_back(call)
+        for session, number, offer in actions.offers:
+            session.send_offer(number, offer if self._config.refuse_late_calls else offer._replace(cost=0.0))
+        if not slots.scheduler.held:
+            slots.policy.on_empty(now, max(slots.policy.servers - slots.running - len(actions.start), 0))
+        if not slots.scheduler.is_contended:
+            del self.contended[slots]
+
+    # --- the timer
+
+    def _watch(self, slots: MethodSlots) -> None:
+        self.contended[slots], self._interval = None, _FIRST_INTERVAL
+        self._due = min(self._due, self._now() + _FIRST_INTERVAL)
+        if self._timer is None:
+            self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
+            Context().run(self._nursery.start_soon, self._timer.run)
+        self._timer.rearm()
+
+    def _on_timer(self, now: float) -> None:
+        timeout = self._config.queue_timeout
+        for slots in tuple(self.contended):
+            for call in tuple(slots.scheduler.held):
+                if call.deadline <= now:
+                    late = DeadlineExceeded("the deadline passed before the call was started", never_ran=True)
+                    self._end_held(call, slots, late)
+                elif timeout is not None and call.waits_since is not None and now >= call.waits_since + timeout:
+                    self._shed(
+                        call, slots, f"the node is full: the call got no slot within {timeout:g} s (queue_timeout)"
+                    )
+            if slots.scheduler.held:
+                self._refuse_late(slots, now)
+            self._perform(slots, slots.scheduler.expire(slots.capacity(self._room()), now), now)
+        self._due = now + self._interval if self.contended else math.inf
+        self._interval = min(1.25 * self._interval, _LONGEST_INTERVAL)
+
+
+def _is_allowed(session: ServerSession, number: int, handler: Handler) -> bool:
+    if handler.guard is not None:
+        call = IncomingCall(session, 0, 0, number, b"")
+        call.own_stream = True
+        try:
+            handler.guard(call)
+        except StatusError:
+            return False
+    return True
