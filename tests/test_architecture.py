@@ -73,6 +73,7 @@ ASYNCIO_FILES = (
     "rpcnet/_handlers/asyncio/*.py",
     "rpcnet/ext/asyncio/*.py",
     "rpcnet/ext/mdns.py",
+    "rpcnet/testing/_asyncio_loop.py",
     "rpcnet/ext/gateway/*.py",
 )
 TRIO_INTERNALS = "rpcnet/_util/trio_internals.py"

@@ -35,8 +35,8 @@ async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]
     """
     context = copy_context()
     context.run(bridge.make_current)
-    hosted = _HostedTask[T]()
-    bridge.loop.call_soon(hosted.begin, bridge.loop, function, context)
+    hosted = _HostedTask[T](bridge)
+    bridge.loop.call_soon(hosted.begin, function, context)
     result: T = await trio.lowlevel.wait_task_rescheduled(hosted.abort)
     return result
 
@@ -44,7 +44,8 @@ async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]
 class _HostedTask(Generic[T]):
     """An asyncio task for which the current Trio task waits."""
 
-    def __init__(self) -> None:
+    def __init__(self, bridge: AsyncioBridge) -> None:
+        self._bridge = bridge
         self._sleeper = trio.lowlevel.current_task()
         self._task: asyncio.Task[Outcome[T]] | None = None
         self._raise_cancel: Callable[[], object] | None = None
@@ -54,9 +55,9 @@ class _HostedTask(Generic[T]):
         """False if the cancelled Trio task has been resumed without the asyncio task."""
         return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
 
-    def begin(self, loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[T]], context: Context) -> None:
+    def begin(self, function: Callable[[], Awaitable[T]], context: Context) -> None:
         if self._is_awaited:
-            self._task = loop.create_task(_without_exit(function), context=context)
+            self._task = self._bridge.loop.create_task(_without_exit(function), context=context)
             self._task.add_done_callback(self._on_done)
             if self._raise_cancel is not None:
                 self.abort(self._raise_cancel)
@@ -64,7 +65,7 @@ class _HostedTask(Generic[T]):
     def abort(self, raise_cancel: Callable[[], object]) -> trio.lowlevel.Abort:
         self._raise_cancel = raise_cancel
         if self._task is not None:
-            self._task.cancel()
+            self._bridge.cancel(self._task)
         self._sleeper.custom_sleep_data = AsyncioWait(self._task, self._on_done, raise_cancel)
         return trio.lowlevel.Abort.FAILED
 

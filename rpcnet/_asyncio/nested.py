@@ -1,4 +1,4 @@
-"""An asyncio loop inside a Trio program, provided by trio-asyncio.
+"""An asyncio loop inside a Trio program, provided by trio-asyncio or by a simulation.
 
 Only this file imports trio-asyncio, and only when a service needs it: it is an extra, and importing it changes asyncio
 for the whole process.
@@ -15,6 +15,7 @@ from typing import Any
 import trio
 
 from rpcnet._services.late_asyncio import is_asyncio_imported_late
+from rpcnet._util.observers import run_observer
 from rpcnet.errors import ConfigError
 
 from .bridge import AsyncioBridge, BridgedTask
@@ -49,7 +50,7 @@ class NestedLoop(AsyncioBridge):
 
 
 @asynccontextmanager
-async def open_nested_loop(user: str) -> AsyncGenerator[NestedLoop, None]:
+async def open_nested_loop(user: str) -> AsyncGenerator[AsyncioBridge, None]:
     """Run a loop for the duration of a block. Tasks that are left in it are cancelled.
 
     Args:
@@ -58,12 +59,17 @@ async def open_nested_loop(user: str) -> AsyncGenerator[NestedLoop, None]:
     Raises:
         ConfigError: trio-asyncio is not installed, or does not run on this Python.
     """
+    if (simulation := run_observer.get()) is not None:
+        async with simulation.open_asyncio_loop() as bridge:
+            yield bridge
+        return
     try:
         import trio_asyncio  # noqa: PLC0415 - an extra
     except (ImportError, AttributeError) as error:  # the second if it uses a name that asyncio has removed
         raise ConfigError(f"{user} runs under asyncio{_remedy(error)}") from error
     async with trio.open_nursery() as nursery:  # outside, because asyncio tasks may need Trio while they clean up
         async with trio_asyncio.open_loop() as loop:
+            loop.set_exception_handler(asyncio.BaseEventLoop.default_exception_handler)  # its own would end the node
             yield NestedLoop(loop, nursery)
         nursery.cancel_scope.cancel()
 

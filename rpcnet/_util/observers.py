@@ -7,6 +7,7 @@ types. An observer must not raise.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, Protocol
 
 import trio
@@ -40,6 +41,8 @@ class RunObserver(NamedTuple):
     """Notes that a ``Node`` is ``"joining"``, ``"open"`` or ``"closed"``."""
     background: Callable[[], trio.Nursery]
     """Returns a nursery that ends with the calling process."""
+    open_asyncio_loop: Callable[[], AbstractAsyncContextManager[Any]]
+    """Runs a simulated loop in the calling process, and provides its ``AsyncioBridge``."""
 
 
 run_observer: trio.lowlevel.RunVar[RunObserver | None] = trio.lowlevel.RunVar("rpcnet observer", None)

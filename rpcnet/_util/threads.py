@@ -32,6 +32,7 @@ ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and a limiter or None as a keyword argument."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
 _modules = sys.modules
+_SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
 
 
 class Portal(Protocol):
@@ -215,8 +216,8 @@ def check_thread(thread: int) -> None:
 
 def in_asyncio_task() -> bool:
     """Whether the current code runs in an asyncio task, and not in a Trio task whose run is a guest of asyncio."""
-    if "trio_asyncio" not in _modules and trio.lowlevel.in_trio_task():
-        return False  # only trio-asyncio runs the one inside the other
+    if "trio_asyncio" not in _modules and _SIMULATED_LOOP not in _modules and trio.lowlevel.in_trio_task():
+        return False  # only these run the one inside the other
     asyncio: Any = _modules.get("asyncio")
     try:
         loop = _modules["_asyncio"]._get_running_loop()  # noqa: SLF001 - documented, in spite of its name

@@ -16,6 +16,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from types import FrameType
 from typing import TypeVar, cast
 
@@ -23,6 +24,7 @@ from .error_copies import copy_of_error
 
 E = TypeVar("E", bound=BaseException)
 _OWN_MODULES = ("rpcnet.", "trio.", "trio_asyncio.", "outcome.", "asyncio.", "contextlib.")
+_kept: dict[object, BaseException] = {}
 
 
 def clear_own_frames(error: BaseException | None) -> None:
@@ -34,8 +36,20 @@ def clear_own_frames(error: BaseException | None) -> None:
 
 def clear_all_frames(error: BaseException) -> None:
     """Drop all variables behind an error that has been reported, including those of the application."""
+    kept = {frame for each in _kept.copy().values() for frame in _finished_frames(each)}
     for frame in _finished_frames(error):
-        _clear(frame)
+        if frame not in kept:
+            _clear(frame)
+
+
+@contextmanager
+def keeping_frames(error: BaseException) -> Iterator[None]:
+    """Keep the application's variables behind an error for a debugger, inside the block."""
+    _kept[key := object()] = error
+    try:
+        yield
+    finally:
+        del _kept[key]
 
 
 def clear_variables(error: BaseException, *, until: BaseException | None) -> None:

@@ -186,7 +186,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         return node
 
     async def spawn(
-        self, program: Callable[..., Awaitable[object]], *args: Any, name: str | None = None
+        self, program: Callable[..., Awaitable[object]], *args: Any, name: str | None = None, asyncio: bool = False
     ) -> SimulatedNode:
         """Run a program on a new host, and return its handle once it has begun. A checkpoint.
 
@@ -198,6 +198,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             *args: its arguments. They survive its crashes, like a database.
             name: the name of the host, also in the simulated DNS; by default n0, n1 and so on. A node that binds no
                 particular port is at ``name:7946``.
+            asyncio: whether it runs in asyncio, as with ``asyncio.run``, instead of Trio.
 
         Raises:
             ConfigError: the program is not a function, or the name is invalid or taken.
@@ -213,12 +214,15 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise ConfigError(f"spawn: name = {name!r}: must be a host name that begins with a letter")
         if any(node.name.lower() == name.lower() for node in self._nodes):
             raise ConfigError(f"spawn: name = {name!r}: another host has this name")
+        checked("spawn: asyncio", asyncio, bool)
         self._make_virtual()
         address = self._network.next_host()
         self._network.set_name(name, [address[0]])
         environment = ProgramEnvironment(self._environment, name, address, partial(self._on_bind, name))
         node, main = cast("Node", NodeToCome()), partial(program, *args)
-        return await self._add(SimulatedNode(name, format_address(address), node, environment, program=main))
+        return await self._add(
+            SimulatedNode(name, format_address(address), node, environment, program=main, is_asyncio=asyncio)
+        )
 
     def _on_bind(self, name: str, address: Address) -> None:
         self._recorder.know(name, address)
@@ -284,14 +288,16 @@ class SimulatedCluster(Processes, NetworkFaults):
     async def stop(self, node: SimulatedNode) -> None:
         """Stop a node gracefully: its block exits and it says goodbye. A checkpoint.
 
-        A program gets SIGTERM through ``trio.open_signal_receiver``, or is cancelled if it has no receiver for that. A
-        paused node stops after it resumes; a node that is down stays down.
+        A program gets SIGTERM through ``trio.open_signal_receiver`` or ``loop.add_signal_handler``, or is cancelled if
+        it uses neither. A paused node stops after it resumes; a node that is down stays down.
         """
         check_node(node, self._network, "stop")
         self._note_fault(node.name, "leaves")
         if receivers := node.environment.process.signal_receivers:
             with suppress(trio.WouldBlock):  # pending signals merge
                 receivers[-1].send_nowait(signal.SIGTERM)
+        elif (on_sigterm := node.environment.process.on_sigterm) is not None:
+            on_sigterm()
         else:
             node.scope.cancel(reason="stopped by the scenario")
         await node.ended.wait()

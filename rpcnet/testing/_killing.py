@@ -5,7 +5,7 @@ The rules of this file:
 * ``trio.run`` only returns when all tasks have ended, so those of dead processes are cancelled in the end. Code between
   two checkpoints, such as in a ``finally``, then runs, but no await succeeds: existing and new shields are opened.
 * After each step of such a task, the shields that it has created are opened.
-* The asyncio loop of the process ends immediately too, so its tasks are abandoned.
+* The asyncio loop of the process stops immediately too. Its tasks unwind afterwards, and nothing waits for them.
 """
 
 from __future__ import annotations

@@ -89,6 +89,8 @@ class SimulatedNode:
     """Makes it end immediately when the run is over."""
     program: Callable[[], Awaitable[object]] | None = None
     """The program, if it comes from ``spawn``."""
+    is_asyncio: bool = False
+    """Whether that program runs in asyncio."""
 
     @property
     def host(self) -> str:
@@ -148,6 +150,10 @@ class Process:
     exit_callbacks: list[Callable[[], object]] = attrs.field(factory=list)
     signal_receivers: list[trio.MemorySendChannel[int]] = attrs.field(factory=list)
     """Those that take SIGTERM."""
+    on_sigterm: Callable[[], object] | None = None
+    """Schedules the signal handler of an asyncio loop."""
+    loops: list[Any] = attrs.field(factory=list)
+    """Each ``SimulatedLoop`` that it has open."""
     limiter: trio.CapacityLimiter = attrs.field(factory=lambda: trio.CapacityLimiter(_DEFAULT_THREADS))
     """Its default for ``trio.to_thread``: a dead process would keep the tokens of a shared one."""
     _draws: Counter[tuple[float, int]] = attrs.field(factory=Counter)

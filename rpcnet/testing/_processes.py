@@ -12,20 +12,24 @@ The rules of this file:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from functools import partial
 from typing import Any
 
 import attrs
 import trio
 
+from rpcnet._handlers.abandoning import CLEANUP_TIMEOUT
+from rpcnet._handlers.asyncio.hints import lacks_asyncio
 from rpcnet._net.environment import set_environment_here
 from rpcnet._simulator.net.memory import MemoryNetwork
 from rpcnet._simulator.traces.recorder import Recorder
 from rpcnet._simulator.traces.trace import EntryKind
 from rpcnet._util.middleware import sole_error
 from rpcnet._util.observers import RunObserver, run_observer
+from rpcnet._util.tracebacks import keeping_frames
 from rpcnet._util.trio_internals import default_limiter_from
 from rpcnet.errors import JoinError
 from rpcnet.events import ClusterEvent, EventsDropped, LinkDegraded, NodeEvent
@@ -104,7 +108,9 @@ class Processes(HostFaults):
         """Begin to observe the run."""
         self._supervision, self._environment.process = supervision, self._scenario
         self._scenario.is_strict, self._scenario.seed = supervision.is_strict, str(supervision.seed)
-        run_observer.set(RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background))
+        run_observer.set(
+            RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
+        )
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
         enter(default_limiter_from(lambda: None if (found := current_process()) is None else found.limiter))
@@ -167,6 +173,7 @@ class Processes(HostFaults):
         if run.failure is None and any(process.is_strict or _is_assertion(leaf) for leaf in unexpected):
             error.add_note(f"Raised on {name}, in {where}. If the test expects this, name its class in allow_errors=.")
             run.failure = error
+            run.patches.enter_context(keeping_frames(error))
             run.scope.cancel(reason=f"{name} has failed")
 
     # --- living
@@ -252,7 +259,7 @@ class Processes(HostFaults):
         was_playing = self._n_schedules > 0
         while True:
             try:
-                await program()
+                await (self._run_in_asyncio(program) if host.is_asyncio else program())
             except BaseException as error:
                 leaves = [leaf for leaf in leaves_of(error) if not isinstance(leaf, trio.Cancelled)]
                 if not leaves or any(isinstance(leaf, KeyboardInterrupt | GeneratorExit) for leaf in leaves):
@@ -264,10 +271,20 @@ class Processes(HostFaults):
                     was_playing = self._n_schedules > 0
                     continue
                 if not all(isinstance(leaf, SystemExit) and not leaf.code for leaf in leaves):
-                    self._report(process, host.name, _as_failure(error), "its program")
+                    self._report(process, host.name, _as_failure(error, is_asyncio=host.is_asyncio), "its program")
             if not self._is_ending:
                 self._note(host.name, "exits")
             return
+
+    def _open_loop(self, cleanup_timeout: float = CLEANUP_TIMEOUT) -> AbstractAsyncContextManager[Any]:
+        from ._asyncio_loop import open_loop  # noqa: PLC0415 - Trio programs do not import asyncio
+
+        process = self._calling()
+        return open_loop(process, partial(self._report, process, process.name), cleanup_timeout)
+
+    async def _run_in_asyncio(self, program: Callable[[], Awaitable[object]]) -> None:
+        async with self._open_loop(math.inf) as bridge:
+            await bridge.run_program(program)
 
     def _mark_running(self, host: SimulatedNode, tasks: trio.Nursery) -> None:
         host.tasks, host.is_running = tasks, True
@@ -318,6 +335,8 @@ class Processes(HostFaults):
 
     async def _end_processes(self) -> None:
         """Unwind all processes, one after the other."""
+        for loop in [loop for process in self._trees for loop in process.loops]:
+            loop.report_failed_tasks()
         self._is_ending = True
         while self._trees:
             process = next(iter(self._trees))  # the oldest, because others may wait for its locks
@@ -348,10 +367,18 @@ class Processes(HostFaults):
         self._queue.thaw(root, None)
 
 
-def _as_failure(error: BaseException) -> BaseException:
-    """Return the error of a program in a form that does not end the test session."""
-    if not isinstance(sole := sole_error(error), SystemExit):
+def _as_failure(error: BaseException, *, is_asyncio: bool) -> BaseException:
+    """Return the error of a program in a form that does not end the test session, or that names a missing argument."""
+    if isinstance(sole := sole_error(error), SystemExit):
+        failure = RuntimeError(f"the program exited with {sole.code!r}")
+    elif not is_asyncio and _needs_asyncio(sole):
+        failure = RuntimeError("the program uses asyncio: pass its async function as spawn(main, ..., asyncio=True)")
+    else:
         return error
-    failure = RuntimeError(f"the program exited with {sole.code!r}")
     failure.__cause__ = error
     return failure
+
+
+def _needs_asyncio(error: BaseException) -> bool:
+    is_of_extension = type(error) is RuntimeError and str(error).startswith("rpcnet.ext.asyncio ")
+    return (is_of_extension or lacks_asyncio(error)) and not hasattr(error, "__notes__")  # a service has its own hint

@@ -84,7 +84,7 @@ class SimulatedThreads:
     def _give_way(self, seconds: float) -> bool:
         """Let the threads run that may hold a lock; return False if there are none."""
         if (turn := current_turn()) is not None:
-            if all(other is turn for other in self.unfinished):
+            if all(other is turn and not other.waits_for_loop for other in self.unfinished):
                 return False
             turn.sleep(seconds)
             return True
@@ -95,6 +95,13 @@ class SimulatedThreads:
 
 
 threads_of_run: trio.lowlevel.RunVar[SimulatedThreads | None] = trio.lowlevel.RunVar("rpcnet simulated threads", None)
+
+
+def let_thread_wait() -> None:
+    """Let locks end the turns of the current thread, because it has given work to a loop that may release one."""
+    if isinstance(turn := current_turn(), _Turns) and (threads := threads_of_run.get()) is not None:
+        turn.waits_for_loop = True
+        threads.suspend(turn)
 
 
 def _run_from_thread(turn: Portal, function: Callable[..., Awaitable[T]], *args: Any, **_token: object) -> T:
@@ -203,6 +210,7 @@ class _Turns:
 
     def __init__(self, function: Callable[[], object], *, sets_state: bool) -> None:
         self.task = trio.lowlevel.current_task()
+        self.waits_for_loop = False
         self._unstarted = [function]
         self._sets_state = sets_state
         self._threads = threads_of_run.get()

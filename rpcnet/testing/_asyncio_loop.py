@@ -1,0 +1,337 @@
+"""An asyncio loop without I/O, for the programs and services of a simulation.
+
+The rules of this file:
+
+* One Trio task of the process runs one iteration in each step. So the loop pauses, lags, drifts and dies with it.
+* Nothing depends on addresses in memory: timers with the same time fire in order, and tasks are hashed by number.
+* The loop keeps its tasks, so that the garbage collector neither unwinds them nor decides when their errors count.
+* Only this file uses private names of asyncio's loops and tasks; ``test_asyncio_in_simulations.py`` tests each.
+"""
+
+# ruff: noqa: SLF001 - see above
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+import signal
+import sys
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import Context, copy_context
+from functools import partial
+from itertools import count
+from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
+
+import sniffio
+import trio
+from outcome import Error
+
+from rpcnet._asyncio.bridge import AsyncioBridge, BridgedTask
+from rpcnet._asyncio.host import run_in_host
+from rpcnet._simulator.net.memory_threads import let_thread_wait
+from rpcnet._util.trio_internals import keep_forever
+
+from ._nodes import Process
+
+Report = Callable[[BaseException, str], None]
+"""Takes an exception that nothing has handled, and where it was raised."""
+_UNWINDING_ITERATIONS = 100
+
+
+class _Task(asyncio.Task[Any]):
+    """A task with a reproducible place in sets, such as those of ``TaskGroup`` and ``asyncio.wait``."""
+
+    def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+def _refuse(*_: object, **__: object) -> NoReturn:
+    raise RuntimeError(  # not an OSError, which clients would retry
+        "a simulated asyncio loop has no sockets, DNS, pipes or subprocesses: pass a fake to the code that needs them, "
+        "or test it with rpcnet.testing.local_cluster"
+    )
+
+
+class SimulatedLoop(asyncio.BaseEventLoop):
+    """The loop of a process. Trio functions that it starts run in a nursery."""
+
+    create_connection = create_server = create_unix_connection = create_unix_server = _refuse
+    create_datagram_endpoint = connect_accepted_socket = getaddrinfo = getnameinfo = add_reader = add_writer = _refuse
+    sock_connect = sock_accept = sock_sendall = sock_sendto = sock_sendfile = _refuse
+    sock_recv = sock_recv_into = sock_recvfrom = sock_recvfrom_into = _refuse
+    subprocess_exec = subprocess_shell = connect_read_pipe = connect_write_pipe = _refuse
+    _default_executor: Any
+
+    def __init__(self, process: Process, report: Report, nursery: trio.Nursery) -> None:
+        self.bridge = _Bridge(self, nursery)
+        self._process, self._report = process, report
+        self._clock, self._token = trio.lowlevel.current_clock(), trio.lowlevel.current_trio_token()
+        self._numbers, self._idle = count(), trio.lowlevel.ParkingLot()
+        self._soon: deque[asyncio.Handle] = deque()
+        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._to_cancel: set[asyncio.Task[Any]] = set()
+        self._failed: list[tuple[asyncio.Task[Any], float]] = []
+        self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], None] = WeakKeyDictionary()
+        self._limiters: WeakKeyDictionary[object, trio.CapacityLimiter] = WeakKeyDictionary()
+        super().__init__()
+
+    # --- for the application
+
+    def time(self) -> float:
+        return self._clock.current_time()
+
+    def is_running(self) -> bool:
+        return self in self._process.loops
+
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        self._soon.append(handle := asyncio.Handle(callback, args, self, context))
+        self._idle.unpark_all()
+        return handle
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        timer = asyncio.TimerHandle(when, callback, args, self, context)
+        heapq.heappush(self._timers, (when, next(self._numbers), timer))
+        self._idle.unpark_all()
+        return timer
+
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        let_thread_wait()
+        self._soon.append(handle := asyncio.Handle(callback, args, self, context))
+        self._token.run_sync_soon(self._idle.unpark_all)
+        return handle
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        if self.get_task_factory() is None and not self.is_closed():
+            task: asyncio.Task[Any] = _Task(next(self._numbers), coro, loop=self, **options)
+        else:
+            task = super().create_task(coro, **options)
+        self._tasks[task] = None
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        executor, limiter = executor or self._default_executor, None
+        if isinstance(executor, ProcessPoolExecutor):
+            _refuse()
+        if hasattr(executor, "_max_workers"):
+            limiter = self._limiters.setdefault(executor, trio.CapacityLimiter(executor._max_workers))
+        return self.trio_as_future(partial(trio.to_thread.run_sync, func, *args, limiter=limiter))
+
+    def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
+        if sig == signal.SIGTERM and self._process.is_program:
+            self._process.on_sigterm = partial(self.call_soon, callback, *args, context=copy_context())
+
+    def remove_signal_handler(self, sig: int) -> bool:
+        if was_set := sig == signal.SIGTERM and self._process.on_sigterm is not None:
+            self._process.on_sigterm = None
+        return was_set
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self.bridge.is_ending:
+            super().default_exception_handler(context)
+            if "exception" in context and "handle" in context:
+                self._report(context["exception"], "an asyncio callback")
+
+    # --- for the functions of trio-asyncio, which the services of a Trio program may use
+
+    def trio_as_future(self, function: Callable[..., Awaitable[Any]], *args: Any) -> asyncio.Future[Any]:
+        def deliver() -> None:
+            if future.done() or isinstance(task.failure, asyncio.CancelledError | trio.Cancelled):
+                future.cancel()
+            elif task.failure is not None:
+                future.set_exception(task.failure)
+            elif task.outcome is not None:
+                future.set_result(task.outcome.unwrap())
+            task.on_done = bool
+            task.forget()
+
+        future, task = self.create_future(), BridgedTask(lambda _: function(*args), math.inf)
+        task.on_done = deliver
+        future.add_done_callback(lambda _: task.cancel())
+        self.bridge._spawn(task, "a function for asyncio")
+        return future
+
+    run_trio_task = trio_as_future
+
+    async def run_aio_coroutine(self, coroutine: Awaitable[Any]) -> Any:
+        return await run_in_host(self.bridge, lambda: coroutine)
+
+    run_aio_future = run_aio_coroutine
+
+    # --- running
+
+    async def run(self, outer: trio.Nursery) -> None:
+        """Run until cancelled. What would end a real loop is raised in a nursery, so that tasks can still clean up."""
+        while True:
+            while self._timers and self._timers[0][2].cancelled():
+                heapq.heappop(self._timers)
+            if self._soon or self._to_cancel:
+                await trio.lowlevel.checkpoint()
+            else:
+                with trio.move_on_at(self._timers[0][0] if self._timers else math.inf):
+                    await self._idle.park()
+            while self._timers and self._timers[0][0] <= self.time():
+                self._soon.append(heapq.heappop(self._timers)[2])
+            try:
+                self._iterate()
+            except (SystemExit, KeyboardInterrupt) as error:
+                outer.start_soon(_unwrap, Error(error))
+
+    def _iterate(self) -> None:
+        with self._as_running_loop():
+            for task in filter(self._to_cancel.__contains__, self._tasks) if self._to_cancel else ():
+                task.cancel()
+            self._to_cancel.clear()
+            for _ in range(len(self._soon)):
+                if not (handle := self._soon.popleft()).cancelled():
+                    handle._run()
+        self._failed = [each for each in self._failed if each[0]._log_traceback]
+
+    @contextmanager
+    def _as_running_loop(self) -> Iterator[None]:
+        hooks, library = sys.get_asyncgen_hooks(), sniffio.thread_local.name
+        outer, as_completed = sys.modules["_asyncio"]._get_running_loop(), asyncio.as_completed
+        self.bridge.make_current()
+        sys.set_asyncgen_hooks(self._generators.setdefault, self._close_generator)
+        asyncio._set_running_loop(self)
+        sniffio.thread_local.name, asyncio.as_completed = "asyncio", _as_completed
+        try:
+            yield
+        finally:
+            sniffio.thread_local.name, asyncio.as_completed = library, as_completed
+            asyncio._set_running_loop(outer)
+            sys.set_asyncgen_hooks(*hooks)
+
+    def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if not self.is_closed():
+            self.call_soon_threadsafe(lambda: self.create_task(_close(generator)))
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        del self._tasks[task]
+        if task._log_traceback:  # until its exception is retrieved
+            self._failed.append((task, self.time()))
+
+    # --- the end
+
+    def report_failed_tasks(self) -> None:
+        """Report the exceptions of tasks that nothing has retrieved."""
+        for task, at in self._failed:
+            if task._log_traceback and (error := task.exception()) and not isinstance(error, SystemExit):
+                name = getattr(task.get_coro(), "__qualname__", "")
+                self._report(error, f"the asyncio task {name}, which failed at {at:.3f} s and was never awaited")
+                message = "Task exception was never retrieved"
+                self.call_exception_handler({"message": message, "exception": error, "future": task})
+
+    async def end_tasks(self) -> None:
+        """Cancel the other tasks and close async generators, as ``asyncio.run`` does. Called from asyncio."""
+        if tasks := [task for task in self._tasks if task is not asyncio.current_task() and task.cancel()]:
+            await asyncio.wait(tasks)
+        if closing := [self.create_task(_close(each)) for each in list(self._generators)]:
+            await asyncio.wait(closing)
+
+    def unwind(self) -> None:
+        """Cancel every await of the remaining tasks, without letting time pass, and close the loop."""
+        for _ in range(_UNWINDING_ITERATIONS):
+            if not (tasks := dict.fromkeys([*self._tasks, *asyncio.all_tasks(self)])) and not self._soon:
+                break
+            for task in tasks:
+                task.cancel()
+            with suppress(SystemExit):
+                self._iterate()
+        for task in asyncio.all_tasks(self):
+            keep_forever(task)  # it ignores cancellation
+        self.remove_signal_handler(signal.SIGTERM)
+        self._process.loops.remove(self)
+        self._timers.clear()
+        self.close()
+
+
+class _Bridge(AsyncioBridge):
+    loop: SimulatedLoop
+    is_ending = False
+
+    def __init__(self, loop: SimulatedLoop, nursery: trio.Nursery) -> None:
+        super().__init__(loop)
+        self._nursery = nursery
+
+    def make_current(self) -> None:
+        super().make_current()
+        if (trio_asyncio := sys.modules.get("trio_asyncio")) is not None:  # it has replaced `get_running_loop`
+            trio_asyncio.current_loop.set(self.loop)
+
+    def cancel(self, task: asyncio.Task[Any]) -> None:
+        self.loop._to_cancel.add(task)  # Trio cancels the tasks of a scope in no reproducible order
+        self.loop._idle.unpark_all()
+
+    async def run_program(self, program: Callable[[], Awaitable[object]]) -> None:
+        """Run the main task of a program, which may end by cancelling that task."""
+
+        async def main() -> None:
+            try:
+                await program()
+            except asyncio.CancelledError:
+                if (task := asyncio.current_task()) is None or not task.cancelling():
+                    raise
+
+        await run_in_host(self, main)
+
+    def _spawn(self, guest_task: BridgedTask[Any], name: str) -> None:
+        self._nursery.start_soon(guest_task.run_or_cancel, name=name)
+
+
+def _as_completed(fs: Iterable[Any], **options: Any) -> Any:
+    """Start coroutines in the given order, where asyncio takes them from a set."""
+    return asyncio.tasks.as_completed([asyncio.ensure_future(each) for each in dict.fromkeys(fs)], **options)
+
+
+async def _unwrap(error: Error) -> None:
+    error.unwrap()
+
+
+async def _close(generator: AsyncGenerator[Any, Any]) -> None:
+    await generator.aclose()
+
+
+@asynccontextmanager
+async def open_loop(process: Process, report: Report, cleanup_timeout: float) -> AsyncGenerator[AsyncioBridge, None]:
+    """Run a loop for the duration of a block. Tasks that are left in it are cancelled, and have some time to end."""
+    is_left = trio.Event()
+
+    async def serve(task_status: trio.TaskStatus[AsyncioBridge]) -> None:
+        try:
+            async with trio.open_nursery() as running:
+                running.cancel_scope.shield = True
+                async with trio.open_nursery() as for_asyncio:
+                    process.loops.append(loop := SimulatedLoop(process, report, for_asyncio))
+                    running.start_soon(loop.run, outer, name="asyncio loop")
+                    task_status.started(loop.bridge)
+                    try:
+                        await is_left.wait()
+                        with trio.move_on_after(cleanup_timeout):
+                            await run_in_host(loop.bridge, loop.end_tasks)
+                        loop.report_failed_tasks()
+                    finally:
+                        loop.bridge.is_ending = True
+                    for_asyncio.cancel_scope.cancel()
+                running.cancel_scope.cancel()
+        finally:
+            if trio.lowlevel.in_trio_task():  # unless the watchdog has abandoned the run
+                loop.unwind()
+
+    async with trio.open_nursery() as outer:
+        try:
+            with trio.CancelScope(shield=True):
+                bridge = await outer.start(serve)
+            yield bridge
+        finally:
+            is_left.set()
