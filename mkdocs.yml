@@ -47,6 +47,7 @@ nav:
       - membership.md
       - failures.md
       - operations.md
+      - autoscaling.md
       - observability.md
       - troubleshooting.md
   - Reference:

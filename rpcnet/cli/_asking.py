@@ -288,7 +288,7 @@ def _hints() -> Iterator[None]:
     try:
         yield
     except (rpcnet.Unauthenticated, rpcnet.SecurityError) as error:
-        error.add_note("both sides need the same RPCNET_SECRET, or certificates of the same authority")
+        error.add_note("both sides need the same RPCNET_SECRET and --cluster, or certificates of the same authority")
         if isinstance(error, rpcnet.Unauthenticated) and (mistake := mistake_in_default_secret()):
             error.add_note(mistake)  # the log is not shown
         raise

@@ -18,6 +18,7 @@ import pytest
 import typer
 import yaml
 
+from _pki import Files, root
 from rpcnet.cli.app import app
 from rpcnet.ext.prometheus._metrics import COMMON, NODE
 
@@ -53,6 +54,25 @@ def test_the_autoscaler_names_the_deployment_and_metrics_that_exist(tmp_path: Pa
         rules = [{"record": f"query{number}", "expr": query} for number, query in enumerate(queries)]
         (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "scaling", "rules": rules}]}))
         subprocess.run(["promtool", "check", "rules", tmp_path / "rules.yml"], check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="needs kubectl")
+@pytest.mark.parametrize("file", ["deployment.yaml", "statefulset.yaml"])
+def test_the_patch_for_cert_manager_mounts_a_certificate_that_covers_the_pods(file: str, tmp_path: Path) -> None:
+    folder = DEPLOY / "kubernetes"
+    command = f"kubectl patch --local -f {file} --patch-file cert-manager/members.patch.yaml -o json".split()
+    patched = json.loads(subprocess.check_output(command, cwd=folder, env=os.environ | {"KUBECONFIG": os.devnull}))
+    kubernetes_validate.validate(patched, "1.30", strict=True)
+    *_, certificate = yaml.safe_load_all((folder / "cert-manager" / "certificate.yaml").read_text(encoding="utf-8"))
+    pod = patched["spec"]["template"]["spec"]
+    [volume] = [each["projected"] for each in pod["volumes"] if "projected" in each]
+    assert {"secret": {"name": certificate["spec"]["secretName"]}} in volume["sources"]
+    assert "RPCNET_SECRET" not in {each["name"] for each in pod["containers"][0]["env"]}
+    authority = root(kind="p256")
+    leaf = authority.leaf(uris=certificate["spec"]["uris"], kind="p256")
+    files = Files(tmp_path).write(ca=authority.pem, leaf=leaf, mode=volume["defaultMode"])
+    files.security().check_name(f"{patched['metadata']['name']}-0")
 
 
 def longest_stop(arguments: list[str]) -> float:

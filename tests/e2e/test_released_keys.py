@@ -1,4 +1,7 @@
-"""A released node takes part in a rotation to a substitute key, even if it cannot derive one."""
+"""A released node takes part in a rotation to a substitute key, even if it cannot derive one.
+
+It refuses a certificate for a prefix.
+"""
 
 from __future__ import annotations
 
@@ -75,3 +78,24 @@ def test_a_released_node_uses_a_substitute_and_hands_it_to_a_node_that_has_only_
         assert Path(released.stdout.readline().strip()).parent.parent == tmp_path
         trio.run(rotate_and_join, released.stdout.readline().strip())
     assert released.returncode == 0
+
+
+@pytest.mark.slow
+def test_a_node_from_before_prefixes_refuses_their_certificates(tmp_path: Path) -> None:
+    unpack_release("567a3fd3", tmp_path)
+    authority = root("keys")
+    own, shared = (
+        Files(tmp_path / name[:3]).write(ca=authority.pem, leaf=authority.leaf(name), keys=GOSSIP_KEY)
+        for name in ("released", "web-*")
+    )
+
+    async def join(seed: str) -> None:
+        with pytest.raises(rpcnet.JoinError, match="has a malformed name"):
+            async with rpcnet.Node("web-1", seeds=[seed], security=shared.security(), config=config()):
+                pass
+
+    command = [sys.executable, "-c", PROGRAM, own.ca, own.cert, own.key, own.gossip]
+    env, pipe = {**os.environ, "RPCNET_ENGINE": "aioquic"}, subprocess.PIPE
+    with subprocess.Popen(command, cwd=tmp_path, env=env, stdin=pipe, stdout=pipe, text=True) as released:
+        released.stdout.readline()
+        trio.run(join, released.stdout.readline().strip())
