@@ -32,6 +32,7 @@ from rpcnet._net.seeds.seeds import check_seed
 from rpcnet._util.text import decode_text
 
 from ._options import split_seeds
+from ._unused import warn_unused
 
 C = TypeVar("C", bound=attrs.AttrsInstance)
 
@@ -59,6 +60,7 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
     options = {name: file.option(context, name) for name in (*_OPTIONS, *_OF_RUN) if name in file.settings}
     if all(each.name != "application" for each in context.command.params):
         file.refuse_any(*_OF_RUN, "arguments")
+    file.warn_of_misplaced_settings()
     if "seeds" in file.settings:
         options["seeds"] = file.seeds()
     if "tags" in file.settings:
@@ -175,6 +177,23 @@ class _File:
         for name in names:
             if name in self.settings:
                 self._refuse(f"{name} is only for 'rpcnet run'", name)
+
+    def warn_of_misplaced_settings(self) -> None:
+        """Report settings in the tables that take any name: a line at the end of a file belongs to its last table."""
+        parts = attrs.asdict(rpcnet.NodeConfig(), recurse=False)
+        places = {field.name: f"below [{part}]" for part in _PARTS for field in attrs.fields(type(parts[part]))}
+        places |= dict.fromkeys(_KNOWN, "above the first table")
+        # Names such as `workers` are usual for arguments, and only an application with **kwargs takes unknown ones.
+        for table, names in (("tags", places), ("arguments", (*_LISTS, "access_log", "admins"))):
+            for key in self._bare_keys_below(table):
+                if (name := _normalized(key)) in names:
+                    reason = f'it is one of the [{table}]; move it {places[name]}, or write "{key}" to keep it there'
+                    warn_unused(f"{self._path}: {self._line(table, key)}the setting {key}", reason)
+
+    def _bare_keys_below(self, table: str) -> list[str]:
+        """Return the keys without quotes that follow a header of a table, or of one inside it."""
+        sections = re.findall(rf"""(?ims)^[ \t]*\[[ \t"']*{table}\b.*?$(.*?)(?=^[ \t]*\[|\Z)""", self._text)
+        return re.findall(r"(?m)^[ \t]*([\w-]+)[ \t]*[=.]", "".join(sections))
 
     def arguments(self) -> dict[str, str]:
         if "arguments" not in self.settings:

@@ -123,6 +123,31 @@ def test_names_of_settings_may_have_dashes_and_capitals(tmp_path: Path) -> None:
     assert (config.detector.pause_tolerance, config.gossip) == (9, rpcnet.NodeConfig.wan().gossip)
 
 
+@pytest.mark.parametrize(
+    ("table", "line", "place"),
+    [
+        ("tags", 'middleware = "shop:authenticate"', "above the first table"),
+        (" Tags.topology ", "  Access-Log=true", "above the first table"),
+        ("tags", "rpc.max_threads = 1", "above the first table"),
+        ("tags", "max_threads = 1", "below [rpc]"),
+        ("tags", '"name" = "a tag"\n[rpc]\nmax_threads = 1', None),
+        ("arguments", 'middleware = "shop:authenticate"', "above the first table"),
+        ("arguments", "workers = 2", None),
+    ],
+)
+def test_a_setting_at_the_end_of_the_file_is_reported(tmp_path, table, line, place):
+    path = tmp_path / "node.toml"
+    path.write_text(f'name = "till"\n[{table}]  # of the node\nzone = "eu"\n{line}\n', newline="\r\n")
+    command = typer.Typer()
+
+    @command.command()
+    @running_node
+    def learn(options: NodeOptions, application: str = "") -> None: ...
+
+    warning = CliRunner().invoke(command, ["--config", str(path)], catch_exceptions=False).stderr
+    assert ("line 4: the setting" in warning and place in warning) if place else not warning
+
+
 def test_values_of_tags_are_kept_as_written(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text(
