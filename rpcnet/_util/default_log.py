@@ -4,6 +4,9 @@
 arguments if there is none. So a default handler would either defeat the application's configuration, or be lost to the
 first such call. Therefore the function is wrapped: without arguments it adds the default handler, and with arguments
 it replaces that one. It also adds ``LogFields`` to the handlers, so that their formats can use the fields of a call.
+
+A handler that was there before the command, such as OpenTelemetry's, is not the application's configuration, unless it
+writes to the console.
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ from .logs import LOGGERS, LogFields, request_field_names
 
 _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _FIELDS = LogFields()
+exporters: list[logging.Handler] = []
+"""The root handlers that were there before the default one, and work beside it."""
 
 
 class _Formatter(logging.Formatter):
@@ -61,13 +66,20 @@ def standard_error_handler() -> logging.Handler:
 def set_default_log(handler: logging.Handler) -> Callable[[], None]:
     """Make a handler the default, and return a function that undoes this. :func:`start_default_log` must follow."""
     configure, last_resort = logging.basicConfig, logging.lastResort
+    console = sys.stdout, sys.stderr
+    exporters[:] = [each for each in logging.root.handlers if getattr(each, "stream", each) not in console]
 
     @functools.wraps(configure)
     def configure_or_default(**settings: Any) -> None:
+        kept = [each for each in logging.root.handlers if each in exporters]
         if settings:
-            logging.root.removeHandler(handler)
-            configure(**settings)
-        elif not logging.root.handlers:
+            for each in (handler, *kept):
+                logging.root.removeHandler(each)
+            try:
+                configure(**settings)
+            finally:
+                logging.root.handlers += kept
+        elif kept == logging.root.handlers:
             logging.root.addHandler(handler)
         for each in logging.root.handlers:
             each.addFilter(_FIELDS)
@@ -75,6 +87,7 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
                 each.setFormatter(_Escaping(each.formatter))
 
     def undo() -> None:
+        exporters.clear()
         logging.root.removeHandler(handler)
         logging.basicConfig, logging.lastResort = configure, last_resort
 

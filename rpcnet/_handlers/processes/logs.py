@@ -6,6 +6,7 @@ The rules of this file:
 * An application that configures logging in the worker process gets what it has configured, and nothing is sent.
 * The node does not import the application. So the fields of a record keep their types if these are common ones of the
   standard library, and anything else becomes text.
+* If both processes have an exporter, such as OpenTelemetry's handler, only the one that logs a record exports it.
 * An exception arrives as one with the same name, text, causes and traceback, but without local variables.
 """
 
@@ -27,7 +28,7 @@ from types import FunctionType, TracebackType
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from rpcnet._util.default_log import set_default_log, standard_error_handler
+from rpcnet._util.default_log import exporters, set_default_log, standard_error_handler
 from rpcnet._util.logs import LOGGERS, LogFields
 
 from .process_socket import Message, ProcessSocket
@@ -35,9 +36,10 @@ from .process_socket import Message, ProcessSocket
 _SCALARS = (type(None), bool, int, float, str, bytes, Decimal, UUID, PosixPath, dt.date, dt.timedelta)
 _COLLECTIONS = (list, tuple, set, frozenset)
 _MAX_DEPTH = 16
+_EXPORTED = "rpcnet_exported_by"
 _FORMATTER = logging.Formatter()
 
-is_received: ContextVar[bool] = ContextVar("rpcnet record of a worker process", default=False)
+is_received: ContextVar[bool] = ContextVar("rpcnet record of another process", default=False)
 on_confirmation: list[Callable[[int], None]] = []
 """These get the number of a record of the node that a worker process has logged, or 0 for its offer to do so."""
 
@@ -72,7 +74,7 @@ def log_received(argument: bytes | int) -> None:
 def offer_own_log(sock: ProcessSocket) -> None:
     """Tell the node if the application has configured logging or Sentry here; see ``node_log.py``."""
     loggers = (logging.root, *map(logging.getLogger, ("rpcnet", *LOGGERS)))
-    handlers = [handler for logger in loggers for handler in logger.handlers]
+    handlers = [handler for logger in loggers for handler in logger.handlers if handler not in exporters]
     if "sentry_sdk" in sys.modules or not all(isinstance(each, (_Sender, logging.NullHandler)) for each in handlers):
         sock.tell(Message.LOG, 0)
 
@@ -84,6 +86,7 @@ def log_for_node(sock: ProcessSocket, number: int, encoded: bytes) -> None:
         logger = logging.getLogger(record.name)
         # Only an error needs Sentry's scope. Other records would stay there as breadcrumbs.
         context = copy_context() if record.levelno >= logging.ERROR else Context()
+        context.run(is_received.set, True)  # noqa: FBT003 - it takes no keywords
         if record.levelno >= logger.level and context.run(logger.filter, record):
             context.run(logger.callHandlers, record)  # even if dictConfig has disabled the logger, which is its default
         sock.tell(Message.LOG, number)
@@ -94,6 +97,7 @@ def pickled(record: logging.LogRecord) -> bytes:
     _FORMATTER.format(record)  # sets the message, and the text of the traceback
     fields = {**vars(record), "msg": record.message, "args": (), "exc_info": None}
     del fields["message"]
+    fields[_EXPORTED] = [str(type(each)) for each in exporters if each in logging.root.handlers]
     return pickle.dumps((_plain(fields, ()), _describe(record.exc_info[1] if record.exc_info else None, [])))
 
 
@@ -102,7 +106,15 @@ def _unpickled(encoded: bytes) -> logging.LogRecord:
     if described is not None:
         error = described.rebuilt()
         fields["exc_info"] = type(error), error, error.__traceback__
+    exported_by = fields.pop(_EXPORTED, ())
+    for handler in logging.root.handlers:
+        if str(type(handler)) in exported_by:
+            handler.addFilter(_is_own)
     return logging.makeLogRecord(fields)
+
+
+def _is_own(_: logging.LogRecord) -> bool:
+    return not is_received.get()
 
 
 class _Sender(logging.Handler):
