@@ -19,6 +19,8 @@ gateway_middleware = ()  # importing this gives the gateway the log format and S
 @rpcnet.hook
 def authenticate(call: rpcnet.ServerCall) -> None:
     """Check the caller and the user's token, on every hop."""
+    if call.is_periodic:  # the node itself calls it, for no user
+        return
     if not call.method.startswith("Billing.") and not call.peer.is_member:
         raise rpcnet.PermissionDenied(f"only services may call {call.method}")
     if call.method == "Orders.sold":  # a batch calls it, and has no user

@@ -57,7 +57,7 @@ def request_field_names() -> tuple[str, ...]:
 
 def fields_of(metadata: Mapping[str, str], keys: Iterable[str]) -> dict[str, str]:
     """Return the fields for some keys of a call's metadata, and for its trace."""
-    fields = {field_name(key): field_text(metadata.get(key, "")) for key in keys}
+    fields = {field_name(key): field_text(metadata.get(key) or metadata.get(key.lower(), "")) for key in keys}
     return {**fields, "trace_id": trace_id_of(metadata.get("traceparent", ""))}
 
 

@@ -1,5 +1,6 @@
 """``RpcConfig.propagate_metadata``: where a token goes, and where it never does."""
 
+import logging
 import traceback
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -72,6 +73,19 @@ async def shop(config=CONFIG, **options):
 async def test_nothing_follows_by_default():
     async with shop(rpcnet.NodeConfig()) as (_, front, inside):
         assert await inside(front.echo.seen) == {}
+
+
+async def test_a_key_that_is_spelled_like_a_header_matches_what_the_gateway_forwards(caplog, monkeypatch):
+    monkeypatch.setattr("rpcnet._util.logs._field_names", {})
+
+    async def log_and_call():
+        logging.getLogger("rpcnet.rpc").warning("low credit")
+        return await front.echo.seen()
+
+    config = rpcnet.RpcConfig(propagate_metadata=["Token"], log_metadata=["Other"], connect_timeout=60)
+    async with shop(rpcnet.NodeConfig(rpc=config)) as (_, front, inside):
+        assert await inside(log_and_call) == ANN
+    assert [record.Other for record in caplog.records if record.msg == "low credit"] == ["x"]
 
 
 async def test_the_listed_keys_follow_through_every_client_of_the_node():
