@@ -359,6 +359,11 @@ def definition_of(service: object) -> ServiceDefinition:
     return served
 
 
+def is_rpc_method(function: object) -> bool:
+    """Return whether a function is an RPC method of a service class, or of one of its objects."""
+    return hasattr(function, _CONTRACTS)
+
+
 def contract_of_method(function: types.FunctionType) -> type:
     """Return the decorated class that a method belongs to, such as ``Hashing`` for ``Hashing.digest``.
 
