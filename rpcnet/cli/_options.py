@@ -64,6 +64,7 @@ _TAG = r"""
     (?: "(?P<double>[^"]*)" (?=[\s,]|$) | '(?P<single>[^']*)' (?=[\s,]|$) | (?P<plain>.*?) )
     (?: (?:\s*,\s* %s) (?=[^\s=,"']+\s*=) | [\s,]*$ )
 """
+_BARE_TAG = re.compile(r"(\w[\w./-]*)\s*(?:,\s*|$)", re.ASCII)
 _TAG_AT_COMMAS = re.compile(_TAG % "", re.VERBOSE | re.DOTALL)
 _TAG_AT_SPACES = re.compile(_TAG % r"|\s+", re.VERBOSE | re.DOTALL)
 
@@ -98,7 +99,7 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
     """Return the ``KEY=VALUE`` items of a string that may hold several.
 
     A comma separates two tags if ``KEY=`` follows; any other comma belongs to the value, as does everything between
-    quotes.
+    quotes. Keys without ``=`` at the start get an empty value.
 
     Args:
         text: for example ``zone=eu,role=worker``.
@@ -107,6 +108,9 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
     text = text.strip(" \t\r\n,")
     found: list[str] = []
     place = 0
+    while bare := _BARE_TAG.match(text, place):
+        found.append(f"{bare[1]}=")
+        place = bare.end()
     while place < len(text):
         tag = (_TAG_AT_SPACES if at_spaces else _TAG_AT_COMMAS).match(text, place)
         if tag is None:

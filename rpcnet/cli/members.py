@@ -87,7 +87,7 @@ def members_table(
             member.address,
             member.state.value,
             "" if member.phi is None else f"{member.phi:.1f}",
-            member.load,
+            "full" if member.is_full else member.load,
             *(() if calls is None else _rates(calls.of_worker(member.id))),
             milliseconds(member.rtt),
             *(_process_counts(processes.get(member.id, ())) if processes else ()),

@@ -52,7 +52,7 @@ def directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("run _served:door --ca ca.pem --key key.pem", "--ca, --cert and --key belong together"),
         ("agent --gossip-keys keys", "--ca, --cert and --key belong together"),
         ("agent --ca no.pem --cert no.pem --key no.pem", "no.pem"),
-        ("run _served:several --tag colour", "--tag 'colour': write KEY=VALUE"),
+        ("run _served:several --tag colour:red", "--tag 'colour:red': write KEY=VALUE"),
         ("run _served:door --tag =red", "--tag '=red': write KEY=VALUE"),
         ("agent --tag a=1 --tag a=2", "--tag 'a' is given twice"),
         ("agent --seed nowhere", "seeds: address 'nowhere': has no port"),
