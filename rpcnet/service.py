@@ -41,7 +41,7 @@ from ._services.loaded import LOADER
 from ._services.periodic import periodic_methods
 from ._services.plain_lifetime import count_entries
 from ._services.signatures import Mark, both, check_name, check_override, define, is_ours, names_in
-from ._util.checks import check_whole
+from ._util.checks import check_whole, is_number
 from .errors import ApplicationError, ConfigError
 from .selectors import Selector
 
@@ -128,6 +128,7 @@ def rpc(
     key: str | None = None,
     spill_over: float | None = None,
     concurrency: int | None = None,
+    timeout: float | None = None,
 ) -> _Decorator: ...
 @overload
 def rpc(
@@ -139,6 +140,7 @@ def rpc(
     key: str | None = None,
     spill_over: float | None = None,
     concurrency: int | None = None,
+    timeout: float | None = None,
 ) -> _AsyncioDecorator: ...
 
 
@@ -153,6 +155,7 @@ def rpc(
     key: str | None = None,
     spill_over: float | None = None,
     concurrency: int | None = None,
+    timeout: float | None = None,
 ) -> Callable[..., Any]:
     """Mark a method of a service as callable from other nodes.
 
@@ -188,6 +191,8 @@ def rpc(
             average of the others; ``math.inf`` for never. The default is 8, or the size of a batch if that is larger.
         concurrency: how many calls of the method may run concurrently in each process. Further calls wait at their
             callers until some node can start them. It is not a part of the contract, so an override may change it.
+        timeout: seconds that the handler may run; waiting for a slot, a thread or a batch does not count. It is then
+            cancelled, and the caller gets ``DeadlineExceeded``. An override may change this too.
 
     Raises:
         ConfigError: the decorated object is not a plain function, or an option is invalid; for a selector, with the
@@ -202,6 +207,7 @@ def rpc(
         key=key,
         spill_over=spill_over,
         concurrency=concurrency,
+        timeout=timeout,
     )
     return mark if method is None else mark(method)
 
@@ -216,6 +222,7 @@ def _mark(
     key: Any,
     spill_over: Any,
     concurrency: Any,
+    timeout: Any,
 ) -> Callable[..., Any]:
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"rpc: {method!r} is not a method written with def")
@@ -234,7 +241,10 @@ def _mark(
         raise ConfigError(f"rpc: allow of {name}: {error}") from None
     if concurrency is not None:
         check_whole(f"rpc: {name}: concurrency", concurrency, 1, _MAX_CONCURRENCY)
-    mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency)
+    if timeout is not None and not (is_number(timeout) and timeout > 0):
+        raise ConfigError(f"rpc: {name}: timeout = {timeout!r}: must be a positive number of seconds, or None")
+    timeout = timeout and float(timeout)
+    mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
     setattr(method, _MARK, mark)
     return direct(awaitable(method, asyncio=asyncio))
 
@@ -446,7 +456,9 @@ def _marked_methods(cls: type) -> dict[str, Mark]:
             if mark is not None:
                 before = marks.get(name, Mark())
                 allow, concurrency = both(before.allow, mark.allow), mark.concurrency or before.concurrency
-                marks[name] = attrs.evolve(mark, allow=allow, concurrency=concurrency)
+                marks[name] = attrs.evolve(
+                    mark, allow=allow, concurrency=concurrency, timeout=mark.timeout or before.timeout
+                )
             elif _hidden_mark(base, name) is not None:
                 raise ConfigError(f"{base.__name__}.{name}: there is another decorator above @rpc; put @rpc on top")
             if name in marks:

@@ -58,6 +58,10 @@ class NodeStatistics:
     """Finished incoming calls, by method; empty until :meth:`Node.measure_calls`."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
+    running_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    """Incoming calls whose handlers run, by service."""
+    slots: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    """By service, the slots of its methods with ``concurrency``, or else those that it shares, such as threads."""
     batches: Mapping[str, BatchStatistics] = attrs.field(factory=dict, hash=False)
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)

@@ -119,7 +119,9 @@ class ProcessPools:
             supervisor.definitions.append(definition)
             for name, method in {**definition.methods, **definition.periodic}.items():
                 place = described.get("places", {}).get(name, "task")
-                forwarders[name] = Forwarder(supervisor, number, method, self._owner, place)
+                forwarders[name] = Forwarder(
+                    supervisor, number, method, self._owner, place, timeouts=self._table.timeouts
+                )
                 number += 1
             self._table.add_forwarded(definition, described["hashes"], forwarders)
 
@@ -153,3 +155,4 @@ class ProcessPools:
             counters["loaded"].update(supervisor.loaded())
             for service, count in supervisor.waiting_calls().items():
                 counters["waiting_calls"][service] += count
+                counters["running_calls"][service] = max(0, counters["running_calls"][service] - count)

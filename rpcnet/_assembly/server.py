@@ -463,6 +463,8 @@ class ServerAssembly:
             "active_calls": endpoint.calls.active,
             "shed_calls": endpoint.calls.shed,
             "waiting_calls": self.table.waiting_calls(endpoint.calls.waiting),
+            "running_calls": self.table.running_calls(),
+            "slots": self.table.service_slots(),
             "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
             "loaded": self.table.loaded.statistics(),
             "processes": (),

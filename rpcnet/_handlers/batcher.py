@@ -49,6 +49,7 @@ from .capture import Capture, Captured, Failed, Later, captured_inside
 from .errors import note_failure
 from .handlers import Invoke
 from .shedding import no_thread, overloaded
+from .timeouts import HandlerTimeouts
 
 log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
@@ -122,6 +123,7 @@ class Batcher:
         place: runs it in a thread or in asyncio; None for Trio.
         queue_timeout: seconds that a call may wait for its batch; None for no limit.
         around: surrounds each batch in its thread or task.
+        timeouts: learns when a call enters a batch.
     """
 
     def __init__(
@@ -133,8 +135,9 @@ class Batcher:
         queue_timeout: float | None,
         *,
         around: AroundCalls,
+        timeouts: HandlerTimeouts,
     ) -> None:
-        self._method = method
+        self._method, self._handler_timeouts = method, timeouts
         self._parameters = with_own_defaults(batching.for_one, method)
         self._timeout = math.inf if queue_timeout is None else queue_timeout
         self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
@@ -175,7 +178,7 @@ class Batcher:
         arguments = [*arguments, *omitted]
         key = None if self._method.key is None else _exact(self._method.key.value_in(arguments, {}))
         member = _Member(call, capture, arguments, trio.current_time(), deadline, key)
-        self._waiting[member] = None
+        self._waiting[member] = call.started_at = None
         if key not in self._by_key:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
@@ -301,7 +304,9 @@ class Batcher:
 
     def _take(self, key: Hashable, now: float) -> _Batch:
         members = list(itertools.islice((one for one in self._by_key[key] if one.is_live(now)), self._max_size))
-        deadline = max(one.deadline for one in members)
+        for member in members:
+            self._handler_timeouts.start(member.call, self._method.timeout)
+        deadline = max(min(one.deadline, one.call.deadline) for one in members)
         batch = _Batch(self, members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
             self._dequeue(member)

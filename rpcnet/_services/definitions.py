@@ -150,6 +150,8 @@ class MethodDefinition:
     """When its node calls it; None unless it is periodic."""
     concurrency: int | None = attrs.field(default=None, kw_only=True)
     """How many of its calls may run concurrently in one process. Like the kind, it is not a part of the contract."""
+    timeout: float | None = attrs.field(default=None, kw_only=True)
+    """Seconds that its handler may run; not a part of the contract either."""
 
     def written(self, name: str) -> Any:
         """Return an entry of :attr:`annotations`; ``Any`` if the method is only known from a description."""

@@ -69,6 +69,8 @@ class Mark:
     """Whether ``asyncio=False`` was passed explicitly."""
     concurrency: int | None = None
     """How many of its calls may run concurrently in one process."""
+    timeout: float | None = None
+    """Seconds that its handler may run."""
 
 
 def names_in(cls: type) -> Mapping[str, type]:
@@ -129,6 +131,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
         annotations=_written(function, names, where),
         doc=function.__doc__ or "",
         concurrency=_concurrency(function, mark.concurrency, where),
+        timeout=mark.timeout,
     )
 
 
@@ -380,7 +383,10 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     _check_streams(_streams_of(cls, function, kind), kind, where)
     allow = functools.reduce(both, [mark.allow for mark in marks], method.allow)
     concurrency = next((mark.concurrency for mark in marks if mark.concurrency is not None), method.concurrency)
-    return attrs.evolve(method, kind=kind, allow=allow, concurrency=_concurrency(function, concurrency, where))
+    timeout = next((mark.timeout for mark in marks if mark.timeout is not None), method.timeout)
+    return attrs.evolve(
+        method, kind=kind, allow=allow, concurrency=_concurrency(function, concurrency, where), timeout=timeout
+    )
 
 
 def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:

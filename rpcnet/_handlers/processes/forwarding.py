@@ -23,6 +23,7 @@ import trio
 from rpcnet._handlers.capture import Capture, Captured, EncodedResult, Encoding
 from rpcnet._handlers.handlers import Invoke, Offload, Owner
 from rpcnet._handlers.method_slots import Usage
+from rpcnet._handlers.timeouts import HandlerTimeouts
 from rpcnet._net.rpc.call_stream import CallStream
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import CHUNK
@@ -70,15 +71,25 @@ class Forwarder:
         method: the method.
         owner: knows the callers.
         place: where the method runs in them.
+        timeouts: learns when the timeout of a handler begins there.
     """
 
-    def __init__(self, pool: PoolSupervisor, number: int, method: MethodDefinition, owner: Owner, place: str) -> None:
+    def __init__(
+        self,
+        pool: PoolSupervisor,
+        number: int,
+        method: MethodDefinition,
+        owner: Owner,
+        place: str,
+        *,
+        timeouts: HandlerTimeouts,
+    ) -> None:
         self.pool = pool
         self._method = method
         self._owner = owner
         self._config = pool.config.rpc
         self.place, self.n_processes = place, pool.settings.workers
-        self._route = Route(method.service_name, number, method.concurrency, uses_threads=place == "thread")
+        self._route = Route(method.service_name, number, method.concurrency, place == "thread", timeouts.start)
 
     def usage(self) -> Usage:
         """Return the state of the processes."""
@@ -117,7 +128,9 @@ class Forwarder:
         return None if process is None else self._send_to(process, call)
 
     async def _send(self, call: IncomingCall) -> _Attempt:
+        call.started_at = None
         process = await self.pool.choose(self._route, call.affinity)
+        call.started_at = trio.current_time()
         attempt = self._send_to(process, call)
         if attempt is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {process}", never_ran=True)

@@ -49,7 +49,7 @@ from .described import Described
 from .inspection import Inspector
 from .launching import Launch
 from .logs import log_received
-from .process_socket import CallHeader, Message, ProcessSocket, message_of
+from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
 
 log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
@@ -70,6 +70,7 @@ class Route(NamedTuple):
     """In their table."""
     concurrency: int | None
     uses_threads: bool
+    start_timeout: Callable[[IncomingCall, float], None]
 
 
 class State(enum.Enum):
@@ -449,6 +450,8 @@ class WorkerProcess:
             elif kind == FrameKind.CREDIT:
                 stream.grant(frame.b)
             elif kind == RESULT:
+                if frame.b and (call := self._origins[call_id][1]).arrived_at is not None:
+                    call.started_at = trio.current_time() - frame.b * RUN_TIME_UNIT
                 self._forget(call_id)
                 stream.succeed(bytes(frame.body))
             else:
@@ -463,6 +466,11 @@ class WorkerProcess:
             call_id, trace_id = argument
             if call_id in self._origins:
                 self._origins[call_id][1].trace_id = trace_id
+        elif message is Message.TIMEOUT:
+            call_id, timeout = argument
+            if call_id in self._origins:
+                route, call = self._origins[call_id]
+                route.start_timeout(call, timeout)
         elif message is Message.COUNTERS:
             self._take_counters(*argument)
         elif message is Message.METRICS:

@@ -34,6 +34,8 @@ _JOIN_BYTES = 64 << 10
 _DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
 _MAX_FRAME_BYTES = (1 << 32) - 1
 """The node has checked the size of requests, and checks that of results when it passes them on."""
+RUN_TIME_UNIT = 1e-4
+"""The field ``b`` of a result is the run time of its handler in this unit, in seconds; 0 if it is unknown."""
 
 
 class Message(enum.IntEnum):
@@ -69,6 +71,8 @@ class Message(enum.IntEnum):
     """To a node that moves keys: a method with ``@loaded``, the slot of a key, and the seconds between two loads."""
     TRACE = 14
     """To a node with an access log: the id of a call, and that of its trace."""
+    TIMEOUT = 15
+    """To a node that enforces timeouts: the id of a call whose handler starts now, and its seconds."""
     DESCRIBE_JSON = 20
     """To the worker process: a service and a style. To the node: the same, and the description or an error's name."""
 

@@ -43,7 +43,7 @@ from .claims import ClaimHolder
 from .counters import ClientCounts
 from .inspection import answer_in_thread
 from .placement import movable_slots
-from .process_socket import CallHeader, Message, ProcessSocket, message_of
+from .process_socket import RUN_TIME_UNIT, CallHeader, Message, ProcessSocket, message_of
 from .wear import Wear
 
 _REPORT_INTERVAL = 0.25
@@ -65,7 +65,8 @@ class ForwardedSession:
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
         """Send the result of a call."""
-        self._server.end(call).send(RESULT, call.call_id, 0, 0, body)
+        ran = 0 if call.started_at is None else int((trio.current_time() - call.started_at) / RUN_TIME_UNIT) + 1
+        self._server.end(call).send(RESULT, call.call_id, 0, min(ran, 0xFFFF_FFFF), body)
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""
@@ -285,6 +286,9 @@ class ProcessServer:
     def _take_message(self, message: Message, argument: Any) -> None:
         if message is Message.NODE_RUNS and argument.get("counts_clients"):
             self._client, self._counts_threads = {}, argument.get("counts_threads", False)
+        if message is Message.NODE_RUNS and argument.get("enforces_timeouts"):
+            tell = partial(self._socket.tell, Message.TIMEOUT)
+            self._table.timeouts.tell_node = lambda call: tell((call.call_id, call.timeout))
         if message is Message.NODE_RUNS and argument.get("moves_keys") and self._table.loaded:
             self._table.loaded.on_thrashing = self._report_thrashing
             self._send_counters()
@@ -297,7 +301,8 @@ class ProcessServer:
             ForwardedSession(self, header), 0, frame.call_id, frame.a, body
         )
         call.own_stream, call.metadata = True, header.metadata
-        call.deadline = header.deadline - time.monotonic() + trio.current_time()
+        call.arrived_at = trio.current_time()
+        call.deadline = header.deadline - time.monotonic() + call.arrived_at
         if frame.b & 0xFFFF != NEVER:
             call.affinity = divmod(frame.b, 1 << 16)
         self._queue.accept((call,))

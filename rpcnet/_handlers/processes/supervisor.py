@@ -247,6 +247,7 @@ class PoolSupervisor:
             node: the argument of ``Message.NODE_RUNS``.
         """
         self._node = node = {**node, "moves_keys": len(self._slots) > 1, "counts_clients": True, "counts_threads": True}
+        node["enforces_timeouts"] = True
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
             process.tell(Message.NODE_RUNS, node)

@@ -23,6 +23,7 @@ from rpcnet._handlers.capture import Capture, Captured, Encoding
 from rpcnet._handlers.errors import note_failure
 from rpcnet._handlers.handlers import Invoke, Offload
 from rpcnet._handlers.shedding import no_thread
+from rpcnet._handlers.timeouts import HandlerTimeouts
 from rpcnet._net.rpc.server_session import IncomingCall
 from rpcnet._net.rpc.stream_values import ReceivedValues, send_from_thread
 from rpcnet._services.around import Around
@@ -55,6 +56,7 @@ def in_thread(
     threads: ThreadLimiter,
     *,
     around: Around | None,
+    timeouts: HandlerTimeouts,
 ) -> Invoke[T]:
     """Return a function that waits for a thread, and runs a method of any shape there.
 
@@ -65,14 +67,17 @@ def in_thread(
         window: bytes of requests that may be buffered.
         threads: decides when a call gets a thread.
         around: surrounds each call there.
+        timeouts: learns when a call has its thread.
     """
     method: MethodDefinition = codec.definition
     index, called = method.requests_index, _calling(capture, around)
     noting = None if around is None else partial(_noting_failure, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        call.started_at = None
         use = await threads.acquire(call, method.full_name, is_stream=method.shape is not Shape.UNARY)
         try:
+            timeouts.start(call, method.timeout)
             if use.is_stream:
                 return await run_with_streams(call, arguments)
             return await threads.run(call, called, (function, call, arguments))

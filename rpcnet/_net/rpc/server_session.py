@@ -179,6 +179,12 @@ class IncomingCall:
     """What the application has set on ``context``, which is created again for a task that outlives the call."""
     waits_since: float | None = None
     arrived_at: float | None = None
+    started_at: float | None = None
+    """When its handler started; only reliable if it is measured."""
+    timeout: float | None = None
+    """That of its method, once it determines the deadline."""
+    is_answered: bool = False
+    """Whether that timeout has ended it for its session, although its handler may go on."""
 
     def __init__(self, session: CallSession, stream_id: int, call_id: int, number: int, body: bytes) -> None:
         self.session: CallSession = session
@@ -189,6 +195,8 @@ class IncomingCall:
 
     def open_stream(self, window: int) -> CallStream:
         """Accept a streaming call: allow the client to send ``window`` bytes of requests, and return the stream."""
+        if self.is_answered:
+            raise CallCancelled("the call has timed out")
         return self.session.open_stream(self, window)
 
     def cancel(self) -> None:

@@ -1,0 +1,95 @@
+"""The moment at which a handler starts, and the limit that ``@rpc(timeout=)`` sets from then on.
+
+The rules of this file:
+
+* A handler starts inside its middleware, when it has its slot and its thread or batch. Its timeout then becomes the
+  deadline of the call, unless that is earlier, so nested calls inherit it.
+* The caller does not know this deadline, and a thread may never end. So the node answers at the deadline, and cancels
+  the handler, which keeps its slot until it has ended.
+* A worker process reports the start before the handler can block it. Its node then does the same as for its own
+  handlers, so ``kill_after`` applies.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, TypeVar
+
+import trio
+
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet._net.udp.deadline_timer import DeadlineTimer
+from rpcnet.errors import DeadlineExceeded
+
+from .handlers import Invoke
+from .running import RunningCall
+
+T = TypeVar("T")
+_RESOLUTION = 0.01
+"""The least seconds between two scans of the running calls, and how early a nested call may report the deadline."""
+
+
+class HandlerTimeouts:
+    """The timeouts of the handlers of one server."""
+
+    def __init__(self) -> None:
+        self.tell_node: Callable[[IncomingCall], None] | None = None
+        """In a worker process, reports that the timeout of a call has begun."""
+
+    def open(self, nursery: trio.Nursery, suspended: Collection[RunningCall]) -> None:
+        """Begin to watch the calls of a dispatcher."""
+        self._nursery, self._suspended = nursery, suspended
+        self._now = trio.lowlevel.current_clock().current_time
+        self._timer: DeadlineTimer | None = None
+        self._due = math.inf
+
+    def start(self, call: IncomingCall, timeout: float | None) -> None:
+        """Record that the handler of a call starts now."""
+        call.started_at = now = self._now()
+        if timeout is None or call.deadline <= now + timeout:
+            return
+        call.timeout, call.deadline = timeout, now + timeout
+        if self.tell_node is not None:
+            self.tell_node(call)
+        if self._timer is None:
+            self._timer = DeadlineTimer(lambda: self._due, self._expire)
+            with suppress(RuntimeError):  # a worker process may report a start after the dispatcher has ended
+                Context().run(self._nursery.start_soon, self._timer.run)
+        self._due = min(self._due, call.deadline)
+        self._timer.rearm()
+
+    def limited(self, invoke: Invoke[T], timeout: float | None) -> Invoke[T]:
+        """Return a function that also starts the timeout of an ``async def``, if it has one."""
+
+        def run(call: IncomingCall, arguments: list[object]) -> Any:
+            self.start(call, timeout)
+            return invoke(call, arguments)
+
+        return invoke if timeout is None else run
+
+    def has_expired(self, call: IncomingCall, answer: object) -> bool:
+        """Return whether a call with a timeout ends because of it, given its answer; None if it was cancelled."""
+        is_cut = call.is_cancelled or isinstance(answer, DeadlineExceeded)
+        return is_cut and self._now() >= call.deadline - _RESOLUTION
+
+    def _expire(self, now: float) -> None:
+        due = math.inf
+        for running in [each for each in self._suspended if each.call.timeout and not each.call.is_cancelled]:
+            call = running.call
+            if call.deadline > now:
+                due = min(due, call.deadline)
+                continue
+            if self.tell_node is None:  # a worker process answers when the handler has ended
+                call.session.refuse(call, timeout_error(running))
+                call.is_answered = True
+            call.cancel()
+        self._due = max(due, now + _RESOLUTION)
+
+
+def timeout_error(running: RunningCall) -> DeadlineExceeded:
+    """Return the answer to a call whose timeout has passed."""
+    name = running.handler.definition.full_name
+    return DeadlineExceeded(f"{name} did not end within its limit, @rpc(timeout={running.call.timeout:g})")
