@@ -198,17 +198,8 @@ def rpc(
         ConfigError: the decorated object is not a plain function, or an option is invalid; for a selector, with the
             column.
     """
-    mark = functools.partial(
-        _mark,
-        idempotent=idempotent,
-        raises=raises,
-        asyncio=asyncio,
-        allow=allow,
-        key=key,
-        spill_over=spill_over,
-        concurrency=concurrency,
-        timeout=timeout,
-    )
+    mark = functools.partial(_mark, idempotent=idempotent, raises=raises, asyncio=asyncio, allow=allow)
+    mark = functools.partial(mark, key=key, spill_over=spill_over, concurrency=concurrency, timeout=timeout)
     return mark if method is None else mark(method)
 
 

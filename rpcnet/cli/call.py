@@ -78,9 +78,8 @@ def call(
 ) -> None:
     """Call a method, and print its result as JSON.
 
-    Without --node, the call is balanced and retried like that of a stub. Built-in methods and transfers that can be
-    resumed go to the node that is reached, if it serves them. If nodes serve different versions of a method, a version
-    that accepts the arguments is called.
+    Without --node, the call is balanced and retried like that of a stub. Built-in methods and resumable transfers stay
+    on one node. If nodes serve different versions of a method, a version that accepts the arguments is called.
 
     The node describes the parameters of the method, and each VALUE is converted accordingly: 'n=7' is a number or a
     string, whichever the method expects. Values are JSON; bytes are base64, dates and decimals are strings. See 'rpcnet

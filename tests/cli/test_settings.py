@@ -171,6 +171,8 @@ def test_values_of_tags_are_kept_as_written(tmp_path: Path) -> None:
         ("zone=\"eu west\",role='a,b=c'", ["zone=eu west", "role=a,b=c"]),
         ("zones=eu,us", ["zones=eu,us"]),
         ("zone=", ["zone="]),
+        ("gpu", ["gpu="]),
+        ("gpu, spot,zone=eu", ["gpu=", "spot=", "zone=eu"]),
     ],
 )
 def test_a_variable_may_hold_several_tags(monkeypatch: pytest.MonkeyPatch, value: str, tags: list[str]) -> None:
@@ -194,9 +196,9 @@ def test_tags_of_a_running_node_have_the_same_syntax(monkeypatch: pytest.MonkeyP
 
 
 def test_an_invalid_tag_variable_is_rejected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RPCNET_TAGS", "worker")
+    monkeypatch.setenv("RPCNET_TAGS", "role:worker")
     failed = CliRunner().invoke(app, ["agent", "--bind", "127.0.0.1:0"])
-    assert (failed.exit_code, failed.stderr) == (2, "rpcnet: RPCNET_TAGS 'worker': write KEY=VALUE\n")
+    assert (failed.exit_code, failed.stderr) == (2, "rpcnet: RPCNET_TAGS 'role:worker': write KEY=VALUE\n")
 
 
 def test_quotes_around_variables_are_removed_and_aliases_work(monkeypatch: pytest.MonkeyPatch) -> None:

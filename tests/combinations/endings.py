@@ -8,6 +8,7 @@ import dataclasses
 import time
 from collections.abc import Callable
 
+from .caller_process import CALLERS
 from .node_process import LIMIT
 from .scene import Scene
 from .stage import paused
@@ -136,6 +137,21 @@ def deadline(scene):
     raise AssertionError("no call has reached its handler in time")
 
 
+def method_timeout(scene):
+    """`@rpc(timeout=)` cancels a handler, and its caller does not wait for one that goes on."""
+    others = scene.hold_probes(1)
+    plans = [scene.start(stops_at=scene.middle, is_stubborn=False)]
+    if scene.handler.is_batched:  # so that they do not share a batch
+        scene.answers(plans[0])
+    plans.append(scene.start(stops_at=0, is_stubborn=True))
+    for plan in plans:
+        [answer] = scene.expect(plan, "DEADLINE_EXCEEDED")
+        assert CALLERS[scene.case.caller].is_http or "@rpc(timeout=0.1)" in answer.text
+    scene.wait_until_ended(plans[0])
+    scene.release(plans[1])
+    scene.finish(others)
+
+
 def over_limit(scene):
     """`method_limits` is reached, and stays so while a handler goes on whose call has ended."""
     by = next(iter(scene.case.sides_that_time_out), "caller")
@@ -240,6 +256,7 @@ ENDINGS = {
         Ending(cancelled_in_stream),
         Ending(cancelled_at_answer),
         Ending(deadline),
+        Ending(method_timeout, {"timeout": 0.1}),
         Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
@@ -257,7 +274,7 @@ def play(scene):
         scene.wait_for("the second run has begun", lambda: len(scene.ledger.find("run")) == 2)
     scene.begin()
     for side in scene.case.sides_that_time_out:
-        if scene.case.ending == "denied":
+        if scene.case.ending in ("denied", "method_timeout"):
             plan = scene.hold_probes(1, interrupted_by=side)
         else:
             plan = scene.hold(stops_at=scene.middle, interrupted_by=side)

@@ -75,7 +75,8 @@ def context_is_the_same_everywhere(scene, call):
         assert start.middleware == (plan.group if "server" in passed else None), "a wrong variable of the middleware"
         assert start.metadata == str(plan.group), "wrong metadata"
         assert start.peer == call.caller, "a wrong peer"
-        assert start.has_deadline == (plan.timeout is not None or CALLERS[scene.case.caller].is_http), "wrong deadline"
+        has_timeout = bool(plan.timeout or (scene.stage.setup.timeout and plan.method != "probe"))
+        assert start.has_deadline == (has_timeout or CALLERS[scene.case.caller].is_http), "wrong deadline"
 
 
 def a_token_follows_only_its_own_call(scene, call):

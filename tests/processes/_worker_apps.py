@@ -251,3 +251,14 @@ pool = rpcnet.ProcessPool("_worker_apps:Work", workers=1)
 
 def node() -> rpcnet.Node:
     return rpcnet.Node(services=[pool])
+
+
+@rpcnet.service
+class Limited:
+    @rpcnet.rpc(concurrency=1, timeout=0.2)
+    def hang(self) -> None:
+        hold_the_gil("held")
+
+    @rpcnet.rpc
+    def nap(self) -> None:
+        time.sleep(0.1)

@@ -9,7 +9,7 @@ import signal
 import pytest
 import trio
 from _pools import PATIENCE, config, gil_held, is_running, needs_workers, pids, pool_of, serving, sign, states, until
-from _worker_apps import Work
+from _worker_apps import Limited, Work
 
 import rpcnet
 from rpcnet._handlers.processes import supervisor
@@ -148,6 +148,16 @@ async def test_a_worker_whose_cancelled_handler_goes_on_is_replaced_after_its_ot
             (signs / "go").touch()
         await until(lambda: states(node) == ["ready"])
         assert restarts(node) == 1
+    assert "was killed, because a cancelled handler did not end within 0.1 s" in caplog.text
+
+
+async def test_a_handler_that_holds_the_gil_beyond_its_timeout_is_answered_and_killed(caplog):
+    async with serving(pool_of(1, "Limited", kill_after=0.1)) as (node, _):
+        with gil_held():
+            with pytest.raises(rpcnet.DeadlineExceeded, match=r"@rpc\(timeout=0.2\)"):
+                await node.stub(Limited).hang()
+            await until(lambda: restarts(node) == 1 and states(node) == ["ready"])
+        assert node.statistics().running_calls == {"Limited": 0}
     assert "was killed, because a cancelled handler did not end within 0.1 s" in caplog.text
 
 

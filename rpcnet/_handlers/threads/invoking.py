@@ -58,17 +58,7 @@ def in_thread(
     around: Around | None,
     timeouts: HandlerTimeouts,
 ) -> Invoke[T]:
-    """Return a function that waits for a thread, and runs a method of any shape there.
-
-    Args:
-        codec: converts the arguments and results of the method.
-        function: the original bound method.
-        capture: takes its result or error.
-        window: bytes of requests that may be buffered.
-        threads: decides when a call gets a thread.
-        around: surrounds each call there.
-        timeouts: learns when a call has its thread.
-    """
+    """Return a function that waits for a thread, and runs a method of any shape there; see ``in_task``."""
     method: MethodDefinition = codec.definition
     index, called = method.requests_index, _calling(capture, around)
     noting = None if around is None else partial(_noting_failure, around)
