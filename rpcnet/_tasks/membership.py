@@ -43,6 +43,7 @@ from rpcnet._core.membership.swim import (
     SwimMachine,
 )
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
+from rpcnet._core.partition.standings import STANDING_KINDS, AskStanding, Standing, decode_standing
 from rpcnet._core.signals import (
     AddressRefused,
     Ask,
@@ -87,7 +88,7 @@ from rpcnet.quorum import LeaseQuorum
 
 from .bus import Bus
 from .channels.commands import CommandChannel
-from .channels.routes import announce_halt, membership_routes
+from .channels.routes import announce_halt, membership_routes, renews_voters
 from .channels.snapshots import MembershipSnapshot, RefusedAddress, nodes_of
 
 log = logging.getLogger("rpcnet.membership")
@@ -154,7 +155,7 @@ class MembershipTask:
             self._swim.seeds_resolved(seeds.addresses)
         if (load := bus.latest(LoadChanged)) is not None:
             self._swim.loads.set_own(load.load, now)
-        self._watch = PartitionWatch(bus=bus, local=restarted.info(), config=config, rearm=self._rearm)
+        self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._rearm)
         self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
         self._streams: dict[Hashable, None] = {}
@@ -357,7 +358,7 @@ class MembershipTask:
 
     def _announce_halt(self, now: float) -> None:
         seen = self._bus.latest(PartitionSnapshot)
-        if seen is not None and (effects := announce_halt(self._swim, seen, now)):
+        if seen is not None and (effects := announce_halt(self._swim, self._watch.machine, seen, now)):
             self._perform(effects, now)
 
     def _deliver(self, delivery: Deliver, now: float) -> list[ClusterEvent]:
@@ -367,6 +368,9 @@ class MembershipTask:
             try:
                 if text[0:1] == LOADS:
                     events += self._swim.loads.receive(text, now)
+                    continue
+                if text[0:1] in STANDING_KINDS:
+                    self._watch.hear(text)
                     continue
                 effects = self._user.handle(text, delivery.source, now)
             except MessageError as error:
@@ -502,40 +506,53 @@ class PartitionWatch:
 
     Args:
         bus: receives a ``PartitionSnapshot`` and the events that follow from an answer about the lease.
-        local: this node.
+        swim: the members.
         config: all settings of the node.
         rearm: called if :meth:`next_timer` may have changed outside :meth:`take` and :meth:`on_timer`.
     """
 
-    def __init__(self, *, bus: Bus, local: NodeInfo, config: NodeConfig, rearm: Callable[[], None]) -> None:
+    def __init__(self, *, bus: Bus, swim: SwimMachine, config: NodeConfig, rearm: Callable[[], None]) -> None:
         self._bus = bus
         self._rearm = rearm
         self._strategy = config.partition.strategy
         self._lease_wanted = trio.Event()
+        self._heard: list[AskStanding | Standing] = []
         now, last = trio.current_time(), bus.latest(PartitionSnapshot)
-        self._machine = PartitionMachine(
-            local=local, config=config.partition, detector=config.detector, gossip=config.gossip, now=now, last=last
+        self.machine = PartitionMachine(
+            local=swim.local.info(),
+            renews=lambda node_id: renews_voters(swim, node_id),
+            config=config.partition,
+            detector=config.detector,
+            gossip=config.gossip,
+            now=now,
+            last=last,
         )
-        self._pending = self._post(self._machine.reset(nodes_of(bus), now) if last is not None else [], now)
+        self._pending = self._post(self.machine.reset(nodes_of(bus), now) if last is not None else [], now)
+
+    def hear(self, text: bytes) -> None:
+        """Keep a string about standings for :meth:`take`, which first processes the news that came with it."""
+        self._heard.append(decode_standing(text))
 
     def take(self, events: Sequence[ClusterEvent], now: float) -> list[ClusterEvent]:
         """Process the events that membership is about to publish, and return those to publish after them."""
-        if not self._pending and not any(isinstance(event, _RELEVANT) for event in events):
+        if not (self._pending or self._heard) and not any(isinstance(event, _RELEVANT) for event in events):
             return []
         pending, self._pending = self._pending, []
         found: list[ClusterEvent] = []
         for event in events:
-            found += self._machine.handle(event, now)
+            found += self.machine.handle(event, now)
+        while self._heard:
+            found += self.machine.hear(self._heard.pop(0), now)
         return pending + self._post(found, now)
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` must be called."""
-        return self._machine.next_timer()
+        return self.machine.next_timer()
 
     def on_timer(self, now: float) -> list[ClusterEvent]:
         """Process the timer, and return the events to publish."""
         pending, self._pending = self._pending, []
-        return pending + self._post(self._machine.on_timer(now), now)
+        return pending + self._post(self.machine.on_timer(now), now)
 
     @enable_ki_protection
     async def run(self) -> None:
@@ -552,7 +569,7 @@ class PartitionWatch:
 
     def _report_lease(self, *, has_lease: bool) -> None:
         now = trio.current_time()
-        self._bus.publish(*self._post(self._machine.lease(now, has_lease=has_lease), now))
+        self._bus.publish(*self._post(self.machine.lease(now, has_lease=has_lease), now))
         self._rearm()
 
     async def _acquire(self, strategy: LeaseQuorum) -> bool:
@@ -568,7 +585,7 @@ class PartitionWatch:
         return False
 
     def _post(self, found: list[ClusterEvent], now: float) -> list[ClusterEvent]:
-        machine = self._machine
+        machine = self.machine
         before, snapshot = self._bus.latest(PartitionSnapshot), machine.snapshot()
         if snapshot != before:
             self._bus.post(snapshot)
@@ -589,6 +606,8 @@ def _why_halted(snapshot: PartitionSnapshot) -> str:
         return "it reaches hardly any other node; check its network"
     if snapshot.is_following:
         return "the members that it found are not writable either; it becomes writable when they do"
+    if snapshot.follower.is_outdated:
+        return "other members have continued without it; it becomes writable when it reaches a writable one"
     if not snapshot.lost:
         return "too few nodes are present for its quorum strategy; start the missing ones"
     names = ", ".join(node.name for node in snapshot.lost[:_MOST_NAMES])
@@ -596,7 +615,7 @@ def _why_halted(snapshot: PartitionSnapshot) -> str:
     return (
         f"it does not reach {names}{f' and {more} others' if more > 0 else ''}, which may still run in another part of "
         "the network. It is writable again when they are back, or when their hosts report that the processes ended. "
-        "If the machines are lost, start nodes with the same names elsewhere"
+        "If the machines are lost, start nodes with all of the same names elsewhere"
     )
 
 

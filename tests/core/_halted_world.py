@@ -13,14 +13,18 @@ from rpcnet.quorum import QuorumStrategy
 _SUSPICION = 5.0
 
 
+def _halt(node: NodeInfo) -> tuple[bool, bool]:
+    return node.is_halted, node.is_following
+
+
 class World:
     """A partitioned cluster in which nodes start and restart; a node's id is one letter."""
 
-    def __init__(self, members: str, strategy: QuorumStrategy, *, tells: bool = True, **settings: object) -> None:
-        self.watchers = cluster(members, strategy, **settings)
+    def __init__(self, members: str, strategy: QuorumStrategy, *, released: str = "", **settings: object) -> None:
+        self.watchers = cluster(members, strategy, released, **settings)
         self.config = PartitionConfig(strategy=strategy, **settings)  # type: ignore[arg-type]
         self.sides = [members]
-        self.tells = tells
+        self.released = released
         self._boot = 1000
 
     # --- what happens
@@ -42,7 +46,7 @@ class World:
             for name in side:
                 self.watchers[name].suspects(self._lost(name, side))
         self.tell()
-        self._pass(_SUSPICION)
+        self.passes(_SUSPICION)
         for side in self.sides:
             for name in side:
                 self.watchers[name].fails(self._lost(name, side, NodeState.SUSPECT))
@@ -54,7 +58,7 @@ class World:
         others = [self.info_of(other) for other in side if other != name]
         self.sides = [here.replace(name, "") for here in self.sides if here != side]
         self.sides = [*filter(None, self.sides), "".join(sorted({*side, name}))]
-        self.watchers[name] = newcomer = Watcher(info(name, boot=self._boot), self.config)
+        self.watchers[name] = newcomer = Watcher(info(name, boot=self._boot), self.config, released=self.released)
         newcomer.joined(*others)
         for other in side.replace(name, ""):
             self._see(self.watchers[other], name)
@@ -62,15 +66,30 @@ class World:
 
     def settle(self) -> None:
         """Advance the time until all nodes are stable, including those that depend on others."""
-        for _ in range(3):
-            for watcher in self._present():
-                watcher.settle()
-            self.tell()
+        self.passes(36)
 
-    def _pass(self, seconds: float) -> None:
-        for watcher in self._present():
-            watcher.passes(seconds)
+    def passes(self, seconds: float) -> None:
+        for _ in range(round(seconds)):
+            for watcher in self._present():
+                watcher.passes(1)
+            self.tell()
+            self._deliver()  # questions
+            self._deliver()  # answers
         self.tell()
+
+    def _deliver(self) -> None:
+        for side in self.sides:
+            for name in side:
+                for other, message in self.watchers[name].machine.take_messages():
+                    assert other not in self.released
+                    if other in side:
+                        self.watchers[other].machine.hear(message, self.watchers[other].now)
+
+    def leave(self, name: str) -> None:
+        """End a node; only its side learns of that."""
+        for other in next(side for side in self.sides if name in side).replace(name, ""):
+            self.watchers[other].hears_goodbye(name)
+        self.sides = [side.replace(name, "") for side in self.sides]
 
     # --- what is seen
 
@@ -78,8 +97,7 @@ class World:
         """Return a node as it describes itself."""
         watcher = self.watchers[name]
         seen = watcher.machine.snapshot()
-        halted, following = (seen.is_halted, seen.is_following) if self.tells else (False, False)
-        return info(name, boot=watcher.own.boot_id, halted=halted, following=following)
+        return info(name, boot=watcher.own.boot_id, halted=seen.is_halted, following=seen.is_following)
 
     def tell(self) -> None:
         """Exchange the nodes' records within each side, until nothing changes."""
@@ -96,7 +114,7 @@ class World:
                 watcher = self.watchers[other]
                 before = watcher.nodes.get(name)
                 is_known = before is not None and before.boot_id == now.boot_id and before.state is NodeState.ALIVE
-                if is_known and before is not None and before != now:
+                if is_known and before is not None and _halt(before) != _halt(now):
                     watcher.nodes[name] = now
                     watcher.hear(NodeUpdated(now, previous=before, at=watcher.now))
                     said += 1

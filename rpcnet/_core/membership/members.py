@@ -55,6 +55,9 @@ MAX_EPOCH = 2**32 - 1
 FIRST_EPOCH = 2**31
 """The first epoch of a node that understands short pings. Nodes of version 0.1 count from 0."""
 
+RENEWING_EPOCH = FIRST_EPOCH + 2**30
+"""The first epoch of a node that also has generations of voters, which nodes up to version 0.3 do not."""
+
 MAX_TEXT_BYTES = 255
 """Limit for a name or address in UTF-8: its length is sent in one byte."""
 
@@ -93,7 +96,7 @@ class Vitals:
 NO_VITALS = Vitals()
 """The vitals of a node that has not reported any."""
 
-FIRST_VITALS = Vitals(FIRST_EPOCH)
+FIRST_VITALS = Vitals(RENEWING_EPOCH)
 """The vitals with which a node starts."""
 
 

@@ -44,10 +44,10 @@ from .datagram_builder import DatagramBuilder
 from .effects import Effect, Emit
 from .gossip import MUCH_NEWS, GossipQueue, RefreshQueue
 from .members import (
-    FIRST_EPOCH,
     MAX_BOOT_ID,
     MAX_EPOCH,
     MAX_INCARNATION,
+    RENEWING_EPOCH,
     MemberRecord,
     Vitals,
     check_metadata,
@@ -320,5 +320,5 @@ def _with_new_boot(record: MemberRecord) -> MemberRecord:
     """Return the record with the next boot id, used when a 32-bit number is exhausted; the last boot id stays."""
     if record.boot_id == MAX_BOOT_ID:
         return record
-    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & FIRST_EPOCH)
+    vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & RENEWING_EPOCH)
     return attrs.evolve(record, boot_id=record.boot_id + 1, incarnation=0, meta_version=0, vitals=vitals)

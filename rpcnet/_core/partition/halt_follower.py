@@ -4,25 +4,27 @@ The rules of this file:
 
 * A member that may not continue publishes that it is *halted*, either by its own count of its voters or because it
   follows others.
-* A node is *sure* from a stable point at which it was not alone, had a quorum and did not follow others. It then trusts
-  its own count regardless of what others report, so that a node that returns halted does not stop a cluster that may
-  continue.
+* A node is *sure* once it has been writable among others for a while (``renewal.py``). It then trusts its own count
+  regardless of what others report, so that a node that returns halted does not stop a cluster that may continue.
 * It is no longer sure once it loses its quorum or is cut off, because the others may have given it up since. A node
   that has never been sure is *new*: it knows nothing of the cluster but its present members.
 * A node that is not sure starts to follow when it learns that a present member is halted by its own count. A new node
   also follows members that only follow, so that the memory of a side survives a restart of its members one by one.
-* A new node continues at a stable point at which more others may continue than are halted by their own count. Any other
-  node continues when no node is halted by its own count any more: immediately if it has lost no voters, otherwise at a
-  stable point.
+* A node does not follow members with older voters (``standings.py``). If it meets one whose voters are much newer, its
+  own are *outdated*: they give it no quorum any more, even after that member has gone.
+* A node stops following when no such member is halted by its own count any more: immediately if it has lost no voters,
+  otherwise at a stable point. A new node only does so if it has voters, and has lost none. Without generations, it
+  continues at a stable point at which more others may continue than are halted by their own count.
+* Any halt ends when the node adopts the voters of one that is sure.
 
-Why this terminates: whether a node is halted by its own count depends only on its voters, never on reports from others.
-So it ends when the voters return, leave, or are forgotten while others may continue. Nodes that were once sure wait
-only for such nodes, never for each other, and continue when the last of them does. Then some node may continue, which
-is all that new nodes wait for. If only new nodes are left, the halt does not end: the memory of the lost nodes is gone,
-and the new nodes wait until they meet a node that may continue, or until all of them are stopped and started again.
+Why this terminates: the node that was sure last follows no other one. It continues when enough of its voters are back,
+and the others adopt its voters. If only new nodes are left, the halt does not end: the memory of the lost nodes is
+gone, and they wait until they meet a node that may continue, or until all of them are stopped and started again.
 """
 
 from __future__ import annotations
+
+import math
 
 import attrs
 
@@ -47,18 +49,23 @@ class HaltFollower:
     """Whether the node trusts its own count."""
     follows: bool = False
     """Whether the node may not continue because others may not."""
+    is_outdated: bool = False
+    """Whether others are known to have continued without this node."""
+    sure_at: float = -math.inf
+    """When it was last sure and writable, or adopted voters, in Trio time."""
 
     def without_quorum(self) -> HaltFollower:
         """Return the state after the node has lost its quorum or was cut off."""
         return attrs.evolve(self, is_sure=False)
 
-    def after_change(self, halt_counts: HaltCounts, *, has_lost: bool) -> HaltFollower:
-        """Return the state after a change; ``has_lost`` is whether voters are lost."""
+    def after_change(self, halt_counts: HaltCounts, *, has_lost: bool, has_voters: bool) -> HaltFollower:
+        """Return the state after a change, given whether the node has lost voters, and has any but itself."""
         if self.is_sure:
             return self
-        if halt_counts.n_halted or (self.is_new and halt_counts.n_following):
+        is_ignorant = self.is_new and (has_lost or not has_voters)
+        if halt_counts.n_halted or (is_ignorant and halt_counts.n_following):
             return attrs.evolve(self, follows=True)
-        return attrs.evolve(self, follows=self.follows and (self.is_new or has_lost))
+        return attrs.evolve(self, follows=self.follows and (is_ignorant or has_lost))
 
     def after_stable_point(self, halt_counts: HaltCounts, n_not_halted: int) -> HaltFollower:
         """Return the state after a stable point at which ``n_not_halted`` others are not halted."""
@@ -66,5 +73,13 @@ class HaltFollower:
         return attrs.evolve(self, follows=self.follows and not may_continue)
 
     def sure(self) -> HaltFollower:
-        """Return the state of a node that had a quorum at a stable point, was not alone, and does not follow others."""
-        return HaltFollower(is_new=False, is_sure=True)
+        return HaltFollower(is_new=False, is_sure=True, sure_at=self.sure_at)
+
+    def writable_at(self, now: float) -> HaltFollower:
+        return attrs.evolve(self, sure_at=now) if self.is_sure else self
+
+    def outdated(self) -> HaltFollower:
+        return attrs.evolve(self, is_outdated=not self.is_new)
+
+    def adopted(self, now: float) -> HaltFollower:
+        return HaltFollower(is_new=False, sure_at=now)

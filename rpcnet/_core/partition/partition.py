@@ -2,20 +2,20 @@
 
 The rules of this file:
 
-* The *voters* are the members that were alive at the last *stable point*, which comes ``stable_after`` seconds after
-  the last change: a join, a failure, a recovery or a departure. A node that joins while voters are lost has no vote
-  until the cluster is whole again, so that no side can grow into a majority. For a node that is halted or not sure, it
-  is also a change when another node is no longer halted by its own count, or when different nodes count towards a
-  static quorum. For a new node, it is also a change when another node becomes halted.
+* A *stable point* comes ``stable_after`` seconds after the last change: a join, a failure, a recovery or a departure.
+  For a node that is halted or not sure, it is also a change when another node is no longer halted by its own count, or
+  when different nodes count towards a static quorum. For a new node, it is also a change when another node becomes
+  halted. Changes postpone a stable point by a minute at most.
+* With ``KeepMajority`` and ``KeepOldest``, the *voters* of a writable node follow the members (``renewal.py``).
+  Otherwise they are the members of the last stable point without a partition.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``). Departures,
   restarts and confirmed deaths are not losses: if the host reports that the process is gone, the network is not cut. So
   only nodes with silent hosts can cost a quorum, and only while these are silent.
 * If enough voters are lost within twice the duration of a suspicion (``least_lost`` and ``lost_share``), it looks like
   a partition, and ``PartitionSuspected`` is emitted once. If they return, that ends without an event.
 * At the next stable point, it is a partition if the loss is still that large, or if it costs this side its quorum. With
-  ``LeaseQuorum``, any failed voter is enough. ``PartitionDetected`` is emitted, and the voters stay as they are. Any
-  other loss is a few nodes that died, which lose their votes. A stable point waits for suspects that could change the
-  outcome.
+  ``LeaseQuorum``, any failed voter is enough. ``PartitionDetected`` is emitted. Any other loss is a few nodes that
+  died. A stable point waits for suspects that could change the outcome.
 * If a partition has changed by a later stable point, it is reported again. It has healed when every voter has returned
   or left, or when so few are missing at a stable point that it would not be a partition.
 * When membership forgets (reaps) a voter, a side that may continue drops it. A halted side keeps counting it, or it
@@ -44,20 +44,13 @@ The outcome for N members of which k are lost, with ``KeepMajority``:
 | 100 | below 20  | no        | nothing                                        | yes                        |
 | 100 | 20 to 49  | yes       | MAJORITY                                       | yes                        |
 
-This is not consensus. Each node remembers its own voters, and these can differ, so that two sides both find a majority:
-
-* if a join or a failure in the seconds before the cut had reached a stable point on some nodes only;
-* if nodes started in a majority that continues without the rest, and a second cut comes before the first has healed:
-  they count voters that the older members count only once the cluster is whole;
-* if some nodes formed a separate cluster before they met a part of this one.
-
-``StaticQuorum`` and ``LeaseQuorum`` do not depend on such memory.
+This is not consensus: ``docs/reference/failures.md`` lists the histories in which two sides both find a quorum.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import attrs
 
@@ -67,8 +60,10 @@ from rpcnet.config import DetectorConfig, GossipConfig, PartitionConfig
 from rpcnet.events import (
     ClusterEvent,
     NodeEvent,
+    NodeFailed,
     NodeInfo,
     NodeJoined,
+    NodeReaped,
     NodeUpdated,
     PartitionDetected,
     PartitionHealed,
@@ -76,15 +71,20 @@ from rpcnet.events import (
     PartitionSuspected,
     SelfIsolated,
 )
-from rpcnet.quorum import LeaseQuorum, StaticQuorum
+from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, StaticQuorum
 from rpcnet.selectors import Selector
 
+from .generations import Generations
 from .halt_follower import HaltFollower
-from .voters import Side, Voters, decide
+from .renewal import Renewal
+from .sides import Side, decide
+from .standings import AskStanding, Standing
+from .voters import Voters
 
 _LAN_PAUSE = 5.0
 _LEAST_STABLE = 5.0
 _LATE = 1.0
+_MINUTE = 60.0
 _UNREACHED = 1e-4
 _ROUNDING = 1e-9
 _SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the others after four
@@ -92,8 +92,10 @@ _SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the o
 
 def stable_time(config: PartitionConfig, pause_tolerance: float, n_members: int) -> float:
     """Return the seconds without a change that make a stable point (at 5 s: 7 for 5 members, 20 for 100)."""
-    if config.stable_after is not None:
-        return config.stable_after
+    return config.stable_after or _detection_time(pause_tolerance, n_members)
+
+
+def _detection_time(pause_tolerance: float, n_members: int) -> float:
     return max(_LEAST_STABLE, 10.0 * math.log10(max(n_members, 1))) * pause_tolerance / _LAN_PAUSE
 
 
@@ -106,7 +108,9 @@ class PartitionSnapshot:
     since: float
     """The Trio time of the last change of ``status``."""
     voters: Mapping[str, int]
-    """The boot ids of the members of the last stable point."""
+    """The boot ids of the voters."""
+    generations: Generations
+    """Which of them decide."""
     lost: tuple[NodeInfo, ...]
     """The voters that are failed, or suspect for longer than a refutation takes; sorted by id."""
     detected: tuple[str, ...]
@@ -144,6 +148,7 @@ class PartitionMachine:
         detector: the failure detector's settings, for the duration of a suspicion.
         gossip: the gossip settings, for the same purpose.
         now: Trio time.
+        renews: returns whether the node with an id has generations of voters.
         last: the state of an earlier machine of this process; :meth:`reset` must follow.
     """
 
@@ -155,27 +160,40 @@ class PartitionMachine:
         detector: DetectorConfig,
         gossip: GossipConfig,
         now: float,
+        renews: Callable[[str], bool],
         last: PartitionSnapshot | None = None,
     ) -> None:
         self._config, self._detector, self._gossip = config, detector, gossip
         selector = Selector.parse(config.strategy.where if isinstance(config.strategy, StaticQuorum) else None)
-        self._voters = Voters(local.id, {local.id: local}, {local.id: local.boot_id}, selector)
+        boots, strategy, pause = {local.id: local.boot_id}, config.strategy, detector.pause_tolerance
+        self._voters = Voters(local.id, {local.id: local}, boots, selector, Generations.of(boots, now))
+        self._renewal = Renewal(
+            self._voters,
+            strategy,
+            overlap=lambda n_voters: max(config.stable_after or 0.0, _detection_time(pause, n_voters)),
+            renews=renews,
+            pause_tolerance=pause,
+            now=now,
+        )
+        keeps_votes = (config.least_lost, config.lost_share) == (1, 0)
+        self._has_generations = isinstance(strategy, KeepMajority | KeepOldest) and not keeps_votes
         self._detected: tuple[str, ...] = ()
         self._status, self._since = PartitionStatus.WHOLE, now
         self._is_suspected = self._is_held_back = self._waits_for_suspects = False
         self._lease: bool | None = None
         self._changed_at: float | None = now
+        self._unstable_since = now
         self._isolated_until: float | None = None
-        self._follower = HaltFollower()
         if last is not None:
             self._adopt(last, now)
         self._hold_back()
 
     def _adopt(self, last: PartitionSnapshot, now: float) -> None:
         self._voters.boots, self._detected = last.voters, last.detected
+        self._voters.generations = last.generations
         self._status, self._since = last.status, last.since
         self._is_suspected, self._is_held_back = last.is_suspected, last.is_held_back
-        self._isolated_until, self._follower = last.isolated_until, last.follower
+        self._isolated_until, self._voters.follower = last.isolated_until, last.follower
         for node in last.lost:
             self._voters.put(node)
         self._voters.lost = {node.id: now for node in last.lost}
@@ -184,14 +202,14 @@ class PartitionMachine:
 
     def snapshot(self) -> PartitionSnapshot:
         voters = self._voters
-        counts_enough = self._quorum(self._missing()) is True and self._isolated_until is None
+        counts_enough = self._counts_enough()
         has_quorum = counts_enough and not self._follows
-        may_all = self._config.strategy is None
-        writable = may_all or (has_quorum and not self._is_held_back)
+        writable = self._config.strategy is None or (has_quorum and not self._is_held_back)
         return PartitionSnapshot(
             status=self._status,
             since=self._since,
             voters=voters.boots,
+            generations=voters.generations,
             lost=voters.infos(voters.lost),
             detected=self._detected,
             is_suspected=self._is_suspected,
@@ -200,24 +218,40 @@ class PartitionMachine:
             writable=writable,
             is_halted=not writable,
             is_following=not writable and counts_enough and not self._is_held_back,
-            follower=self._follower,
+            follower=self._voters.follower,
             isolated_until=self._isolated_until,
         )
+
+    def _counts_enough(self) -> bool:
+        return self._quorum(self._missing()) is True and self._isolated_until is None
+
+    def _is_writable(self) -> bool:
+        return not (self._follows or self._is_held_back) and self._counts_enough()
+
+    @property
+    def _is_renewing(self) -> bool:
+        return self._has_generations and self._renewal.is_active
+
+    def take_messages(self) -> list[tuple[str, AskStanding | Standing]]:
+        """Return the messages to send, each after the id of its receiver."""
+        messages, self._renewal.outbox = self._renewal.outbox, []
+        return messages
 
     @property
     def wants_lease(self) -> bool:
         """Whether :meth:`lease` should be called, now and regularly, with whether this side holds the lease."""
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
-        return is_by_lease and (self._follower.follows or bool(self._voters.failed()))
+        return is_by_lease and (self._voters.follower.follows or bool(self._voters.failed()))
 
     @property
     def _follows(self) -> bool:
         """Whether this node is halted because others are; a node that holds the lease does not follow."""
-        return self._follower.follows and not self._lease
+        return self._voters.follower.follows and not self._lease
 
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
         first, suspected = earlier(self._stable_at(), self._isolated_until), self._voters.suspected
+        first = earlier(first, self._renewal.at if self._has_generations else None)
         return earlier(first, next(iter(suspected.values())) + self._spreading_time()) if suspected else first
 
     def _stable_at(self) -> float | None:
@@ -239,18 +273,23 @@ class PartitionMachine:
 
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
         """Process an event about a node, or that this one is cut off; return the resulting partition events."""
+        self._notice_pause(now)
+        self._renewal.hasten(now)
         if isinstance(event, SelfIsolated):
             self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
             self._become_unsure()
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
-            self._restart_clock(now)
+            self._postpone(now)
+            self._renewal.resized_at = now
             return self._conclude(now, event.cause)
         if not isinstance(event, NodeEvent):
             return []
         may_wait = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
         is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back) and may_wait
         if is_change:
-            self._restart_clock(now)
+            self._postpone(now)
+            if not isinstance(event, NodeFailed | NodeUpdated | NodeReaped):
+                self._renewal.resized_at = now
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
                 return []  # a new node changes no conclusion, and when a cluster starts, there are very many
         return self._conclude(now, event.cause)
@@ -258,7 +297,7 @@ class PartitionMachine:
     @property
     def _is_whole(self) -> bool:
         """Whether no voter is missing or suspected, and nothing is left from an earlier loss."""
-        voters, has_past = self._voters, self._detected or self._is_held_back or self._follower.follows
+        voters, has_past = self._voters, self._detected or self._is_held_back or self._voters.follower.follows
         return not (has_past or voters.lost or voters.suspected)
 
     def _waits_for(self, node: NodeInfo) -> bool:
@@ -268,11 +307,11 @@ class PartitionMachine:
         them continues, no matter when it heard of that node. Such reports may arrive late, because many nodes that
         would relay them are lost.
         """
-        if self._follower.is_sure and not self._is_held_back:
+        if self._voters.follower.is_sure and not self._is_held_back:
             return False
         before = self._voters.nodes.get(node.id)
         is_one_more = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
-        return self._follower.is_new or not is_one_more
+        return self._voters.follower.is_new or not is_one_more
 
     def reset(self, nodes: Iterable[NodeInfo], now: float) -> list[ClusterEvent]:
         """Reload all nodes that membership remembers, including those that left; the voters stay."""
@@ -288,13 +327,27 @@ class PartitionMachine:
         events = self._conclude(now, 0)
         return events if self._changed_at is not None else events + self._settle(now, 0)
 
+    def hear(self, message: AskStanding | Standing, now: float) -> list[ClusterEvent]:
+        """Process a message of another node; see :meth:`take_messages`."""
+        self._notice_pause(now)
+        if isinstance(message, AskStanding):
+            self._renewal.answer(message, now, is_writable=self._is_writable())
+            return []
+        if not self._is_writable() and self._renewal.take(message, now):
+            self._is_held_back = False
+            self._postpone(now)
+        return self._conclude(now, 0)
+
     def on_timer(self, now: float) -> list[ClusterEvent]:
-        """Count unrefuted suspicions as losses and settle a stable point, if due."""
+        """Count unrefuted suspicions as losses, renew the voters and settle a stable point, if due."""
+        self._notice_pause(now)
         if self._isolated_until is not None and now >= self._isolated_until:
             self._isolated_until = None
             if self._changed_at is None:
                 self._restart_clock(now)
         events = self._conclude(now, 0)
+        if self._has_generations and now >= self._renewal.at:
+            self._renew(now)
         due = self._stable_at()
         if due is None or now < due:
             return events
@@ -304,13 +357,33 @@ class PartitionMachine:
         return events + self._settle(now, 0)
 
     def _restart_clock(self, now: float) -> None:
-        self._changed_at, self._waits_for_suspects = now, False
+        self._changed_at, self._unstable_since, self._waits_for_suspects = now, now, False
+
+    def _postpone(self, now: float) -> None:
+        if self._stable_at() is None or not self._renewal.is_active:
+            self._restart_clock(now)
+        elif now < self._unstable_since + _MINUTE:
+            self._changed_at = now
+
+    def _notice_pause(self, now: float) -> None:
+        if self._has_generations:
+            self._renewal.notice_pause(now)
+
+    def _renew(self, now: float) -> None:
+        voters = self._voters
+        is_large = self._is_large(sum(map(voters.generations.has_vote, voters.lost)))
+        self._renewal.step(now, is_writable=self._is_writable(), hold=_MINUTE if is_large else 0.0)
+        if not self._is_suspected:
+            voters.drop_expired(frozenset(self._detected))
+        if self._follows and self._changed_at is None and not voters.halt_counts().n_halted:
+            self._restart_clock(now)  # the nodes that it followed have turned out to be older
 
     # --- conclusions
 
     def _conclude(self, now: float, cause: int) -> list[ClusterEvent]:
         events: list[ClusterEvent] = []
-        self._voters.count_lost(now - self._spreading_time() + _ROUNDING)
+        voters = self._voters
+        voters.count_lost(now - self._spreading_time() + _ROUNDING)
         if not self._voters.lost:
             self._is_suspected = False
             events += self._heal(now, cause)
@@ -319,8 +392,10 @@ class PartitionMachine:
             self._restart_clock(now)
             events.append(self._suspicion(now, cause))
         if self._considers_halts:
-            halt_counts, has_lost = self._voters.halt_counts(), bool(self._voters.lost)
-            self._follower = self._follower.after_change(halt_counts, has_lost=has_lost)
+            has_lost, has_voters = bool(voters.lost), self._is_renewing and len(voters.boots) > 1
+            voters.follower = voters.follower.after_change(
+                voters.halt_counts(), has_lost=has_lost, has_voters=has_voters
+            )
         if not self.wants_lease:
             self._lease = None
         self._hold_back()
@@ -358,38 +433,48 @@ class PartitionMachine:
 
     def _become_unsure(self) -> None:
         if not isinstance(self._config.strategy, LeaseQuorum):
-            self._follower = self._follower.without_quorum()
+            self._voters.follower = self._voters.follower.without_quorum()
 
     # --- stable points
 
     def _settle(self, now: float, cause: int) -> list[ClusterEvent]:
-        if self._is_held_back and self._voters.forgotten and self._voters.n_not_halted():
-            self._voters.drop_forgotten()
-        failed = self._voters.failed()
+        voters, is_renewing = self._voters, self._is_renewing
+        if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
+            voters.drop_forgotten()
+        failed = voters.failed()
         finding = self._assess(failed)
         self._waits_for_suspects = finding != self._assess(self._missing(with_suspected=True))
         if self._waits_for_suspects:
             return []
+        if is_renewing and self._status is PartitionStatus.MAJORITY and finding.quorum and not self._is_suspected:
+            # Hosts that vanish one by one would otherwise prolong the partition for ever.
+            failed = {node_id: failed[node_id] for node_id in self._detected if node_id in failed}
+            finding = attrs.evolve(finding, is_partition=self._is_large(len(failed)))
         self._changed_at = None
         self._is_suspected = False
-        self._follower = self._follower.after_stable_point(self._voters.halt_counts(), self._voters.n_not_halted())
+        if not (is_renewing and voters.follower.is_new):
+            voters.follower = voters.follower.after_stable_point(voters.halt_counts(), voters.n_not_halted())
         self._is_held_back = self._config.strategy is not None and finding.quorum is not True
         if finding.is_partition:
             return self._detect(self._status_of(quorum=finding.quorum), tuple(sorted(failed)), now, cause)
-        if not self._follows:
+        if not (self._follows or is_renewing):
             self._voters.reset_votes(now)
             if len(self._voters.boots) > 1 and self._isolated_until is None and not self._is_held_back:
-                self._follower = self._follower.sure()
+                self._voters.follower = self._voters.follower.sure()
         return self._heal(now, cause)
 
     def _assess(self, lost: Mapping[str, float]) -> _Finding:
         quorum = self._quorum(lost)
         is_large = (self._is_suspected or bool(self._detected)) and self._is_large(len(lost))
-        is_costly = self._config.strategy is not None and quorum is not True and self._quorum({}) is True
+        could_continue = self._has_generations or self._quorum({}) is True
+        is_costly = self._config.strategy is not None and quorum is not True and could_continue
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
         return _Finding(bool(lost) and (is_large or is_costly or is_by_lease), quorum)
 
     def _quorum(self, lost: Mapping[str, float]) -> bool | None:
+        if self._has_generations:
+            voters, strategy = self._voters, self._config.strategy
+            return not voters.follower.is_outdated and voters.generations.has_quorum(strategy, lost, voters.nodes)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)
 

@@ -1,33 +1,28 @@
-"""The voters that decide the outcome of a partition, which of them are lost, and whether the others may continue.
+"""The voters that decide the outcome of a partition, and which of them are lost.
 
 The rules of this file:
 
-* The *voters* are the members that were present at the last stable point. Later members have no vote until the next
-  one.
+* The *voters* are the members of the last stable point, and those of the generations since (``generations.py``). The
+  lost ones of a partition stay listed after their generation has expired, so that its healing is reported.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes to arrive. So the suspicions that
   circulate when two parts reconnect, and are refuted at once, are not losses.
 * A node that left has no vote, nor has one that is known to be dead, because its host reports that the process is gone
-  or another node answers at its address. A restarted node is the same voter, with the age that it had at the stable
-  point.
-* If two nodes have the same voters, ``KeepMajority`` and ``KeepOldest`` never allow two sides without a common node to
-  continue: this takes more than half of the members, or the half with the lowest id, or the oldest member and at least
-  one other, or all but the oldest.
-* Nodes that heard of a member's departure no longer count it. That cannot give both sides a majority: the departure
-  takes a vote from the member's own side, and half a vote from the required number.
-* ``StaticQuorum`` counts all present nodes, whether or not they are voters: its number is the safeguard.
+  or another node answers at its address. A restarted node is the same voter, with the age that it had in its
+  generation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import math
+from collections.abc import Container, Iterable, Mapping
 
 import attrs
 
 from rpcnet.events import NodeEvent, NodeFailed, NodeInfo, NodeLeft, NodeReaped, NodeState, NodeUpdated
-from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
 from rpcnet.selectors import Selector
 
-from .halt_follower import HaltCounts
+from .generations import Generations
+from .halt_follower import HaltCounts, HaltFollower
 
 
 @attrs.define(eq=False)
@@ -39,9 +34,13 @@ class Voters:
     nodes: dict[str, NodeInfo]
     """The present nodes and the failed voters, by id."""
     boots: Mapping[str, int]
-    """The voters: boot ids at the last stable point, by node id. Never changed in place."""
+    """The voters: boot ids by node id. Never changed in place."""
     selector: Selector
     """Which nodes count towards a static quorum."""
+    generations: Generations
+    """What decides with ``KeepMajority`` and ``KeepOldest``."""
+    follower: HaltFollower = attrs.field(factory=HaltFollower)
+    """Whether this node trusts its voters."""
     lost: dict[str, float] = attrs.field(factory=dict)
     """The lost voters, each with the time since when it is suspect or failed."""
     suspected: dict[str, float] = attrs.field(factory=dict)
@@ -49,7 +48,10 @@ class Voters:
     forgotten: dict[str, None] = attrs.field(factory=dict)
     """The lost voters that membership has forgotten."""
     _matching: dict[str, None] = attrs.field(factory=dict, init=False)
-    _halted: dict[str, bool] = attrs.field(factory=dict, init=False)
+    halted: dict[str, bool] = attrs.field(factory=dict, init=False)
+    """The other nodes that are halted, each with whether it only follows."""
+    sure_at: dict[str, float] = attrs.field(factory=dict, init=False)
+    """When halted nodes were last sure, if they have answered that since their last event."""
 
     def __attrs_post_init__(self) -> None:
         for node in list(self.nodes.values()):
@@ -84,13 +86,17 @@ class Voters:
         return tuple(sorted(zone for zone in gone - kept if zone is not None))
 
     def halt_counts(self) -> HaltCounts:
-        """Return the halts published by the other nodes that are neither failed nor lost."""
-        halts = [follows for node_id, follows in self._halted.items() if self._is_reachable(node_id)]
+        """Return the halts published by the other nodes that are neither failed nor lost, nor have older voters."""
+        halts = [
+            follows
+            for node_id, follows in self.halted.items()
+            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= self.follower.sure_at
+        ]
         return HaltCounts(n_halted=len(halts) - sum(halts), n_following=sum(halts))
 
     def n_not_halted(self) -> int:
         """Return how many other present nodes are not halted."""
-        return sum(self._is_reachable(node_id) and node_id not in self._halted for node_id in self.nodes) - 1
+        return sum(self._is_reachable(node_id) and node_id not in self.halted for node_id in self.nodes) - 1
 
     def _is_reachable(self, node_id: str) -> bool:
         return self.nodes[node_id].is_usable and node_id not in self.lost
@@ -99,19 +105,21 @@ class Voters:
 
     def put(self, node: NodeInfo) -> None:
         self.nodes[node.id] = node
+        self.sure_at.pop(node.id, None)
         if self.selector.matches(node.tags):
             self._matching[node.id] = None
         else:
             self._matching.pop(node.id, None)
         if node.is_halted and node.id != self.local_id:
-            self._halted[node.id] = node.is_following
+            self.halted[node.id] = node.is_following
         else:
-            self._halted.pop(node.id, None)
+            self.halted.pop(node.id, None)
 
     def _remove(self, node_id: str) -> None:
         self.nodes.pop(node_id, None)
         self._matching.pop(node_id, None)
-        self._halted.pop(node_id, None)
+        self.halted.pop(node_id, None)
+        self.sure_at.pop(node_id, None)
         self.forgotten.pop(node_id, None)
 
     def apply(self, event: NodeEvent, now: float, *, keeps_forgotten: bool) -> bool:
@@ -193,6 +201,7 @@ class Voters:
             self.suspected.pop(node_id, None)
         if any(node_id in self.boots for node_id in dropped):
             self.boots = {node_id: boot for node_id, boot in self.boots.items() if node_id not in dropped}
+            self.generations = self.generations.without(dropped)
 
     def drop_forgotten(self) -> None:
         """Remove the votes of nodes that membership has forgotten."""
@@ -205,66 +214,25 @@ class Voters:
                 break
             self.lost[node_id] = self.suspected.pop(node_id)
 
+    def drop_expired(self, reported: Container[str]) -> None:
+        """Remove the failed nodes that are in no generation, except the ``reported`` ones."""
+        self._drop([each for each in self.failed() if each not in reported and not self.generations.has_vote(each)])
+
     def reset_votes(self, now: float) -> None:
-        """Make exactly the present members the voters; suspects that had no vote may refute from now on."""
-        for node_id in [node_id for node_id, node in self.nodes.items() if not node.is_usable]:
-            self._remove(node_id)
-        self.boots = {node_id: node.boot_id for node_id, node in self.nodes.items()}
-        self.lost = {node_id: at for node_id, at in self.lost.items() if node_id in self.nodes}
+        """Make exactly the present members the voters."""
+        self._drop(list(self.failed()))
+        self.boots = self.admit(now)
+        self.generations = Generations.of(self.boots, now)
+
+    def admit(self, now: float) -> Mapping[str, int]:
+        """Add the present members to the voters, and return them; suspects that had no vote may refute from now on."""
+        present = {node_id: node.boot_id for node_id, node in self.nodes.items() if node.is_usable}
+        self.boots = {**self.boots, **present} if self.lost else present
         for node_id, node in self.nodes.items():
             if node.state is NodeState.SUSPECT and node_id not in self.lost:
                 self.suspected.setdefault(node_id, now)
+        return present
 
 
 def _halt_state(node: NodeInfo) -> tuple[bool, bool]:
     return node.is_halted, node.is_following
-
-
-@attrs.frozen
-class Side:
-    """The input of a strategy."""
-
-    voters: Mapping[str, int]
-    """The boot ids of the members of the last stable point, by node id."""
-    lost: Collection[str]
-    """The voters that are not on this side."""
-    n_matching: int
-    """How many nodes on this side count towards a static quorum, including those that joined since."""
-    has_lease: bool | None = None
-    """None while unknown."""
-
-    @property
-    def n_kept(self) -> int:
-        """How many voters are on this side."""
-        return len(self.voters) - len(self.lost)
-
-
-def decide(strategy: QuorumStrategy | None, side: Side) -> bool | None:
-    """Return whether this side may continue; None if the strategy cannot decide."""
-    match strategy:
-        case KeepMajority():
-            return _has_majority(side)
-        case StaticQuorum():
-            return side.n_matching >= strategy.n
-        case KeepOldest():
-            return _has_oldest(strategy, side)
-        case LeaseQuorum():
-            return side.has_lease if side.lost else True
-        case _:
-            return None if side.n_kept * 2 == len(side.voters) else side.n_kept * 2 > len(side.voters)
-
-
-def _has_majority(side: Side) -> bool:
-    if side.n_kept * 2 == len(side.voters):
-        return min(side.voters) not in side.lost
-    return side.n_kept * 2 > len(side.voters)
-
-
-def _has_oldest(strategy: KeepOldest, side: Side) -> bool:
-    if not side.lost:
-        return True
-    oldest = min(side.voters, key=lambda node_id: (side.voters[node_id], node_id))
-    may_give_way = strategy.down_if_alone and len(side.voters) > 2
-    if oldest in side.lost:
-        return may_give_way and len(side.lost) == 1
-    return side.n_kept > 1 or not may_give_way

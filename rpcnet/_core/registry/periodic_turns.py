@@ -5,6 +5,7 @@ The rules of this file:
 * A node lists its periodic methods in a tag, which nodes of all versions relay. So a node whose version or
   implementation of the service lacks the method is never chosen.
 * The turn belongs to the node that started first, so a newcomer does not take it. Ready nodes come first.
+* A halted node runs no method, so it has no turn.
 * A suspected node keeps its turn until it has failed. It may be running the method, and does not suspect itself.
 * A draining node lists the runs that it is finishing in another tag. No node starts these methods meanwhile.
 """
@@ -29,12 +30,16 @@ def with_periodic(tags: Mapping[str, str], methods: Collection[str], tag: str = 
     return {**own, tag: ",".join(sorted(methods))} if methods else own
 
 
+def _listed(node: NodeInfo, tag: str) -> list[str]:
+    return node.tags.get(tag, "").split(",")
+
+
 def is_finishing(nodes: Iterable[NodeInfo], method: str) -> bool:
     """Return whether a draining node is still running a method."""
-    return any(node.is_usable and method in node.tags.get(RUNNING_TAG, "").split(",") for node in nodes)
+    return any(node.is_usable and method in _listed(node, RUNNING_TAG) for node in nodes)
 
 
 def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:
     """Return the node that runs a method, given the usable nodes with its service; None if none has the method."""
-    able = tuple([node for node in serving if method in node.tags.get(PERIODIC_TAG, "").split(",")])
+    able = tuple([node for node in serving if not node.is_halted and method in _listed(node, PERIODIC_TAG)])
     return min(ready_first(able, method.partition(".")[0]), key=lambda node: (node.boot_id, node.name), default=None)

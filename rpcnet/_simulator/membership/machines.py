@@ -22,8 +22,15 @@ from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.members import MemberRecord
 from rpcnet._core.membership.swim import Effect, SwimMachine
 from rpcnet._core.partition.partition import PartitionMachine
+from rpcnet._core.partition.standings import STANDING_KINDS, decode_standing
 from rpcnet._core.signals import Stalled
-from rpcnet._tasks.channels.routes import DETECTOR_EVENTS, PARTITION_EVENTS, announce_halt, membership_routes
+from rpcnet._tasks.channels.routes import (
+    DETECTOR_EVENTS,
+    PARTITION_EVENTS,
+    announce_halt,
+    membership_routes,
+    renews_voters,
+)
 from rpcnet.config import NodeConfig
 from rpcnet.events import ClusterEvent, NodeInfo
 
@@ -74,7 +81,12 @@ class Machines:
         )
         self.detector.reset(nodes, now)
         self.partition = PartitionMachine(
-            local=local.info(), config=config.partition, detector=config.detector, gossip=config.gossip, now=now
+            local=local.info(),
+            config=config.partition,
+            detector=config.detector,
+            gossip=config.gossip,
+            now=now,
+            renews=lambda node_id: renews_voters(self.swim, node_id),
         )
         if nodes:
             self.partition.reset(nodes, now)
@@ -95,6 +107,12 @@ class Machines:
     def receive(self, payload: bytes, source: str, now: float) -> Sequence[Outcome]:
         """Handle a decrypted datagram."""
         return self.swim.handle_datagram(payload, source, now)
+
+    def deliver(self, strings: Sequence[bytes], now: float) -> list[Outcome]:
+        """Handle the strings of a datagram's user section; only standings are simulated."""
+        messages = [decode_standing(text) for text in strings if text[:1] in STANDING_KINDS]
+        events = [event for message in messages for event in self.partition.hear(message, now)]
+        return [*events, *self._announce_halt(None, now)]
 
     def refused(self, address: str, now: float) -> Sequence[Outcome]:
         """Handle the report that the port at an address is closed."""
@@ -120,7 +138,7 @@ class Machines:
         return found
 
     def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
-        return announce_halt(self.swim, self.partition.snapshot(), now)
+        return announce_halt(self.swim, self.partition, self.partition.snapshot(), now)
 
     # --- time
 

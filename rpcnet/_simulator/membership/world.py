@@ -528,7 +528,9 @@ class World:
                 self._send(host, outcome.address, outcome.payload)  # type: ignore[union-attr]
             elif kind in _OVER_STREAMS:
                 self._streams.open(host, outcome)  # type: ignore[arg-type]
-            elif kind is not Deliver:
+            elif kind is Deliver:
+                todo += machines.deliver(outcome.strings, now)  # type: ignore[union-attr]
+            else:
                 event: ClusterEvent = outcome.event if kind is Emit else outcome  # type: ignore[union-attr,assignment]
                 if isinstance(event, Signal):
                     if kind is ProbeDue:

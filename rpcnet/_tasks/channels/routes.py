@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from rpcnet._core.membership.members import RENEWING_EPOCH
 from rpcnet._core.membership.swim import Effect, Emit, SwimMachine
-from rpcnet._core.partition.partition import PartitionSnapshot
+from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
+from rpcnet._core.partition.standings import encode_standing
 from rpcnet._core.signals import (
     Accused,
     DeathConfirmed,
@@ -65,9 +67,20 @@ def membership_routes(machine: SwimMachine) -> dict[type[ClusterEvent], Callable
     }
 
 
-def announce_halt(machine: SwimMachine, seen: PartitionSnapshot, now: float) -> Sequence[Effect]:
-    """Tell the other nodes when this side of a partition stops or resumes being writable."""
+def renews_voters(machine: SwimMachine, node_id: str) -> bool:
+    """Return whether a node has generations of voters; this one has, and a forgotten one is assumed to."""
+    member = machine.roster.get(node_id)
+    return member is None or member.record.vitals.epoch >= RENEWING_EPOCH
+
+
+def announce_halt(
+    machine: SwimMachine, partition: PartitionMachine, seen: PartitionSnapshot, now: float
+) -> list[Effect]:
+    """Tell the other nodes when this one stops or resumes being writable, and send its messages about standings."""
+    effects: list[Effect] = []
     reported = machine.local.vitals
-    if (reported.is_halted, reported.is_following) == (seen.is_halted, seen.is_following):
-        return ()
-    return machine.halted(now, is_halted=seen.is_halted, is_following=seen.is_following)
+    if (reported.is_halted, reported.is_following) != (seen.is_halted, seen.is_following):
+        effects += machine.halted(now, is_halted=seen.is_halted, is_following=seen.is_following)
+    for node_id, message in partition.take_messages():
+        effects += machine.send_user(node_id, None, [encode_standing(message)], now)
+    return effects

@@ -387,7 +387,7 @@ def test_a_restarted_node_is_the_same_voter() -> None:
     assert node.take() == ["healed de"]
 
 
-def test_a_node_that_joins_during_a_partition_has_no_vote() -> None:
+def test_a_minority_does_not_grow_into_a_majority() -> None:
     watchers = cluster("abcdef", KeepMajority())
     split(watchers, "abcd", "ef")
     watchers["e"].joined(info("v"), info("w"), info("x"), info("y"), info("z"))
@@ -399,8 +399,8 @@ def test_a_node_that_joins_during_a_partition_has_no_vote() -> None:
     assert watchers["e"].take()[-1] == "minority ef | abcd"
 
 
-def test_a_node_that_joined_during_a_partition_votes_after_it() -> None:
-    node = watcher("a", "bcde")
+def test_among_released_nodes_a_node_that_joined_during_a_partition_votes_after_it() -> None:
+    node = watcher("a", "bcde", released="b")
     node.loses("de")
     node.settle()
     node.joined(info("x"), info("y"))

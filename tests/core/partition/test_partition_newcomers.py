@@ -71,8 +71,9 @@ def test_nodes_that_start_together_do_not_vouch_for_each_other() -> None:
     assert (world.writable, world.following) == ("abc", "uvwxyz")
 
 
-def test_the_halted_state_survives_a_rolling_restart() -> None:
-    world = World("abcde", KeepMajority())
+@pytest.mark.parametrize("released", ["", "abc"])
+def test_the_halted_state_survives_a_rolling_restart(released: str) -> None:
+    world = World("abcde", KeepMajority(), released=released)
     world.cut("abc", "de")
     for name in "dede":
         world.start(name, "de")
@@ -120,7 +121,7 @@ def test_a_node_that_was_given_up_gives_no_majority_to_others() -> None:
     world = World("abcde", KeepMajority())
     world.cut("abcd", "e")
     world.cut("ab", "cde")
-    assert (world.writable, world.following) == ("ab", "e")
+    assert (world.writable, world.watchers["e"].machine.snapshot().follower.is_outdated) == ("ab", True)
     world.cut("abcde")
     assert (world.writable, world.following) == ("abcde", "")
 
@@ -135,8 +136,8 @@ def test_halted_parts_do_not_keep_each_other_halted() -> None:
     assert world.writable == "abcdef"
 
 
-def test_a_part_that_counts_forgotten_nodes_continues_with_the_others() -> None:
-    node = Watcher(info("a"), PartitionConfig(strategy=KeepMajority()), [info(name) for name in "bcde"])
+def test_a_part_that_counts_forgotten_nodes_continues_with_released_nodes() -> None:
+    node = Watcher(info("a"), PartitionConfig(strategy=KeepMajority()), [info(name) for name in "bcde"], released="e")
     node.loses("bcde")
     node.settle()
     node.reaps("bcd")
@@ -230,7 +231,7 @@ def heal(world: World) -> None:
 @given(st.randoms(use_true_random=False))
 def test_consecutive_partitions_never_leave_two_writable_sides(rng: random.Random) -> None:
     members = "abcdefghi"[: rng.randint(3, 9)]
-    world = World(members, a_strategy(rng))
+    world = World(members, a_strategy(rng), released=rng.choice(["", "", members]))
     for _ in range(rng.randint(2, 4)):
         world.cut(*sides_of(rng, members))
         check(world)
@@ -242,7 +243,7 @@ def test_consecutive_partitions_never_leave_two_writable_sides(rng: random.Rando
 @given(st.randoms(use_true_random=False))
 def test_nodes_that_start_inside_a_part_never_create_a_second_writable_side(rng: random.Random) -> None:
     members = "abcdefghi"[: rng.randint(3, 9)]
-    world = World(members, a_strategy(rng))
+    world = World(members, a_strategy(rng), released=rng.choice(["", "", members]))
     sides = sides_of(rng, members)
     world.cut(*sides)
     for name in "uvwxyz"[: rng.randint(1, 6)]:

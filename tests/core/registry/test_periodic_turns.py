@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import attrs
+
 from rpcnet._core.registry.periodic_turns import PERIODIC_TAG, RUNNING_TAG, chosen_node, is_finishing, with_periodic
 from rpcnet._core.registry.readiness import with_readiness
 from rpcnet.events import NodeInfo, NodeState
@@ -24,6 +26,11 @@ def test_the_tag_lists_the_methods_whatever_the_application_has_set():
 
 def test_the_node_that_started_first_is_chosen_even_if_it_is_suspected():
     assert chosen(node("a", 2), node("c", 1), node("b", 1, state=NodeState.SUSPECT)) == "b"
+
+
+def test_a_halted_node_is_never_chosen():
+    halted = attrs.evolve(node("a", 1), is_halted=True)
+    assert (chosen(halted, node("b", 2, not_ready=["Chat"])), chosen(halted)) == ("b", None)
 
 
 def test_a_node_without_the_method_is_never_chosen():

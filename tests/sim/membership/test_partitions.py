@@ -252,6 +252,56 @@ def test_a_restart_of_the_membership_task_keeps_the_partition_state(monkeypatch:
     run(scenario, seed=7)
 
 
+@pytest.mark.slow
+def test_a_periodic_method_stays_on_one_side_of_a_moving_partition_and_outdated_nodes_return() -> None:
+    runs: set[str] = set()
+
+    @rpcnet.service
+    class Billing:
+        @rpcnet.periodic(every=2)
+        async def bill(self) -> None:
+            runs.add(rpcnet.current_node().name)
+
+        @rpcnet.rpc(idempotent=True)
+        async def echo(self, data: bytes) -> bytes:
+            return data
+
+    async def talk(node: rpcnet.Node, other: str) -> None:
+        """Put calls and user events on the ports that carry the standings."""
+        while True:
+            assert await node.stub(Billing, node=other).echo(bytes(2000)) == bytes(2000)
+            await node.publish("noise", bytes(300))
+            await trio.sleep(0.9)
+
+    async def runners() -> set[str]:
+        await trio.sleep(PARTED)
+        runs.clear()
+        await trio.sleep(5)
+        return runs
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        d, e, c, *rest = nodes = await cluster.start(5, services=lambda _: [Billing()])
+        a, b = sorted(rest, key=lambda handle: handle.node.id)
+        await trio.sleep(STABLE)
+        cluster.partition([a, b, c], [d, e])
+        await trio.sleep(75)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(talk, d.node, e.name)
+            cluster.repair()
+            cluster.partition([a, b], [c, d, e])
+            assert await runners() == {rest[0].name}
+            assert c.name in {node.name for node in d.node.membership.partition.reachable}
+            assert writable(nodes) == [False, False, False, True, True]
+            await cluster.crash(b)
+            await cluster.crash(c)
+            cluster.repair()
+            assert await runners() == {d.name}
+            assert all(writable([a, d, e]))
+            nursery.cancel_scope.cancel()
+
+    run(scenario, seed=1)
+
+
 def test_a_node_that_is_not_running_is_not_writable() -> None:
     membership = rpcnet.Node("idle").membership
     assert (membership.writable, membership.has_quorum) == (False, False)

@@ -1,0 +1,102 @@
+"""Generations of voters: how the votes follow the members without giving two sides a quorum.
+
+This is dynamic voting (Jajodia and Mutchler, 1990). Nodes do not agree on the moment of a change, so old and new voters
+both decide for a while, as in Raft's joint consensus (Ongaro and Ousterhout, 2014).
+
+The rules of this file:
+
+* When the members of a writable node change, they become its next *generation*. A halted node begins none.
+* A side needs a quorum in every generation that has not expired. Generations overlap for longer than it takes to
+  notice a cut, so two sides have one in common, in which only one of them has a quorum.
+* A generation expires only if a quorum of it has stayed writable throughout the overlap, and so has begun a later one.
+  Any other quorum of the expired generation contains such a node, which stops it (``halt_follower.py``).
+* A node can only do so while it runs. So a voter that was *away* from a halted node, and then leaves, dies or restarts,
+  still counts as lost there until no other voter is. With three voters, one restarted host restores the quorum anyway.
+* Any other voter that leaves or is known to be dead is removed from all generations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+import attrs
+
+from rpcnet.events import NodeInfo
+from rpcnet.quorum import QuorumStrategy
+
+from .sides import Side, decide
+
+MAX_GENERATIONS = 256
+"""Beyond this number, a generation replaces the newest one."""
+_FEW = 3
+
+
+@attrs.frozen
+class Generation:
+    """The members at one moment."""
+
+    boots: Mapping[str, int]
+    """Their boot ids, by node id."""
+    since: float
+    """Trio time."""
+
+    def has_quorum(self, strategy: QuorumStrategy | None, missing: Iterable[str]) -> bool:
+        lost = {node_id: None for node_id in missing if node_id in self.boots}
+        return not lost or bool(decide(strategy, Side(self.boots, lost)))
+
+
+@attrs.frozen
+class Generations:
+    """The generations of one node that have not expired."""
+
+    live: tuple[Generation, ...]
+    """The oldest first; never empty."""
+    away: Mapping[str, int] = attrs.field(factory=dict)
+    """The boot ids of the voters that may have continued without this node, by node id."""
+
+    @classmethod
+    def of(cls, boots: Mapping[str, int], now: float) -> Generations:
+        return cls((Generation(boots, now),))
+
+    @property
+    def newest(self) -> Mapping[str, int]:
+        return self.live[-1].boots
+
+    def has_vote(self, node_id: str) -> bool:
+        return any(node_id in generation.boots for generation in self.live)
+
+    def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str], nodes: Mapping[str, NodeInfo]) -> bool:
+        """Return whether a side may continue without the ``lost`` ones of ``nodes``."""
+        missing = [node_id for node_id in lost if self.has_vote(node_id)]
+        if not missing:
+            return True
+        missing += [each for each, boot in self.away.items() if each not in nodes or nodes[each].boot_id != boot]
+        return all(generation.has_quorum(strategy, missing) for generation in self.live)
+
+    def followed_by(self, boots: Mapping[str, int], now: float) -> Generations:
+        if boots == self.newest:
+            return self
+        return attrs.evolve(self, live=(*self.live[: MAX_GENERATIONS - 1], Generation(boots, now)))
+
+    def expired(self, strategy: QuorumStrategy | None, missing: Collection[str], before: float) -> Generations:
+        """Return these without the ones that had a successor at ``before``, and have a quorum without ``missing``."""
+        live = self.live
+        while len(live) > 1 and live[1].since <= before and live[0].has_quorum(strategy, missing):
+            live = live[1:]
+        return Generations(live, self.away)
+
+    def with_away(self, nodes: Iterable[NodeInfo]) -> Generations:
+        if all(len(generation.boots) <= _FEW for generation in self.live):
+            return self
+        return attrs.evolve(self, away={**{node.id: node.boot_id for node in nodes}, **self.away})
+
+    def reunited(self, nodes: Collection[str]) -> Generations:
+        """Return these after the node has become sure that no voter continued without it."""
+        return Generations(self.live).without([node_id for node_id in self.away if node_id not in nodes])
+
+    def without(self, ended: Iterable[str]) -> Generations:
+        gone = frozenset(node_id for node_id in ended if node_id not in self.away and self.has_vote(node_id))
+        if not gone:
+            return self
+        live = [Generation({k: v for k, v in each.boots.items() if k not in gone}, each.since) for each in self.live]
+        return attrs.evolve(self, live=tuple(live))

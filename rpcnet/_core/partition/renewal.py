@@ -1,0 +1,161 @@
+"""When a node begins, expires and adopts generations of voters (``generations.py``).
+
+The rules of this file:
+
+* Generations overlap for the stable time. After a large loss they overlap for a minute, unless nodes join or leave:
+  then the next loss may not be far.
+* A node is sure after it has been writable for one overlap. A node that was paused is not, and all voters were away.
+* A new node has one generation until it misses a voter: it does not know in which order the others have joined.
+* A node that has been halted for one overlap adopts the voters of a node that vouches for it (``standings.py``).
+* Nodes up to version 0.3 keep their voters. While one of them is a member or a lost voter, the voters only change at
+  the stable points of a whole cluster, as theirs do.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+
+from rpcnet.quorum import QuorumStrategy
+
+from .generations import Generations
+from .standings import AskStanding, Standing, hash_of
+from .voters import Voters
+
+_PROMPTLY = 0.25
+_STEPS_PER_OVERLAP = 14
+_MOST_QUESTIONS = 4
+_OVERLAPS_TO_OUTDATE = 3
+
+
+class Renewal:
+    """Changes the generations and the follower of ``voters`` as time passes.
+
+    Args:
+        overlap: returns the overlap in seconds, for a number of voters.
+        renews: returns whether the node with an id has generations.
+        pause_tolerance: seconds between two steps of an idle node; a step that is later by as much reveals a pause.
+    """
+
+    def __init__(
+        self,
+        voters: Voters,
+        strategy: QuorumStrategy | None,
+        *,
+        overlap: Callable[[int], float],
+        renews: Callable[[str], bool],
+        pause_tolerance: float,
+        now: float,
+    ) -> None:
+        self._voters, self._strategy, self._renews = voters, strategy, renews
+        self._overlap_of, self._pause_tolerance = overlap, pause_tolerance
+        self.at = now
+        """When the next step is due."""
+        self.is_active = True
+        """Whether all nodes have generations."""
+        self.resized_at = -math.inf
+        """When a node last joined, returned or left."""
+        self.outbox: list[tuple[str, AskStanding | Standing]] = []
+        """Messages to send, each after the id of its receiver."""
+        self._has_news = True
+        self._writable_at = self._halted_at = now
+        self._seen_halted: dict[str, float] = {}
+        self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
+
+    @property
+    def _overlap(self) -> float:
+        return self._overlap_of(len(self._voters.generations.newest))
+
+    def notice_pause(self, now: float) -> None:
+        if now > self.at + self._pause_tolerance:
+            self.at = now
+            self._doubt(self._voters.nodes, now)
+
+    def _doubt(self, away: Iterable[str], now: float) -> None:
+        """Assume that these nodes may be continuing without this one."""
+        voters, self._halted_at = self._voters, now
+        voters.follower = voters.follower.without_quorum()
+        voters.generations = voters.generations.with_away(voters.infos(away))
+
+    def hasten(self, now: float) -> None:
+        """Take the next step soon, because the members may have changed."""
+        self.at, self._has_news = min(self.at, now + _PROMPTLY), True
+
+    def step(self, now: float, *, is_writable: bool, hold: float) -> None:
+        """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
+        voters, overlap = self._voters, self._overlap
+        if self._has_news:
+            self.is_active = all(map(self._renews, voters.nodes))
+        lately = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
+        self._seen_halted = lately | dict.fromkeys(voters.halted, now)
+        if is_writable:
+            self._writable_at = now
+            if self.is_active:
+                self._begin(now)
+                self._expire(now, hold)
+            voters.follower, self._has_news = voters.follower.writable_at(now), False
+        else:
+            self._doubt(voters.failed(), now)
+            self._ask(now)
+        is_settled = voters.follower.is_sure or len(voters.nodes) == 1
+        is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
+        self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
+
+    def _begin(self, now: float) -> None:
+        voters = self._voters
+        if voters.follower.is_new and len(voters.generations.newest) == 1:
+            self._halted_at = now  # time that it has spent alone proves nothing
+        if self._has_news:
+            boots = voters.admit(now)
+            is_first = voters.follower.is_new and not (voters.lost or voters.suspected)
+            voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
+
+    def _expire(self, now: float, hold: float) -> None:
+        voters, overlap = self._voters, self._overlap
+        if now < self._halted_at + overlap or not self._is_unchallenged():
+            return
+        voters.follower = voters.follower.sure()
+        generations = voters.generations.reunited(voters.nodes)
+        if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
+            overlap = max(overlap, hold)
+        missing = voters.lost | voters.suspected | self._seen_halted
+        voters.generations = generations.expired(self._strategy, missing, now - overlap)
+
+    def _is_unchallenged(self) -> bool:
+        """Return whether this side keeps its quorum even if no suspect refutes."""
+        voters = self._voters
+        return voters.generations.has_quorum(self._strategy, voters.lost | voters.suspected, voters.nodes)
+
+    # --- standings
+
+    def _ask(self, now: float) -> None:
+        voters = self._voters
+        others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
+        halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
+        self._turn += 1
+        for nodes, most in ((halted, _MOST_QUESTIONS), ([node for node in others if not node.is_halted], 1)):
+            for place in range(min(most, len(nodes))):
+                node = nodes[(self._turn * most + place) % len(nodes)]
+                self.outbox.append((node.id, AskStanding(voters.local_id, now)))
+
+    def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
+        voters, asker = self._voters, question.sender
+        fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
+        is_voter = all(asker in generation.boots for generation in voters.generations.live)
+        vouches = is_voter and is_writable and voters.follower.is_sure and self._is_unchallenged()
+        standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
+        self.outbox.append((asker, standing))
+
+    def take(self, standing: Standing, now: float) -> bool:
+        """Process an answer to this halted node; return whether it has adopted the sender's voters."""
+        voters, overlap, sure_at = self._voters, self._overlap, now - standing.age
+        if not 0 <= now - standing.asked_at <= overlap / 2:
+            return False
+        if now >= self._writable_at + overlap and standing.voters == hash_of(voters.present()):
+            voters.generations, voters.follower = Generations.of(voters.admit(now), now), voters.follower.adopted(now)
+            return True
+        if self.is_active and voters.halted.get(standing.sender) is False:
+            voters.sure_at[standing.sender] = sure_at
+            if sure_at > voters.follower.sure_at + _OVERLAPS_TO_OUTDATE * overlap:
+                voters.follower = voters.follower.outdated()
+        return False

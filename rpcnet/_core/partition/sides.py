@@ -1,0 +1,69 @@
+"""Whether a strategy lets one side of a set of voters continue.
+
+The rules of this file:
+
+* If two nodes have the same voters, ``KeepMajority`` and ``KeepOldest`` never allow two sides without a common node to
+  continue: this takes more than half of the members, or the half with the lowest id, or the oldest member and at least
+  one other, or all but the oldest.
+* Nodes that heard of a member's departure no longer count it. That cannot give both sides a majority: the departure
+  takes a vote from the member's own side, and half a vote from the required number.
+* ``StaticQuorum`` counts all present nodes, whether or not they are voters: its number is the safeguard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+import attrs
+
+from rpcnet.quorum import KeepMajority, KeepOldest, LeaseQuorum, QuorumStrategy, StaticQuorum
+
+
+@attrs.frozen
+class Side:
+    """The input of a strategy."""
+
+    voters: Mapping[str, int]
+    """The boot ids of the voters, by node id."""
+    lost: Collection[str]
+    """The voters that are not on this side."""
+    n_matching: int = 0
+    """How many nodes on this side count towards a static quorum, including those that joined since."""
+    has_lease: bool | None = None
+    """None while unknown."""
+
+    @property
+    def n_kept(self) -> int:
+        """How many voters are on this side."""
+        return len(self.voters) - len(self.lost)
+
+
+def decide(strategy: QuorumStrategy | None, side: Side) -> bool | None:
+    """Return whether this side may continue; None if the strategy cannot decide."""
+    match strategy:
+        case KeepMajority():
+            return _has_majority(side)
+        case StaticQuorum():
+            return side.n_matching >= strategy.n
+        case KeepOldest():
+            return _has_oldest(strategy, side)
+        case LeaseQuorum():
+            return side.has_lease if side.lost else True
+        case _:
+            return None if side.n_kept * 2 == len(side.voters) else side.n_kept * 2 > len(side.voters)
+
+
+def _has_majority(side: Side) -> bool:
+    if side.n_kept * 2 == len(side.voters):
+        return min(side.voters) not in side.lost
+    return side.n_kept * 2 > len(side.voters)
+
+
+def _has_oldest(strategy: KeepOldest, side: Side) -> bool:
+    if not side.lost:
+        return True
+    oldest = min(side.voters, key=lambda node_id: (side.voters[node_id], node_id))
+    may_give_way = strategy.down_if_alone and len(side.voters) > 2
+    if oldest in side.lost:
+        return may_give_way and len(side.lost) == 1
+    return side.n_kept > 1 or not may_give_way

@@ -1,0 +1,243 @@
+"""The voters follow the members, and outdated voters give no quorum. The first letter is the lowest id."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from _halted_world import World
+from _partition_bench import Watcher, cluster, info
+
+from rpcnet._core.membership.messages import MessageError
+from rpcnet._core.partition.generations import MAX_GENERATIONS, Generations
+from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing, hash_of
+from rpcnet.config import PartitionConfig
+from rpcnet.events import NodeUpdated
+from rpcnet.quorum import KeepMajority, KeepOldest, StaticQuorum
+
+
+def watcher(own, members="abcde", **settings):
+    return cluster(members, KeepMajority(), **settings)[own]
+
+
+def generations(node):
+    return ["".join(sorted(each.boots)) for each in node.machine.snapshot().generations.live]
+
+
+def churn(node, seconds):
+    for _ in range(seconds // 4):
+        node.joined(info("z"))
+        node.passes(2)
+        node.hears_goodbye("z")
+        node.passes(2)
+
+
+def renewed():
+    """Return a world in which a, b and c have given up d and e."""
+    world = World("abcde", KeepMajority())
+    world.cut("abc", "de")
+    world.passes(30)
+    assert generations(world.watchers["c"]) == ["abc"]
+    return world
+
+
+# --- one node
+
+
+def test_newcomers_get_a_vote_while_others_come_and_go():
+    node = watcher("a", "ab")
+    node.joined(*map(info, "cdef"))
+    churn(node, 12)
+    assert set(generations(node)) == {"abcdef"}
+
+
+def test_changes_postpone_a_stable_point_by_a_minute_at_most():
+    node = cluster("abcde", StaticQuorum(3))["a"]
+    node.loses("de")
+    churn(node, 68)
+    assert node.take()[-1].startswith("majority abc")
+
+
+@pytest.mark.parametrize(("lost", "writable"), [("wxyz", False), ("bc", False), ("cyz", True)])
+def test_a_side_needs_a_quorum_of_the_old_and_of_the_new_voters(lost, writable):
+    node = watcher("a", "abc")
+    node.joined(*map(info, "wxyz"))
+    node.passes(1)
+    node.loses(lost)
+    node.passes(100)
+    assert node.writable == writable
+
+
+def test_a_node_that_is_cut_off_right_after_joining_halts():
+    node = Watcher(info("a"), PartitionConfig())
+    node.joined(info("b"), info("c"))
+    node.passes(0.5)
+    node.loses("bc")
+    assert not node.writable
+
+
+def test_a_large_loss_stops_counting_after_a_minute_and_its_healing_is_still_reported():
+    node = watcher("a")
+    node.loses("de")
+    node.passes(59)
+    assert generations(node) == ["abcde", "abc"]
+    node.passes(2)
+    assert generations(node) == ["abc"]
+    node.take()
+    node.loses("c")
+    node.passes(20)
+    assert (node.writable, generations(node), node.take()) == (True, ["ab"], [])
+    node.recovers("de")
+    assert node.take() == ["healed de"]
+
+
+def test_a_large_loss_stops_counting_sooner_while_the_cluster_shrinks():
+    node = watcher("a", "abcdefg")
+    node.loses("fg")
+    node.passes(10)
+    for name in "bcde":
+        node.hears_goodbye(name)
+        node.passes(1)
+    assert (node.writable, generations(node)) == (True, ["a"])
+
+
+def test_halted_nodes_do_not_help_a_generation_to_expire():
+    node = watcher("a")
+    node.hear(NodeUpdated(info("c", ord("c"), halted=True), previous=info("c"), at=node.now))
+    node.loses("de")
+    node.passes(100)
+    assert (node.writable, generations(node)) == (True, ["abcde", "abc"])
+
+
+@pytest.mark.parametrize("settings", [{"released": "c"}, {"released": "e"}, {"least_lost": 1, "lost_share": 0}])
+def test_lost_voters_keep_their_votes_among_released_nodes_and_on_request(settings):
+    node = watcher("a", **settings)
+    node.loses("de")
+    node.passes(100)
+    node.loses("c")
+    assert not node.writable
+
+
+def test_a_restarted_task_keeps_the_generations():
+    node = watcher("a")
+    node.loses("de")
+    node.passes(10)
+    node.restart()
+    assert generations(node) == ["abcde", "abc"]
+
+
+def test_the_number_of_generations_is_limited():
+    kept = Generations.of({"a": 0}, 0)
+    for boot in range(1000):
+        kept = kept.followed_by({"a": boot}, boot)
+    assert (len(kept.live), kept.live[0].boots, kept.newest) == (MAX_GENERATIONS, {"a": 0}, {"a": 999})
+
+
+@pytest.mark.parametrize(("members", "needed"), [("abe", "a"), ("abcde", "abc")])
+def test_nodes_with_the_names_of_the_lost_ones_restore_the_quorum(members, needed):
+    node = watcher("e", members)
+    node.loses(members.rstrip("de"))
+    node.settle()
+    for name in needed:
+        assert not node.writable
+        node.joined(info(name, boot=1000))
+        node.settle()
+    assert node.writable
+
+
+# --- partitions that move
+
+
+@pytest.mark.parametrize("seconds", [1, 55, 59, 62])
+@pytest.mark.parametrize("strategy", [KeepMajority(), KeepOldest()])
+def test_a_node_that_changes_sides_gives_no_quorum_to_those_that_it_has_given_up(strategy, seconds):
+    world = World("abcde", strategy)
+    world.meet("abc", "de")
+    world.passes(seconds)
+    world.cut("ab", "cde")
+    assert world.writable == ("ab" if seconds > 60 or strategy == KeepOldest() else "")
+
+
+def test_a_voter_that_restarts_on_the_other_side_gives_it_no_quorum():
+    world = renewed()
+    world.start("c", "de")
+    world.cut("ab", "cde")
+    assert world.writable == "ab"
+
+
+def test_voters_stay_outdated_after_the_node_that_proved_it_has_left():
+    world = renewed()
+    for name in "xy":
+        world.start(name, next(side for side in world.sides if "a" in side))
+    world.settle()
+    world.leave("a")
+    world.leave("b")
+    world.cut("xy", "cde")
+    for name in "de":
+        world.watchers[name].hears_goodbye("a", "b")
+    world.leave("c")
+    world.settle()
+    assert world.writable == "xy"
+    world.cut("dexy")
+    assert world.writable == "dexy"
+
+
+def test_the_newest_voters_decide_when_halted_sides_meet():
+    world = World("abcdefg", KeepMajority())
+    world.cut("abcd", "efg")
+    world.settle()
+    world.cut("abc", "efg")
+    world.cut("a", "b", "g")
+    assert world.writable == ""
+    world.cut("abg")
+    assert world.writable == "abg"
+
+
+def test_nodes_that_were_paused_do_not_trust_their_voters():
+    world = World("abcde", KeepMajority())
+    world.cut("abc")
+    world.settle()
+    for name in "de":
+        world.watchers[name].now = world.watchers["a"].now
+    world.cut("ab", "cde")
+    assert world.writable == "ab"
+
+
+# --- standings
+
+
+@pytest.mark.parametrize(("delay", "voters", "adopts"), [(0, "de", True), (5, "de", False), (0, "cde", False)])
+def test_a_halted_node_adopts_only_a_fresh_answer_about_the_members_that_it_sees(delay, voters, adopts):
+    node = watcher("e")
+    node.loses("abc")
+    node.settle()
+    node.machine.hear(Standing("d", node.now - delay, 0.0, hash_of(voters)), node.now)
+    assert node.writable == adopts
+
+
+def test_a_writable_node_asks_nothing():
+    node = watcher("a")
+    node.loses("de")
+    churn(node, 20)
+    assert node.machine.take_messages() == []
+
+
+@pytest.mark.parametrize(
+    ("message", "text"),
+    [
+        (AskStanding("ab" * 16, 2.0), "08" + "ab" * 16 + "4000000000000000"),
+        (Standing("ab" * 16, 2.0, math.inf), "09" + "ab" * 16 + "4000000000000000 7ff0000000000000" + "00" * 8),
+    ],
+)
+def test_standings_have_the_documented_bytes(message, text):
+    data = bytes.fromhex(text)
+    assert (encode_standing(message), decode_standing(data)) == (data, message)
+    for malformed in (data[:-1], data + b"\0"):
+        with pytest.raises(MessageError):
+            decode_standing(malformed)
+
+
+@pytest.mark.parametrize("age", [-1.0, math.nan])
+def test_an_impossible_age_is_rejected(age):
+    with pytest.raises(MessageError):
+        decode_standing(encode_standing(Standing("ab" * 16, 0.0, age)))
