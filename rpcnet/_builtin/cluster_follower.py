@@ -4,6 +4,8 @@ The rules of this file:
 
 * When the followed node drains, dies or becomes unreachable, the client follows another one: any that is known to be
   alive, in random order, then the seeds.
+* While the followed node has lost most members, the client asks a few of those, with exponential backoff. It changes to
+  one that sees more nodes alive, and so leaves the minority of a partition.
 * The known state is kept until another node has sent its own, so calls continue in the meantime.
 * Connections to a node that is reported as failed, left or restarted are closed, as a member would do.
 * Once a node was followed, or if it joins in the background, the client never gives up. If no node could be followed
@@ -16,6 +18,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from random import Random
 from typing import cast
 
@@ -37,7 +40,7 @@ from rpcnet._tasks.channels.subscriptions import SubscriptionHub
 from rpcnet._util.randomness import child
 from rpcnet.config import RpcConfig
 from rpcnet.errors import JoinError, RpcNetError, Unavailable
-from rpcnet.events import ClusterEvent, NodeFailed, NodeLeft, NodeReplaced
+from rpcnet.events import ClusterEvent, NodeFailed, NodeLeft, NodeReplaced, NodeState, NodeSuspected
 from rpcnet.selectors import Selector
 
 from .cluster import Cluster
@@ -50,6 +53,7 @@ _ROUNDS: DialKey = ("", None)
 _NONE_FOLLOWED = Unavailable("no node could be followed")
 _ASK_INTERVAL = 30.0
 """Seconds between two queries of the seed sources, plus or minus a fifth."""
+_LOST_ASKED, _FIRST_DOUBT, _LONGEST_DOUBT = 3, 1.0, 60.0
 _ANSWER_TIMEOUT = 1.0
 """Seconds that a round waits for the seed sources after its pause. A later answer counts for the next one."""
 
@@ -78,6 +82,8 @@ class ClusterFollower(ClientPorts):
     _has_seeds: trio.Event = attrs.field(factory=trio.Event)
     _has_begun: bool = False
     _begun_at: float = 0.0
+    _has_lost_node: trio.Event = attrs.field(factory=trio.Event)
+    _larger_side: Sequence[Route] = ()
 
     def __attrs_post_init__(self) -> None:
         """Post an empty registry, and create the backoff for the pauses between rounds."""
@@ -165,7 +171,8 @@ class ClusterFollower(ClientPorts):
         nodes = list(self._followed.snapshot().alive())
         self.rng.shuffle(nodes)
         known = [Route(self.endpoint, node.address, node.name) for node in nodes]
-        return [*first, *known, *[seed for seed in self.seeds if seed not in first]]
+        larger_side, self._larger_side = self._larger_side, ()
+        return [*larger_side, *first, *known, *[seed for seed in self.seeds if seed not in first]]
 
     async def _round(self, routes: Sequence[Route]) -> bool:
         """Follow the first available node until that ends; return whether there was one."""
@@ -190,8 +197,11 @@ class ClusterFollower(ClientPorts):
             async def limit() -> None:
                 with trio.move_on_after(self.config.connect_timeout):
                     await has_state.wait()
-                    return
-                self._log_failure(route, f"sent no state within {self.config.connect_timeout:g} s")
+                if has_state.is_set():
+                    await self._find_larger_side()
+                    self._log_failure(route, f"sees fewer nodes than {self._larger_side[0].name}")
+                else:
+                    self._log_failure(route, f"sent no state within {self.config.connect_timeout:g} s")
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(limit)
@@ -203,12 +213,44 @@ class ClusterFollower(ClientPorts):
             nursery.cancel_scope.cancel()
         return has_state.is_set()
 
-    async def _listen(self, route: Route, has_state: trio.Event) -> None:
+    async def _find_larger_side(self) -> None:
+        """Wait until the followed node is in a minority, and a node that it has lost sees more."""
+        pause = 0.0
+        while not self._larger_side:
+            await trio.sleep(pause)
+            snapshot, self._has_lost_node = self._followed.snapshot(), trio.Event()
+            lost = [node for node in snapshot.nodes if node.state in (NodeState.SUSPECT, NodeState.FAILED)]
+            if len(lost) <= len(snapshot.alive()):
+                pause = 0.0
+                await self._has_lost_node.wait()
+                continue
+            pause = min(2 * pause or _FIRST_DOUBT, _LONGEST_DOUBT)
+            with trio.move_on_after(self.config.connect_timeout) as scope:
+                async with trio.open_nursery() as nursery:
+                    for node in self.rng.sample(lost, min(len(lost), _LOST_ASKED)):
+                        nursery.start_soon(self._compare_side, Route(self.endpoint, node.address, node.name), scope)
+
+    @enable_ki_protection
+    async def _compare_side(self, route: Route, search: trio.CancelScope) -> None:
+        alive = 0
+        with suppress(RpcNetError):
+            async with self._stub(route).watch() as watched:
+                async for news in watched:
+                    alive += sum(node.state is NodeState.ALIVE for node in news.nodes)
+                    if news.kind is ReportKind.LAST_PIECE:
+                        break
+            if alive > len(self._followed.snapshot().alive()):
+                self._larger_side = [route]
+                search.cancel()
+
+    def _stub(self, route: Route) -> Cluster:
         caller = OnePeerCaller(route.endpoint, OnePeer(route.address, route.name), _ONCE, child(self.rng))
         target = functools.partial(Target, where=Selector())
-        stub = cast("Cluster", make_stub(caller, Cluster, self.config, target))
+        return cast("Cluster", make_stub(caller, Cluster, self.config, target))
+
+    async def _listen(self, route: Route, has_state: trio.Event) -> None:
         self._followed.begin()
-        async with stub.watch() as watched:
+        async with self._stub(route).watch() as watched:
             async for news in watched:
                 self._apply(news, route.name or route.address)
                 if news.kind is ReportKind.LAST_PIECE:
@@ -237,6 +279,8 @@ class ClusterFollower(ClientPorts):
             loads = (loads or NO_REPORTS).after(event)
             self.hub.publish(event)
             self._close_connections(event)
+            if isinstance(event, (NodeSuspected, NodeFailed)):
+                self._has_lost_node.set()
         self.bus.post(loads or NO_REPORTS)
 
     def _close_connections(self, event: ClusterEvent) -> None:
