@@ -89,8 +89,8 @@ class ClusterClient:
             :func:`connect_cluster`.
         balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried.
-        hedge: when a slow call is also sent to a second worker; None for never.
-        breaker: when a failing worker is avoided for a while; None for never.
+        hedge: when a slow call is also sent to a second worker; by default, only if its node seems broken.
+        breaker: fixed numbers of failures that eject a worker; by default, only those that fail more than others are.
         limit: how many calls may be in flight on each worker, and how many may wait; None for the workers' own limits.
         middleware: runs around every call of this client, the outermost first; see :class:`Middleware`.
 
@@ -143,16 +143,17 @@ class ClusterClient:
     def statistics(self) -> ClientStatistics:
         """Return the counters of this client."""
         caller = self._caller
-        (calls, retries, failures), (hedges, hedges_won) = caller.counts, caller.hedges
+        (calls, retries, failures), ejections = caller.counts, caller.watch.ejections
         return ClientStatistics(
             calls=calls,
             retries=retries,
             failures=failures,
             per_node={node_id: NodeCalls(*counts) for node_id, counts in caller.counts_by_node().items()},
-            hedges=hedges,
-            hedges_won=hedges_won,
-            ejected=() if caller.breakers is None else caller.breakers.ejected,
-            ejections=0 if caller.breakers is None else caller.breakers.ejections,
+            hedges=caller.hedges,
+            hedges_won=caller.hedges_won,
+            ejected=tuple(dict.fromkeys(each.node.id for each in ejections.current.values())),
+            ejections=ejections.count,
+            avoided=tuple((each.node.name, each.method, each.reason.value) for each in ejections.current.values()),
             waiting=0 if caller.limiter is None else caller.limiter.waiting,
             shed=0 if caller.limiter is None else caller.limiter.shed,
             cold=caller.cold,

@@ -35,6 +35,8 @@ DELIBERATE = {
 }
 """Accepted incompatible changes since a release, each with the reason."""
 COMPATIBLE = {
+    # It now also spills over when calls queue in the zone, where they used to fail.
+    "- `PreferZone.__init__(spill_over)`: *Parameter default was changed*: `math.inf` -> `None`",
     "- `rpc(asyncio)`: *Parameter default was changed*: `False` -> `None`",
     "- `Security.default(cluster)`: *Parameter default was changed*: `'rpcnet'` -> `None`",
 }

@@ -19,6 +19,7 @@ from rpcnet._builtin.cluster import ClusterService
 from rpcnet._builtin.followers import Followers
 from rpcnet._builtin.keys import ClusterKeys, KeyHost, KeysService
 from rpcnet._clients.middleware import ClientCall
+from rpcnet._core.balancing.failing import FAILING_TAG
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
 from rpcnet._core.broadcast.user_events import UserState, UserStatistics
 from rpcnet._core.builtin_contracts import Keys
@@ -58,6 +59,7 @@ from rpcnet.statistics import NodeStatistics
 from rpcnet.views import ClusterMembership, NodeRegistry
 
 from .common import check_seeds, hello_of
+from .failing import FailureAnnouncer
 from .server import ServerAssembly, ServerSettings
 
 log = logging.getLogger("rpcnet.node")
@@ -79,6 +81,7 @@ class NodeAssembly(ServerAssembly):
     _book: SeedBook
     """The configured seeds, and the nodes that this one knew before its restart."""
     _file: SnapshotFile | None = None
+    _failures: FailureAnnouncer | None = None
     _has_tasks = False
     _joins_until = -math.inf
     """Until when a node that knows no other one takes that for a join in progress."""
@@ -242,7 +245,7 @@ class NodeAssembly(ServerAssembly):
             return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
         return with_periodic(tags, names)
 
-    async def _announce_runs(self) -> None:
+    async def _announce(self) -> None:
         with contextlib.suppress(RuntimeError):  # membership has ended
             await self._publish_tags()
 
@@ -336,6 +339,8 @@ class NodeAssembly(ServerAssembly):
         if book:
             self._joins_until = trio.current_time() + self.config.join_timeout
         await nursery.start(self._follow_readiness)
+        self._failures = FailureAnnouncer(self.table)
+        nursery.start_soon(self._failures.run, self.endpoint.calls, self._announce, name="rpcnet failing methods")
         if self._file is not None:
             writer = SnapshotWriter(bus=self.bus, file=self._file, local=self.local, is_killed=lambda: self.is_killed)
             await nursery.start(writer.run)
@@ -388,7 +393,7 @@ class NodeAssembly(ServerAssembly):
         await super()._begin_draining()
         self.followers.end()
         if self._periodic is not None and self._periodic.running:
-            await self._announce_runs()
+            await self._announce()
         with contextlib.suppress(RuntimeError):  # membership has crashed
             await self.bus.changes.request(UpdateRecord(services=(), at=trio.current_time()))
 
@@ -429,13 +434,18 @@ class NodeAssembly(ServerAssembly):
             await trio.lowlevel.checkpoint()
 
     async def _publish_tags(self) -> None:
-        """Publish the application's tags and, if there is room for it, the one that says what is not ready."""
+        """Publish the application's tags and, if there is room for them, those that say what is not ready or fails."""
         name, tags = self.running.name, with_readiness(self.tags, self.health.not_ready())
         try:
             self._check_metadata(name, tags)
         except ConfigError as error:
             log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
             tags = self.tags
+        tags = {key: value for key, value in tags.items() if key != FAILING_TAG}  # a program may have copied it
+        if self._failures is not None and self._failures.tags:
+            with contextlib.suppress(ConfigError):  # each client then finds out for itself
+                self._check_metadata(name, tags | self._failures.tags)
+                tags |= self._failures.tags
         await self.bus.changes.request(UpdateRecord(self._with_periodic(tags), at=trio.current_time()))
 
     def statistics(self) -> NodeStatistics:

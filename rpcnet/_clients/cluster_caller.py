@@ -6,7 +6,7 @@ The rules of this file:
 * A call with a key goes to its owner, unless the strategy uses keys itself. A strategy that does not still chooses for
   the key of a stub, which it may read without saying so; that is logged.
 * ``caller.py`` makes the calls and decides when to retry.
-* A node that was unreachable a moment ago is called only if there is no other. So is one that is not ready.
+* A node that is ejected (``watch.py``), not ready, or was unreachable a moment ago is called only if there is no other.
 * A handler also reaches the services of its own node while that drains, if no other node is left to try.
 * A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
   ``_core/balancing/versions.py``.
@@ -27,7 +27,7 @@ import trio
 
 from rpcnet._core.balancing.affinity import Owners, threshold_in
 from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
-from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, verdict_on
+from rpcnet._core.balancing.breaker import CircuitBreaker
 from rpcnet._core.balancing.hedging import HedgePolicy
 from rpcnet._core.balancing.in_flight_limiter import InFlightLimiter, LoadLimit, WaitingCall
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
@@ -87,7 +87,7 @@ class Host(Protocol):
     def own_services(self) -> Callable[[], Collection[str]]: ...
 
 
-class ClusterCaller(HedgingCaller[NodeInfo]):
+class ClusterCaller(HedgingCaller):
     """Makes the calls of a :class:`ClusterClient`, which describes the arguments."""
 
     def __init__(
@@ -101,19 +101,16 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         limit: LoadLimit | None,
         middleware: Iterable[Middleware[ClientCall]],
     ) -> None:
-        super().__init__(host.endpoint, retry or RetryPolicy(), host.rng, middleware, hedge=hedge)
+        super().__init__(host.endpoint, retry or RetryPolicy(), host.rng, middleware, hedge=hedge, breaker=breaker)
         self._host = host
         self._balancing = balancing or LeastConnections()
         self._owners, self._spill_over = Owners(), threshold_in(balancing)
         self._has_strategy, self._strategy_uses_keys = balancing is not None, getattr(balancing, "uses_keys", False)
         self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
-        breaker = policy_or_none("breaker", breaker, CircuitBreaker)
-        self.breakers = None if breaker is None else Breakers(breaker)
         limit = policy_or_none("limit", limit, LoadLimit)
         self.limiter = None if limit is None else InFlightLimiter(limit)
         self._registry = host.registry
         self._compatibility = Compatibility()
-        self._has_policies = breaker is not None or limit is not None
         self._active: dict[str, int] = {}
         self._counts: dict[str, _Counts] = {}
         self.waiting = Counter[str]()
@@ -127,11 +124,8 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
     # --- counting
 
     def _begin(self, peer: NodeInfo) -> None:
-        if self._has_policies:
-            if self.breakers is not None:
-                self.breakers.begin(peer, trio.current_time())
-            if self.limiter is not None:
-                self.limiter.take(peer)
+        if self.limiter is not None:
+            self.limiter.take(peer)
         active, node_id = self._active, peer.id
         active[node_id] = active.get(node_id, 0) + 1
 
@@ -147,11 +141,11 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
             active[node_id] = left
         else:
             del active[node_id]
-        if self._has_policies:
-            if self.breakers is not None:
-                self.breakers.end(peer, verdict_on(error), trio.current_time())
-            if self.limiter is not None:
-                self.limiter.release(peer)
+        if self.limiter is not None:
+            self.limiter.release(peer)
+
+    def load_of(self, node: NodeInfo) -> int:
+        return self.view_of((node,)).load(node.id)
 
     def _count_for(self, node_id: str) -> _Counts:
         """Start counting for a node; at the limit, drop the oldest entry that has no active call."""
@@ -189,28 +183,42 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
     def view_of(self, nodes: tuple[NodeInfo, ...], key: str | None = None) -> WorkerView:
         """Return what a balancing strategy may know about these nodes."""
         host = self._host
-        loads = host.endpoint.load_estimator.loads(self._registry.crowded, trio.current_time())
-        return WorkerView(nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads)
+        loads = host.endpoint.load_estimator.loads(self._registry.crowded, self.pump.clock.current_time())
+        return WorkerView(nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads, self.watch.capacity_of)
+
+    def workers_of(self, target: Target) -> tuple[NodeInfo, ...]:
+        return self._registry.snapshot().ready_workers(target.name[0], target.where)
+
+    def _candidates(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+        """Return the nodes that a call may use now, whatever their load; the same tuple as long as nothing changes."""
+        if target.node is not None:
+            return self._matching(target, body)
+        nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
+        if self._compatibility.known or not nodes:
+            nodes = self._matching(target, body)
+        return self.watch.usable(target, nodes)
+
+    def _workers_changed(self) -> None:
+        if self.limiter is not None:
+            self.limiter.wake_waiting()
+
+    def _reachable(self, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
+        """Return the nodes whose last dial has not failed, or else all; the others are dialled in the background."""
+        reachable, unreachable = self._endpoint.redialling.divide(nodes)
+        for node in unreachable:
+            self._endpoint.avoids(node.address, node.name)
+        return reachable or nodes
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
-        if target.node is not None:
-            nodes = self._matching(target, body)
-            return next(iter(nodes if self.limiter is None else self.limiter.free(nodes)), None)
-        if self._compatibility.known:
-            nodes = self._matching(target, body)
-        else:
-            nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
-        if not nodes or (state is not None and all(state.avoids(node.id) for node in nodes)):
+        nodes = self._candidates(target, body)
+        if state is not None and target.node is None and all(state.avoids(node.id) for node in nodes):
             nodes += self._draining_self(target, body)
-        if self.breakers is not None:
-            nodes = self.breakers.candidates(nodes, trio.current_time())
         if self.limiter is not None:
             nodes = self.limiter.free(nodes)
         if state is not None:
             nodes = state.candidates(nodes)
-        if self._endpoint.redialling.unreachable:
-            avoids = self._endpoint.avoids
-            nodes = tuple([node for node in nodes if not avoids(node.address, node.name)]) or nodes
+        if self._endpoint.redialling.unreachable and target.node is None:
+            nodes = self._reachable(nodes)
         if len(nodes) < 2:
             return nodes[0] if nodes else None
         if not target.keys.are_used:
@@ -257,13 +265,6 @@ class ClusterCaller(HedgingCaller[NodeInfo]):
         if service not in self._host.own_services() or not target.where.matches(own.tags):
             return ()
         return self.compatible(target, count_arguments(body), (own,))
-
-    def _candidates(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
-        """Return the matching nodes that currently accept calls."""
-        nodes = self._matching(target, body)
-        if self.breakers is None or target.node is not None:
-            return nodes
-        return self.breakers.candidates(nodes, trio.current_time())
 
     async def _wait_for_peer(self, target: Target, body: bytes) -> NodeInfo:
         service = target.name[0]

@@ -1,192 +1,227 @@
-"""Hedging: slow calls are also sent to a second peer.
+"""Hedging: an attempt that takes too long gets another one beside it, on another node.
 
 The rules of this file:
 
-* ``_core/balancing/hedging.py`` decides when to hedge. Calls are not hedged if they may not run twice, or if there are
-  no measurements of their method yet.
-* The attempts of a hedged call race. The first result ends the race, and so does the first error from a handler,
-  because it is an answer. An attempt that did not reach a handler, or can be retried, only ends it if no other attempt
-  is in flight.
-* Most calls end before a second attempt is due, so the first one is made without a nursery. If it is slow or fails, it
-  joins the race.
+* A further attempt starts when all running ones are overdue (``watch.py``), at the cost of a retry, or after the delay
+  of a ``HedgePolicy``, from its own budget. Both count against ``max_attempts``, which only limits the first kind.
+* The attempts race, and none is given up. The first result ends the race, and so does an error that another node would
+  return too. If all attempts fail, the call is retried like any other.
+* Most calls end before a second attempt is due, so a race only begins when the first one wakes its owner.
 * Whatever ends a call, its other attempts are cancelled, on their servers too, and have ended when it returns.
-* Failed attempts are retried as in any other call, on peers that this call has not used yet. All attempts share the
-  deadline and the number of retries.
+* An attempt that still waits for the dial of a silent node has sent nothing, so it moves even if it may not run twice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+from abc import abstractmethod
+from collections.abc import Callable, Iterable
+from functools import partial
+from math import inf
 from random import Random
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import attrs
 import trio
 
+from rpcnet._core.balancing.breaker import CircuitBreaker
+from rpcnet._core.balancing.ejections import Nodes
 from rpcnet._core.balancing.hedging import HedgePolicy, Hedging
-from rpcnet._core.balancing.resilience import RetryPolicy, may_retry
+from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._net.rpc.codec_threads import decoded, encoded
+from rpcnet._net.rpc.client_session import ClientSession
+from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.middleware import Middleware
-from rpcnet.errors import RpcNetError, StatusError
+from rpcnet.errors import Internal, StatusError, Unavailable
+from rpcnet.events import NodeInfo
+from rpcnet.service import Shape
 
 from .attempt import Attempt
 from .caller import Caller
-from .targets import Peer, Request, Target
-
-P = TypeVar("P", bound=Peer)
+from .targets import Request, Target, status_of
+from .watch import Watch
 
 
 @attrs.define(eq=False)
-class _Race(Generic[P]):
-    """One hedged call."""
+class _Race:
+    """The attempts of one call that run side by side."""
 
     request: Request
-    first: P
-    delay: float
-    begun: float
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    running: int = 1
-    winner: P | None = None
-    result: bytes = b""
-    error: BaseException | None = None
+    nursery: trio.Nursery
+    running: list[Attempt[NodeInfo]] = attrs.Factory(list)
+    changed: trio.Event = attrs.Factory(trio.Event)
+    outcome: list[tuple[NodeInfo, bytes | BaseException]] = attrs.Factory(list)
 
-    def end(self, peer: P | None, result: bytes = b"", error: BaseException | None = None) -> None:
-        """Store an answer if it is the first, and cancel the other attempts."""
-        if self.scope.cancel_called:
-            return
-        self.winner, self.result, self.error = peer, result, error
-        self.scope.cancel()
+    def add(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
+        self.request.state.avoid(peer.id)
+        self.running.append(attempt)
+        attempt.on_wake = lambda: self.changed.set()  # noqa: PLW0108 - the event is replaced
+
+    def end(self, peer: NodeInfo, outcome: bytes | BaseException) -> None:
+        """Store an outcome if it is the first, and cancel the other attempts."""
+        self.outcome = self.outcome or [(peer, outcome)]
+        self.nursery.cancel_scope.cancel()
 
 
-class HedgingCaller(Caller[P]):
-    """Calls methods on peers that a subclass chooses, on several peers if a call is slow.
-
-    Args:
-        endpoint: owns the connections.
-        retry: when a failed attempt is retried.
-        rng: for the pauses between attempts.
-        middleware: runs around every call, the outermost first.
-        hedge: when another peer is called as well; None for never.
-    """
+class HedgingCaller(Caller[NodeInfo]):
+    """Watches the attempts on the nodes that a subclass chooses, and calls further nodes if one takes too long."""
 
     def __init__(
         self,
         endpoint: Endpoint,
         retry: RetryPolicy,
         rng: Random,
-        middleware: Iterable[Middleware[Any]] = (),
+        middleware: Iterable[Middleware[Any]],
         *,
-        hedge: HedgePolicy | None = None,
+        hedge: HedgePolicy | None,
+        breaker: CircuitBreaker | None,
     ) -> None:
         super().__init__(endpoint, retry, rng, middleware)
-        hedge = policy_or_none("hedge", hedge, HedgePolicy)
+        hedge, breaker = policy_or_none("hedge", hedge, HedgePolicy), policy_or_none("breaker", breaker, CircuitBreaker)
         self._hedging = None if hedge is None else Hedging(hedge)
+        self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed)
+        self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
+        self.hedges: int = 0
+        """How many attempts were made beside another."""
+        self.hedges_won: int = 0
+        """How many of them returned the result."""
 
-    @property
-    def hedges(self) -> tuple[int, int]:
-        """How many hedges were sent, and how many of them returned the result."""
-        return (0, 0) if self._hedging is None else (self._hedging.hedges, self._hedging.wins)
+    @abstractmethod
+    def workers_of(self, target: Target) -> Nodes:
+        """Return the nodes among which the calls of a target are balanced, including ejected ones."""
 
-    def unary(self, target: Target) -> Callable[..., Coroutine[Any, Any, object]]:
-        """Return a function that calls a method with one result; without hedging if that cannot apply."""
-        if self._hedging is None or target.idempotent is False or target.node is not None:
-            return self.call
-        return self._call_hedged
+    @abstractmethod
+    def load_of(self, node: NodeInfo) -> int:
+        """Estimate the calls in progress on a node, from all clients."""
 
-    async def _call_hedged(self, target: Target, /, *args: object, **kwargs: object) -> object:
-        """Call a unary method, and also send it to another peer if it is slow. A checkpoint."""
-        hedging = self._hedging
-        if hedging is None or not self._may_run_twice(target):
-            return await self.call(target, *args, **kwargs)
-        begun = trio.current_time()
-        delay = hedging.begin(target.name)
-        if delay is None:
-            answer = await self.call(target, *args, **kwargs)
-            hedging.answered(target.name, trio.current_time() - begun)
-            return answer
-        body = await encoded(target.keys.encode_arguments, args, kwargs)
-        first = self.start_attempt(target, body, self.deadline())
-        try:
-            result = await self._hedged_result(hedging, first, begun, delay)
-        except RpcNetError:
-            self._failures += 1
-            raise
-        return await decoded(target.codec.decode_result, result)
+    @abstractmethod
+    def _workers_changed(self) -> None:
+        """Let waiting calls look for a node again."""
 
-    async def _hedged_result(self, hedging: Hedging, first: Attempt[P], begun: float, delay: float) -> bytes:
-        """Return the result of the first attempt if it comes within the delay, and otherwise that of a race."""
-        peer = first.peer
-        if peer is None:
-            first, peer = await self._restart(first)
-        if first.is_in_flight:
-            ended = trio.Event()
-            first.on_end = lambda _: ended.set()
+    def is_repeatable(self, target: Target) -> bool:
+        """Return whether a call that has reached a handler may get another attempt on another node."""
+        return self._retry.max_attempts > 1 and self._can_race(target)
+
+    def _can_race(self, target: Target) -> bool:
+        return target.shape is Shape.UNARY and target.node is None and self._may_run_twice(target)
+
+    def _works_elsewhere(self, target: Target, peer: NodeInfo) -> bool:
+        return target.node is None and self.watch.works_elsewhere(target, peer)
+
+    # --- dials
+
+    async def _connect(self, attempt: Attempt[NodeInfo], peer: NodeInfo, *, is_early: bool = False) -> ClientSession:
+        if (session := self._endpoint.session(peer.address, peer.name)) is not None:
+            return session
+        with trio.CancelScope() as scope:
+            attempt.leave_dial = partial(self._leave_dial, attempt, scope)
             try:
-                with trio.move_on_after(delay):
-                    await ended.wait()
-            except BaseException:
-                first.cancel()
-                raise
-        if first.result is None:
-            return await self._run(hedging, _Race(self._request(first), peer, delay, begun), first)
-        hedging.answered(first.target.name, trio.current_time() - begun)
-        return first.result
+                session = await super()._connect(attempt, peer, is_early=is_early)
+            finally:
+                attempt.leave_dial = None
+            attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
+            return session
+        raise Unavailable(f"{peer.name} does not answer", never_ran=True)
 
-    async def _run(self, hedging: Hedging, race: _Race[P], first: Attempt[P]) -> bytes:
-        """Run the race, in which the first attempt may already be in flight, and return the result."""
-        target, state = race.request.target, race.request.state
-        state.avoid(race.first.id)
+    def _leave_dial(self, attempt: Attempt[NodeInfo], scope: trio.CancelScope) -> None:
+        others = (node for node in self.workers_of(attempt.target) if not self.watch.is_ejected(attempt.target, node))
+        has_choice = any(self._endpoint.session(node.address, node.name) for node in others)
+        if has_choice and self._request(attempt).state.has_attempts_left():
+            scope.cancel()
+
+    # --- the delay of a policy
+
+    def _begin_hedged(self, hedging: Hedging, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
+        self.watch.begin(attempt, peer)
+        if attempt.request is None and self._can_race(attempt.target):
+            delay, timer = hedging.begin(attempt.target.name), None
+            if delay is not None:
+                attempt.hedge_delay, timer = delay, self._add_expiry(attempt.begun + delay, attempt.wake)
+            attempt.judge = partial(self._end_hedged, hedging, timer)
+
+    def _end_hedged(
+        self,
+        hedging: Hedging,
+        timer: Expiry | None,
+        attempt: Attempt[NodeInfo],
+        peer: NodeInfo,
+        error: StatusError | None,
+    ) -> None:
+        self.watch.end(attempt, peer, error)
+        if timer is not None:
+            withdraw(timer)
+        seconds = self.pump.clock.current_time() - attempt.begun
+        if error is None:
+            hedging.answered(attempt.target.name, seconds)
+        else:
+            hedging.abandoned(attempt.target.name, seconds, attempt.hedge_delay)
+
+    # --- races
+
+    async def _result_of(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> bytes:
+        is_hedged = attempt.hedge_delay != inf
+        if attempt.is_in_flight and not (attempt.is_overdue or is_hedged):
+            await attempt.wait_end()
+        if attempt.count_end is None or not (is_hedged or (attempt.deadline != inf and self._can_race(attempt.target))):
+            return await super()._result_of(attempt, peer)
         try:
-            with race.scope:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._hedge, hedging, race, nursery)
-                    await self._take_part(race, first, race.first)
+            async with trio.open_nursery() as nursery:
+                race = _Race(self._request(attempt), nursery)
+                race.add(attempt, peer)
+                nursery.start_soon(self._add_attempts, race, attempt, peer)
+                await self._take_part(race, attempt, peer)
         except BaseExceptionGroup:  # the caller was cancelled, and all attempts with it
             await trio.lowlevel.checkpoint_if_cancelled()
             raise
-        finally:
-            taken = trio.current_time() - race.begun
-            if race.winner is not race.first:
-                hedging.abandoned(target.name, taken, race.delay)
-            elif race.error is None:
-                hedging.answered(target.name, taken)
-        error, race.error = race.error, None
-        if error is not None:
+        attempt.peer, outcome = race.outcome.pop()
+        if isinstance(outcome, BaseException):
             try:
-                raise error
+                raise outcome
             finally:
-                del error  # its traceback refers to this frame, and the cycle would wait for garbage collection
-        hedging.wins += race.winner is not race.first
-        return race.result
+                del outcome  # its traceback refers to this frame, and the cycle would wait for garbage collection
+        self.hedges_won += attempt.peer is not peer
+        return outcome
 
-    async def _hedge(self, hedging: Hedging, race: _Race[P], nursery: trio.Nursery) -> None:
-        """Start further attempts, one after each delay."""
-        request, state = race.request, race.request.state
-        for number in range(1, hedging.policy.max_hedges + 1):
-            await trio.sleep_until(race.begun + number * race.delay)
-            peer = self._select(request.target, request.body, state)
-            if peer is None or state.avoids(peer.id) or not hedging.may_hedge():
-                return
-            state.avoid(peer.id)
-            race.running += 1
-            attempt = self.start_attempt(request.target, request.body, request.deadline, peer=peer)
-            nursery.start_soon(self._take_part, race, attempt, peer)
-
-    async def _take_part(self, race: _Race[P], attempt: Attempt[P], peer: P) -> None:
-        """Wait for one attempt, retry if it fails, and report the outcome to the race."""
+    async def _add_attempts(self, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
+        """Start a further attempt whenever one is due."""
+        count = 0 if self._hedging is None else self._hedging.policy.max_hedges
+        times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
-            try:
-                result = await self._result_of(attempt, peer)
-            except StatusError as error:
-                result = await self._retry_after(error, race.request, peer, self._result_of)
-        except RpcNetError as error:
-            race.running -= 1
-            is_answer = isinstance(error, StatusError) and not error.never_ran and not may_retry(error, idempotent=True)
-            if is_answer or not race.running:
-                race.end(peer, error=error)
+            while not race.outcome and all(each.result is None for each in race.running):
+                await trio.lowlevel.checkpoint_if_cancelled()
+                if self._hedging is not None and trio.current_time() >= times[-1]:
+                    times.pop()
+                    self._add_attempt(race, self._hedging.may_hedge)
+                if all(each.is_overdue for each in race.running) and race.request.state.has_attempts_left():
+                    self._add_attempt(race, self._budget.withdraw)
+                race.changed = trio.Event()
+                with trio.move_on_at(times[-1]):
+                    await race.changed.wait()
+        except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - of a strategy; raised without a group
+            race.end(peer, error)
+
+    def _add_attempt(self, race: _Race, pay: Callable[[], bool]) -> None:
+        request, target, state = race.request, race.request.target, race.request.state
+        peer = self._select(target, request.body, state)
+        if peer is not None and not state.avoids(peer.id) and pay():
+            self.hedges += 1
+            state.hedges += 1
+            attempt = self.start_attempt(target, request.body, request.deadline, peer=peer, request=request)
+            race.add(attempt, peer)
+            race.nursery.start_soon(self._take_part, race, attempt, peer)
+
+    async def _take_part(self, race: _Race, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
+        """Wait for one attempt, and report its outcome to the race."""
+        try:
+            race.end(peer, await super()._result_of(attempt, peer))
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - raised for the caller, without a group
-            race.end(peer, error=error)
-        else:
-            race.end(peer, result)
+            status = status_of(error)
+            if len(race.running) > 1 and (status.never_ran or isinstance(status, (Unavailable, Internal))):
+                race.request.failed.add(peer.name, status)
+            else:
+                race.end(peer, error)
+            del status  # its traceback refers to this frame
+        finally:
+            attempt.on_wake = None
+            race.running.remove(attempt)
+            race.changed.set()

@@ -49,6 +49,8 @@ class ClientStatistics:
     """Open connections that ``keep_warm`` maintains."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """Calls that wait for a worker to appear or to have a free slot, by service; services without any are missing."""
+    avoided: tuple[tuple[str, str, str], ...] = ()
+    """The name of each ejected node, its method or ``"*"`` for all, and the reason."""
 
 
 NodeCalls.__module__ = ClientStatistics.__module__ = "rpcnet.statistics"  # which also imports the parts of a node

@@ -35,6 +35,10 @@ def _unknown(_node_id: str) -> float | None:
     return None
 
 
+def _unlimited(_node_id: str) -> float:
+    return math.inf
+
+
 @attrs.frozen(eq=False)
 class WorkerView:
     """The information that a strategy may use for its decision."""
@@ -53,6 +57,8 @@ class WorkerView:
     """Returns the tags of the calling node; empty for clients that are not nodes."""
     loads: Loads = NO_LOADS
     """What is known about the load of the nodes, apart from the calls of this client."""
+    capacity_of: Callable[[str], float] = _unlimited
+    """Returns the :meth:`load` from which calls queue on a node; infinity if none has recently."""
 
     def active_calls(self, node_id: str) -> int:
         """Return the number of calls from this client in flight on a node."""

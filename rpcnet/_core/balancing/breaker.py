@@ -1,24 +1,21 @@
-"""Circuit breakers: nodes that fail calls get none for a while, and then a few probes.
+"""Circuit breakers: fixed numbers of failures that eject a node for all methods, whatever its peers do.
 
 The rules of this file:
 
 * A node is ejected after a number of failures in a row, or when too large a share of its calls fails within a window.
 * Only errors that concern the node count as failures: it is gone, full, or too slow. Errors from handlers do not count,
   not even ``Internal``: otherwise one call that crashes every handler would eject all nodes.
-* An ejected node is probed with a bounded number of calls. Success brings it back; failure ejects it for twice as long.
-* At most a fixed share of the workers for a call is skipped, the earliest ejected first. If none would be left, calls
-  continue: that many failures are more likely caused by the network or the caller ("panic threshold" and "outlier
-  detection" in Envoy's documentation).
+* A successful trial brings the node back; a failed one ejects it for twice as long. See ``ejections.py``.
 * Only nodes that failed recently are tracked, by boot id, so a restarted process has a clean record.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 
 import attrs
 
-from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet._util.checks import between
 from rpcnet.errors import (
     CallCancelled,
@@ -31,8 +28,9 @@ from rpcnet.errors import (
 )
 from rpcnet.events import NodeInfo
 
+from .ejections import ALL_METHODS, Ejection, Ejections, Reason
+
 _MAX_WATCHED = 4096
-_MAX_SETS = 256
 _MAX_DOUBLINGS = 32
 
 _Key = tuple[str, int]
@@ -99,62 +97,17 @@ class _Record:
     earlier_calls: int = 0
     earlier_failures: int = 0
     ejections: int = 0
-    again_at: float = 0.0
-    """When the node gets calls again, while it is ejected."""
-    probes: int = 0
-    """How many it got since then."""
-    is_ejected: bool = False
-    is_tried: bool = False
 
 
 class Breakers:
     """Tracks the nodes that fail the calls of one client."""
 
-    def __init__(self, policy: CircuitBreaker) -> None:
-        self._policy = policy
+    def __init__(self, policy: CircuitBreaker, ejections: Ejections) -> None:
+        self._policy, self._ejections = policy, ejections
         self._records: dict[_Key, _Record] = {}
-        self._ejected: dict[_Key, _Record] = {}
-        self._chosen: BoundedDict[int, tuple[tuple[NodeInfo, ...], tuple[_Key, ...], tuple[NodeInfo, ...]]] = (
-            BoundedDict(_MAX_SETS)
-        )
-        self.ejections = 0
-        """How many times a node was ejected."""
 
-    @property
-    def ejected(self) -> tuple[str, ...]:
-        """The ids of the ejected nodes, in order of ejection."""
-        return tuple([node_id for node_id, _ in self._ejected])
-
-    def candidates(self, nodes: tuple[NodeInfo, ...], now: float) -> tuple[NodeInfo, ...]:
-        """Return the nodes that may be called; all of them if none would be left."""
-        if not self._ejected:
-            return nodes
-        shut = tuple([key for key, record in self._ejected.items() if now < record.again_at])
-        if not shut:
-            return nodes
-        known = self._chosen.get(id(nodes))
-        if known is None or known[0] is not nodes or known[1] != shut:
-            known = self._chosen[id(nodes)] = (nodes, shut, self._without(nodes, shut))
-        return known[2]
-
-    def _without(self, nodes: tuple[NodeInfo, ...], shut: tuple[_Key, ...]) -> tuple[NodeInfo, ...]:
-        here = {(node.id, node.boot_id) for node in nodes}
-        passed_over = [key for key in shut if key in here][: max(1, int(len(nodes) * self._policy.max_ejected))]
-        return tuple([node for node in nodes if (node.id, node.boot_id) not in passed_over]) or nodes
-
-    def begin(self, node: NodeInfo, now: float) -> None:
-        """Record that a node gets a call. If the node is ejected and its time is up, the call is a probe."""
-        record = self._ejected.get((node.id, node.boot_id))
-        if record is None or now < record.again_at:
-            return
-        record.is_tried = True
-        record.probes += 1
-        if record.probes >= self._policy.probes:
-            record.probes = 0
-            record.again_at = now + self._time_of(record)
-
-    def end(self, node: NodeInfo, verdict: Verdict, now: float) -> None:
-        """Record how a call ended."""
+    def end(self, node: NodeInfo, verdict: Verdict, begun: float, now: float) -> None:
+        """Record how an attempt ended."""
         if verdict is Verdict.UNKNOWN or (verdict is Verdict.SUCCEEDED and not self._records):
             return
         key = (node.id, node.boot_id)
@@ -166,15 +119,18 @@ class Breakers:
             record = known
         else:
             return
-        if record.is_ejected and not record.is_tried:
+        ejection = self._ejections.get(node, ALL_METHODS)
+        if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
             return  # the call began before the ejection, or had no other worker to go to
         self._count(record, verdict, now)
         if verdict is Verdict.SUCCEEDED:
-            if record.is_ejected:
-                record.is_ejected = False
-                del self._ejected[key]
-        elif record.is_ejected or self._fails_too_often(record):
-            self._eject(key, record, now)
+            if ejection is not None:
+                self._ejections.restore(ejection, now)
+        elif ejection is not None or self._fails_too_often(record):
+            record.ejections += 1
+            record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
+            pause = self._time_of(record)
+            self._ejections.add(Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun))
 
     def _count(self, record: _Record, verdict: Verdict, now: float) -> None:
         """Count a call in the window, which is kept in two halves so that old calls expire."""
@@ -205,14 +161,6 @@ class Breakers:
         policy = self._policy
         return min(policy.max_ejection, policy.ejection * 2.0 ** min(record.ejections - 1, _MAX_DOUBLINGS))
 
-    def _eject(self, key: _Key, record: _Record, now: float) -> None:
-        self.ejections += 1
-        record.ejections += 1
-        record.is_ejected, record.is_tried, record.probes = True, False, 0
-        record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
-        record.again_at = now + self._time_of(record)
-        self._ejected[key] = record
-
     def _forget(self, now: float) -> None:
         """Drop nodes whose last failure is long ago, and if there are still too many, those that failed longest ago."""
         latest = now - self._policy.window - 2 * self._policy.max_ejection
@@ -221,4 +169,3 @@ class Breakers:
             if record.failed_at >= latest and len(self._records) < _MAX_WATCHED:
                 return
             del self._records[key]
-            self._ejected.pop(key, None)

@@ -101,10 +101,6 @@ class Hedging:
         """The rules."""
         self._budget = RetryBudget(policy)
         self._times: BoundedDict[tuple[str, str], ResponseTimes] = BoundedDict(_MAX_METHODS)
-        self.hedges = 0
-        """How many attempts were hedges."""
-        self.wins = 0
-        """How many hedges answered first."""
 
     def begin(self, method: tuple[str, str]) -> float | None:
         """Count a call, and return after how many seconds to hedge it; None if that is not known yet."""
@@ -117,11 +113,8 @@ class Hedging:
         return None if usual is None else max(usual, policy.min_delay)
 
     def may_hedge(self) -> bool:
-        """Take one hedge from the budget and count it; return False if the budget is empty."""
-        if not self._budget.withdraw():
-            return False
-        self.hedges += 1
-        return True
+        """Take one hedge from the budget; return False if the budget is empty."""
+        return self._budget.withdraw()
 
     def answered(self, method: tuple[str, str], seconds: float) -> None:
         """Record how long the first attempt of a call took."""

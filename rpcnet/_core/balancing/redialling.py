@@ -22,10 +22,13 @@ from rpcnet.errors import RpcNetError
 if TYPE_CHECKING:
     from random import Random
 
+    from .ejections import Nodes
+
 DialKey = tuple[str, str | None]
 """An address, and the name of the node that must answer there; None for any node."""
 
 _MAX_REMEMBERED = 4096
+_MAX_SETS = 32
 _MAX_DOUBLINGS = 32
 
 
@@ -54,6 +57,16 @@ class Redialling:
         self._failures: BoundedDict[DialKey, _Failure] = BoundedDict(_MAX_REMEMBERED)
         self.unreachable: Collection[DialKey] = self._failures
         """A live view of the addresses whose last dial failed; usually empty."""
+        self._divided: BoundedDict[int, tuple[Nodes, Nodes, Nodes]] = BoundedDict(_MAX_SETS)
+
+    def divide(self, nodes: Nodes) -> tuple[Nodes, Nodes]:
+        """Return the reachable and the unreachable nodes; the same tuples as long as nothing changes."""
+        known = self._divided.get(id(nodes))
+        if known is None:  # holding the tuple keeps its id from being reused
+            lost = tuple([node for node in nodes if (node.address, node.name) in self._failures])
+            others = tuple([node for node in nodes if (node.address, node.name) not in self._failures])
+            known = self._divided[id(nodes)] = (nodes, others if lost else nodes, lost)
+        return known[1:]
 
     def pause(self, key: DialKey, now: float) -> float:
         """Return the remaining pause of an address in seconds; 0 if it may be dialled."""
@@ -77,12 +90,14 @@ class Redialling:
         longest = min(self._longest, self._shortest * 2.0 ** min(count - 1, _MAX_DOUBLINGS))
         pause = longest * (0.5 + self._rng.random() / 2)
         self._failures.renew(key, _Failure(count, now + pause, error))
+        self._divided.clear()
 
     def succeeded(self, key: DialKey) -> None:
         """Record a successful dial."""
-        self._failures.pop(key, None)
+        if self._failures.pop(key, None) is not None:
+            self._divided.clear()
 
     def forget(self, name: str) -> None:
         """Forget every failure to reach the node with this name, because another node may use the name from now on."""
         for key in [key for key in self._failures if key[1] == name]:
-            del self._failures[key]
+            self.succeeded(key)

@@ -3,7 +3,9 @@
 The rules of this file:
 
 * A call is repeated only if nothing can run twice: it reached no handler, or its method is idempotent.
-* Only failures that may not recur are retried: a node that is gone or full. An error from a handler is an answer.
+* Only failures that may not recur are retried: a node that is gone or full. A declared error is an answer.
+* ``Internal`` may be caused by the call, and ``Unavailable`` from a deeper tier was already retried there. So these are
+  retried once, and only while the method works on other nodes.
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
 * While a call waits for workers, attempts on nodes that are down but not declared failed yet do not count: they send
@@ -21,7 +23,7 @@ from typing import TYPE_CHECKING, Protocol
 import attrs
 
 from rpcnet._util.checks import between
-from rpcnet.errors import ConfigError, ResourceExhausted, StatusError, Unauthenticated, Unavailable
+from rpcnet.errors import ConfigError, Internal, ResourceExhausted, StatusError, Unauthenticated, Unavailable
 from rpcnet.events import NodeInfo
 
 if TYPE_CHECKING:
@@ -113,6 +115,13 @@ def may_retry(error: BaseException, *, idempotent: bool) -> bool:
     return isinstance(error, (ResourceExhausted, Unauthenticated)) and error.never_ran
 
 
+def is_doubtful(error: BaseException) -> bool:
+    """Return whether only a comparison with other nodes can tell if a retry after this error is useful."""
+    if isinstance(error, Internal):
+        return not error.is_local and error.wire_fields is None
+    return isinstance(error, Unavailable) and bool(error.hops)
+
+
 class RetryState:
     """The retry state of one call.
 
@@ -121,8 +130,6 @@ class RetryState:
         wait_for_worker: seconds from the first failure for which attempts that reached no node do not count.
     """
 
-    __slots__ = ("_avoided", "_budget", "_policy", "_uncounted", "_wait_for_worker", "_waits_until", "failures")
-
     def __init__(self, policy: RetryPolicy, budget: RetryBudget, wait_for_worker: float = 0.0) -> None:
         self._policy = policy
         self._budget = budget
@@ -130,10 +137,25 @@ class RetryState:
         self._waits_until = -math.inf
         self._uncounted = 0
         self._avoided: list[str] = []
+        self._has_doubted = False
         self.failures = 0
+        self.hedges = 0
+        """Attempts that were made beside another. A race of attempts counts as one failure."""
+
+    def has_attempts_left(self) -> bool:
+        """Return whether the policy and the budget allow an attempt after the current ones."""
+        made = self.failures - self._uncounted + self.hedges + 1
+        return made < self._policy.max_attempts and self._budget.tokens >= 1
 
     def on_failure(
-        self, error: BaseException, *, idempotent: bool, rng: Random, now: float, deadline: float = math.inf
+        self,
+        error: BaseException,
+        *,
+        idempotent: bool,
+        rng: Random,
+        now: float,
+        deadline: float = math.inf,
+        works_elsewhere: bool = False,
     ) -> float | None:
         """Decide what follows a failed attempt.
 
@@ -143,6 +165,7 @@ class RetryState:
             rng: the source of jitter.
             now: the time, on the clock of ``deadline``.
             deadline: when the caller stops waiting.
+            works_elsewhere: whether other nodes serve the method well; see :func:`is_doubtful`.
 
         Returns:
             Seconds to wait before the next attempt, or None to raise the error. If the wait would end after the
@@ -155,7 +178,11 @@ class RetryState:
         is_uncounted = not has_reached and now < self._waits_until
         self._uncounted += is_uncounted
         policy, counted = self._policy, self.failures - (self._uncounted if now < self._waits_until else 0)
-        if counted >= policy.max_attempts or policy.max_attempts == 1 or not may_retry(error, idempotent=idempotent):
+        if is_doubtful(error):
+            is_useful, self._has_doubted = idempotent and works_elsewhere and not self._has_doubted, True
+        else:
+            is_useful = may_retry(error, idempotent=idempotent)
+        if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:
             return None
         delay = rng.random() * policy.backoff(self.failures)
         if now + delay >= deadline or not (is_uncounted or self._budget.withdraw()):

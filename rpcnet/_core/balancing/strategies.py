@@ -137,8 +137,8 @@ class PreferZone:
         then: chooses among the workers of the zone, or among all; :class:`LeastConnections` by default.
         zone: the caller's zone; by default, that in the tag of its node. Needed for clients that are not nodes.
         spill_over: the average number of calls in progress per worker of the zone from which on other zones are used,
-            too. By default they are used only if the zone has no workers. With a number, a choice takes longer the more
-            workers the zone has.
+            too; a choice then takes longer the more workers the zone has. By default, they are used when calls queue on
+            the chosen worker. With ``math.inf``, they are only used if the zone has no usable worker.
 
     Raises:
         ConfigError: an argument is out of range.
@@ -150,11 +150,11 @@ class PreferZone:
         then: LoadBalancingStrategy | None = None,
         *,
         zone: str | None = None,
-        spill_over: float = math.inf,
+        spill_over: float | None = None,
     ) -> None:
         if not tag:
             raise ConfigError(f"PreferZone: tag = {tag!r}: must be the name of a tag")
-        if not (is_number(spill_over) and spill_over > 0):
+        if spill_over is not None and not (is_number(spill_over) and spill_over > 0):
             raise ConfigError(f"PreferZone: spill_over = {spill_over!r}: must be a number above 0")
         self._tag = tag
         self._then = then or LeastConnections()
@@ -170,10 +170,13 @@ class PreferZone:
         near = None if zone is None else self._zones.of(workers.nodes).get(zone)
         if near is None or len(near) == len(workers.nodes) or self._is_busy(near, workers):
             return self._then.select(workers)
-        return near[0] if len(near) == 1 else self._then.select(attrs.evolve(workers, nodes=near))
+        node = near[0] if len(near) == 1 else self._then.select(attrs.evolve(workers, nodes=near))
+        if self._spill_over is None and workers.key is None and workers.load(node.id) >= workers.capacity_of(node.id):
+            return self._then.select(workers)
+        return node
 
     def _is_busy(self, near: tuple[NodeInfo, ...], workers: WorkerView) -> bool:
-        limit, active, others = self._spill_over * len(near), workers.active, workers.loads.others
+        limit, active, others = (self._spill_over or math.inf) * len(near), workers.active, workers.loads.others
         if limit == math.inf:
             return False
         calls = sum([active.get(node.id, 0) for node in near])

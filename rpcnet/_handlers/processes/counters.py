@@ -77,5 +77,6 @@ def total_client(running: Iterable[ClientCounts], ended: Iterable[ClientCounts])
         **{name: sum(part[name] for part in running) for name in ("waiting", "warm")},
         "per_node": per_node,
         "ejected": tuple(dict.fromkeys(node_id for part in running for node_id in part["ejected"])),
+        "avoided": tuple(dict.fromkeys(tuple(each) for part in running for each in part.get("avoided", ()))),
         "waiting_calls": dict(sum((Counter(part["waiting_calls"]) for part in running), Counter[str]())),
     }

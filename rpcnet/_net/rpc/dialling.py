@@ -378,6 +378,11 @@ class Dialler:
         why = error or (STARTING if self.is_starting(key) else _no_answer(self._pump))
         return kind(_no_connection(key, self._config, why), never_ran=True)
 
+    def is_dialling(self, key: DialKey) -> bool:
+        """Return whether a handshake with an address is in progress."""
+        session = self._current.get(key)
+        return session is not None and not (session.was_open or session.is_closed)
+
     def is_starting(self, key: DialKey) -> bool:
         """Return whether a dial is waiting for a server that has said that it is starting."""
         session = self._current.get(key)

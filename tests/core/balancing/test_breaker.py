@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, Verdict, verdict_on
+from rpcnet._core.balancing.ejections import Ejections
 from rpcnet.errors import (
     CallCancelled,
     ConfigError,
@@ -34,7 +35,31 @@ def node(name: str, boot_id: int = 1) -> NodeInfo:
 A, B, C, D = NODES = tuple(node(name) for name in "abcd")
 
 
-def fail(breakers: Breakers, one: NodeInfo, now: float, times: int = 3) -> None:
+class Client:
+    """Breakers with their table, whose attempts take no time."""
+
+    def __init__(self, policy):
+        self.table = Ejections(policy.probes, policy.max_ejected)
+        self.breakers = Breakers(policy, self.table)
+
+    ejected = property(lambda self: tuple(each.node.id for each in self.table.current.values()))
+    ejections = property(lambda self: self.table.count)
+
+    def candidates(self, nodes, now):
+        if now and self.table.due() <= now:
+            self.table.on_time(now)
+        return self.table.usable("shop.buy", nodes)
+
+    def begin(self, one, now):
+        if now:
+            self.candidates((), now)
+        self.table.begin(one, "shop.buy", now)
+
+    def end(self, one, verdict, now):
+        self.breakers.end(one, verdict, now, now)
+
+
+def fail(breakers: Client, one: NodeInfo, now: float, times: int = 3) -> None:
     for _ in range(times):
         breakers.begin(one, now)
         breakers.end(one, FAILED, now)
@@ -68,7 +93,7 @@ def test_only_errors_that_concern_the_node_count_as_failures(error: StatusError 
 
 
 def test_a_node_is_ejected_after_consecutive_failures() -> None:
-    breakers = Breakers(POLICY)
+    breakers = Client(POLICY)
     fail(breakers, A, 0, times=2)
     breakers.end(A, SUCCEEDED, 0)
     fail(breakers, A, 0, times=2)
@@ -80,7 +105,7 @@ def test_a_node_is_ejected_after_consecutive_failures() -> None:
 
 
 def test_a_node_is_ejected_when_too_many_of_its_calls_fail() -> None:
-    breakers = Breakers(CircuitBreaker(failures=100, failure_ratio=0.5, min_calls=10, window=10))
+    breakers = Client(CircuitBreaker(failures=100, failure_ratio=0.5, min_calls=10, window=10))
     for number in range(9):
         breakers.end(A, FAILED if number % 2 == 0 else SUCCEEDED, number)
     assert not breakers.ejected
@@ -91,7 +116,7 @@ def test_a_node_is_ejected_when_too_many_of_its_calls_fail() -> None:
 
 
 def test_failures_before_the_window_do_not_count() -> None:
-    breakers = Breakers(CircuitBreaker(failures=100, failure_ratio=0.5, min_calls=10, window=10))
+    breakers = Client(CircuitBreaker(failures=100, failure_ratio=0.5, min_calls=10, window=10))
     for at, verdict, times in ((0, FAILED, 9), (16, SUCCEEDED, 1), (21, FAILED, 7), (26, FAILED, 1), (31, FAILED, 1)):
         for _ in range(times):
             breakers.end(A, verdict, at)
@@ -102,7 +127,7 @@ def test_failures_before_the_window_do_not_count() -> None:
 
 
 def test_a_successful_probe_restores_an_ejected_node() -> None:
-    breakers = Breakers(CircuitBreaker(failures=3, ejection=5, probes=2))
+    breakers = Client(CircuitBreaker(failures=3, ejection=5, probes=2))
     fail(breakers, A, 0)
     assert A not in breakers.candidates(NODES, 4.9)
     for _ in range(2):
@@ -117,7 +142,7 @@ def test_a_successful_probe_restores_an_ejected_node() -> None:
 
 
 def test_a_node_that_fails_again_is_ejected_for_twice_as_long() -> None:
-    breakers, now = Breakers(POLICY), 0.0
+    breakers, now = Client(POLICY), 0.0
     fail(breakers, A, now)
     for seconds in (5, 10, 15, 15):
         assert A not in breakers.candidates(NODES, now + seconds - 0.1)
@@ -128,7 +153,7 @@ def test_a_node_that_fails_again_is_ejected_for_twice_as_long() -> None:
 
 
 def test_a_node_whose_probes_never_end_is_probed_again() -> None:
-    breakers = Breakers(POLICY)
+    breakers = Client(POLICY)
     fail(breakers, A, 0)
     breakers.begin(A, 6)
     assert A not in breakers.candidates(NODES, 10.9)
@@ -136,7 +161,7 @@ def test_a_node_whose_probes_never_end_is_probed_again() -> None:
 
 
 def test_calls_from_before_the_ejection_change_nothing() -> None:
-    breakers = Breakers(POLICY)
+    breakers = Client(POLICY)
     fail(breakers, A, 0)
     for verdict in (SUCCEEDED, FAILED, FAILED, FAILED, FAILED):
         breakers.begin(A, 1)
@@ -146,7 +171,7 @@ def test_calls_from_before_the_ejection_change_nothing() -> None:
 
 
 def test_only_a_share_of_the_nodes_is_skipped() -> None:
-    breakers = Breakers(POLICY)
+    breakers = Client(POLICY)
     for one in (C, A, B):
         fail(breakers, one, 0)
     assert breakers.candidates(NODES, 1) == (B, D)
@@ -155,7 +180,7 @@ def test_only_a_share_of_the_nodes_is_skipped() -> None:
 
 
 def test_calls_continue_if_no_other_node_is_left() -> None:
-    breakers = Breakers(CircuitBreaker(failures=1, max_ejected=1))
+    breakers = Client(CircuitBreaker(failures=1, max_ejected=1))
     for one in NODES:
         fail(breakers, one, 0, times=1)
     assert breakers.candidates(NODES, 1) == NODES
@@ -163,14 +188,14 @@ def test_calls_continue_if_no_other_node_is_left() -> None:
 
 
 def test_a_restarted_node_has_a_clean_record() -> None:
-    breakers = Breakers(POLICY)
+    breakers = Client(POLICY)
     fail(breakers, A, 0)
     again = node("a", boot_id=2)
     assert breakers.candidates((again, B), 1) == (again, B)
 
 
 def test_a_long_success_resets_the_ejection_time() -> None:
-    breakers = Breakers(POLICY)
+    breakers = Client(POLICY)
     fail(breakers, A, 0)
     breakers.begin(A, 5)
     breakers.end(A, SUCCEEDED, 5)
@@ -180,7 +205,7 @@ def test_a_long_success_resets_the_ejection_time() -> None:
 
 @pytest.mark.slow
 def test_the_number_of_remembered_failures_is_bounded() -> None:
-    breakers = Breakers(CircuitBreaker(failures=1))
+    breakers = Client(CircuitBreaker(failures=1))
     many = [node(str(number)) for number in range(5000)]
     for one in many:
         fail(breakers, one, 0, times=1)
@@ -188,7 +213,7 @@ def test_the_number_of_remembered_failures_is_bounded() -> None:
     assert "0" not in breakers.ejected
     for first in range(300):
         breakers.candidates((A, B, many[first]), 1)
-    assert len(breakers._chosen) <= 256
+    assert len(breakers.table._usable) <= 256
 
 
 @settings(deadline=None)
@@ -196,7 +221,7 @@ def test_the_number_of_remembered_failures_is_bounded() -> None:
 def test_at_least_half_of_the_workers_always_remain(
     steps: list[tuple[int, Verdict, float]],
 ) -> None:
-    breakers, now = Breakers(CircuitBreaker(failures=1, ejection=1, max_ejection=8)), 0.0
+    breakers, now = Client(CircuitBreaker(failures=1, ejection=1, max_ejection=8)), 0.0
     for number, verdict, pause in steps:
         now += pause
         assert len(breakers.candidates(NODES, now)) >= 2

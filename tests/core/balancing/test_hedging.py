@@ -93,7 +93,6 @@ def test_attempts_that_the_caller_cancelled_early_are_not_measured() -> None:
 def test_hedges_stop_when_their_budget_is_empty() -> None:
     hedging = Hedging(HedgePolicy(delay=1, budget_burst=2, budget_ratio=0.5))
     assert [hedging.may_hedge() for _ in range(3)] == [True, True, False]
-    assert hedging.hedges == 2
     hedging.begin(METHOD)
     assert not hedging.may_hedge()
     hedging.begin(METHOD)

@@ -62,7 +62,7 @@ def test_an_unresponsive_node_is_avoided_until_it_answers_again() -> None:
         assert "n1" not in await call(client, 30)
         await trio.sleep(10)
         assert (await call(client, 30)).count("n1") >= 9
-        assert (client.statistics().ejected, client.statistics().ejections) == ((), 2)
+        assert (client.statistics().ejected, client.statistics().ejections) == ((), 4)  # twice each: method and node
 
     run(scenario)
 
@@ -75,8 +75,8 @@ def test_a_node_that_rejects_calls_costs_a_few_retries_and_then_none() -> None:
         client = rpcnet.ClusterClient(field.caller.node, balancing=rpcnet.RoundRobin(), breaker=breaker)
         field.services["n1"].error = rpcnet.Unavailable("its database is gone")
         assert set(await call(client, 90)) == {"n0", "n2"}
-        assert field.services["n1"].begun == 5
-        assert client.statistics().retries == 5
+        assert field.services["n1"].begun == 3  # its peers show sooner than five failures that it is broken
+        assert client.statistics().retries == 3
 
     run(scenario)
 

@@ -167,7 +167,11 @@ def test_the_measured_delay_reduces_tail_latency_with_few_duplicate_calls() -> N
         times: dict[bool, list[float]] = {}
         for is_hedged in (False, True):
             rng, taken = Random(5), times.setdefault(is_hedged, [])
-            client = rpcnet.ClusterClient(field.caller.node, hedge=rpcnet.HedgePolicy() if is_hedged else None)
+            client = rpcnet.ClusterClient(
+                field.caller.node,
+                retry=rpcnet.RetryPolicy(max_attempts=1),
+                hedge=rpcnet.HedgePolicy() if is_hedged else None,
+            )
             stub = client.stub(Uneven)
             for _ in range(300):
                 for service in field.services.values():  # each now and then has a pause, as machines have

@@ -1,0 +1,57 @@
+"""Tells the cluster which methods fail on this node; ``_core/balancing/failing.py`` has the rules."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from rpcnet._core.balancing.failing import FAILING_TAG, FailingMethods
+from rpcnet._handlers.handler_table import HandlerTable
+from rpcnet._net.endpoint import CallQueue
+from rpcnet._net.rpc.server_session import IncomingCall
+from rpcnet.errors import Status
+
+log = logging.getLogger("rpcnet.rpc")
+_MAX_ANNOUNCED = 8
+_MIN_INTERVAL = 0.05
+
+
+class FailureAnnouncer:
+    """Counts how the calls of a node end, and keeps its tag up to date."""
+
+    def __init__(self, table: HandlerTable) -> None:
+        self._table, self._methods, self._changed = table, FailingMethods(), trio.Event()
+        self.tags: dict[str, str] = {}
+        """What the node adds to its tags."""
+
+    async def run(self, calls: CallQueue, publish: Callable[[], Awaitable[None]]) -> None:
+        """Call ``publish`` whenever ``tags`` has changed, until cancelled."""
+        calls.on_outcome, calls.watched = self._count, self._methods.watched
+        while True:
+            self._changed, due = trio.Event(), self._methods.expire(trio.current_time())
+            entries = [
+                f"{handler.definition.full_name}:{serial}"
+                for number, serial in list(self._methods.announced.items())[:_MAX_ANNOUNCED]
+                if (handler := self._table.get(number)) is not None
+            ]
+            if (tags := {FAILING_TAG: ",".join(entries)} if entries else {}) != self.tags:
+                self.tags = tags
+                await publish()
+                await trio.sleep(_MIN_INTERVAL)
+            with trio.move_on_at(due):
+                await self._changed.wait()
+
+    def _count(self, call: IncomingCall, status: int) -> None:
+        methods, number = self._methods, call.number
+        if status in (Status.INTERNAL, Status.UNAVAILABLE):
+            is_known = number in methods.announced
+            if not call.may_have_run or self._table.is_builtin(call):
+                return
+            if methods.failed(number, call.session.peer_name, trio.current_time()):
+                self._changed.set()
+                if not is_known and (handler := self._table.get(number)) is not None:
+                    log.warning("%s fails for all callers, who now prefer other nodes", handler.definition.full_name)
+        elif status == Status.OK and methods.succeeded(number):
+            self._changed.set()

@@ -1,0 +1,95 @@
+"""Finds the nodes that have stopped acknowledging, long before membership or ``silence_timeout`` does.
+
+The rules of this file:
+
+* A node is silent if it acknowledges no data for two ticks and three round trips, or leaves a dial unanswered. It is
+  ejected until it answers. Its connection stays open, because a blocked event loop is silent too.
+* Silence is counted in ticks, so that a stall of this process accuses no node.
+* Only nodes that were called, and have not acknowledged everything since, are checked.
+"""
+
+from __future__ import annotations
+
+import math
+
+import attrs
+
+from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Reason
+from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.client_session import ClientSession
+from rpcnet.errors import Unavailable
+from rpcnet.events import NodeInfo
+
+TICK = 0.05
+_DIAL_TICKS = 5
+_ROUND_TRIPS = 3
+
+
+@attrs.define(eq=False)
+class _Wait:
+    node: NodeInfo
+    session: ClientSession | None
+    """None during a dial."""
+    progress: int
+    since: float
+    ticks: int = 0
+    is_silent: bool = False
+
+
+class Silence:
+    """Watches the acknowledgements of the nodes that one client calls."""
+
+    def __init__(self, endpoint: Endpoint, ejections: Ejections) -> None:
+        self._endpoint, self._ejections = endpoint, ejections
+        self._waits: dict[str, _Wait] = {}
+        self._rtt = math.inf
+        """The longest recent round trip, by which dials are judged."""
+        self.called: dict[str, NodeInfo] = {}
+        """The nodes that were called since the last tick, by id."""
+
+    def next_tick(self, now: float) -> float:
+        """Return the seconds until the next check; a long silence is checked less often."""
+        pauses = [(now - wait.since) / 4 if wait.is_silent else TICK for wait in self._waits.values()]
+        return max(min(pauses, default=math.inf), TICK)
+
+    def tick(self, now: float) -> set[str]:
+        """Eject and restore nodes; return the ids of those that have fallen silent, or were called while they are."""
+        called, self.called, silent = self.called, {}, set[str]()
+        for node_id, wait in list(self._waits.items()):
+            if self._is_over(wait, now):
+                del self._waits[node_id]
+                self._restore(wait)
+                if wait.session is not None and not wait.session.is_closed:
+                    called.setdefault(node_id, wait.node)
+            elif node_id in called if wait.is_silent else self._falls_silent(wait, now):
+                silent.add(node_id)
+        for node in [node for node_id, node in called.items() if node_id not in self._waits]:
+            session = self._endpoint.session(node.address, node.name)
+            if session is not None:
+                self._rtt = max(session.link.statistics().rtt, 0.0 if self._rtt == math.inf else 0.99 * self._rtt)
+            if session is None or session.link.buffered_bytes:
+                self._waits[node.id] = _Wait(node, session, 0 if session is None else session.progress, now)
+        return silent
+
+    def _is_over(self, wait: _Wait, now: float) -> bool:
+        endpoint, session, key = self._endpoint, wait.session, (wait.node.address, wait.node.name)
+        if session is None:
+            return not endpoint.is_dialling(key)
+        if session.is_closed and wait.is_silent and endpoint.session(*key) is None:
+            # It is then dialled in the background, and not by a call.
+            endpoint.redialling.failed(key, Unavailable(f"{wait.node.name} does not answer", never_ran=True), now)
+        # Data that is not in flight waits for the node's flow control.
+        return session.is_closed or session.progress != wait.progress or not session.link.statistics().bytes_in_flight
+
+    def _falls_silent(self, wait: _Wait, now: float) -> bool:
+        wait.ticks += 1
+        spare, rtt = (_DIAL_TICKS, self._rtt) if wait.session is None else (1, wait.session.link.statistics().rtt)
+        wait.is_silent = (wait.ticks - spare) * TICK > _ROUND_TRIPS * rtt
+        if wait.is_silent and self._ejections.get(wait.node, ALL_METHODS) is None:
+            self._ejections.add(Ejection(wait.node, ALL_METHODS, Reason.SILENT, now, math.inf))
+        return wait.is_silent
+
+    def _restore(self, wait: _Wait) -> None:
+        ejection = self._ejections.get(wait.node, ALL_METHODS)
+        if ejection is not None and ejection.reason is Reason.SILENT:
+            self._ejections.remove(ejection)

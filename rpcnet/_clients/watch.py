@@ -1,0 +1,278 @@
+"""Watches the attempts of a client, and gives their outcomes and the time to the machines that eject nodes.
+
+The rules of this file:
+
+* Refusals are no evidence, and neither is the duration of a call whose method declares ``concurrency``, or of one
+  during which this process has stalled.
+* A stream, a large upload and a call with a key, whose owner may be loading its state, are never late.
+* An attempt that is late, or whose node is silent, is overdue if a second one may run beside it; see ``hedging.py``.
+* The timer only ticks while an attempt can become overdue, and looks at the oldest attempts of each method.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import islice
+from math import inf
+from random import Random
+from typing import Protocol
+
+from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, Verdict, verdict_on
+from rpcnet._core.balancing.capacity import Capacities
+from rpcnet._core.balancing.ejections import ALL_METHODS, Ejections, Nodes, Reason
+from rpcnet._core.balancing.failing import Announcements
+from rpcnet._core.balancing.outliers import Outliers
+from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.expiries import Expiry, withdraw
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.errors import DeadlineExceeded, Internal, ResourceExhausted, StatusError, Unavailable
+from rpcnet.events import NodeInfo
+from rpcnet.service import Shape
+
+from .attempt import Attempt
+from .silence import TICK, Silence
+from .targets import Target
+
+log = logging.getLogger("rpcnet.client")
+_STALL = 0.1
+"""A timer that is late by so many seconds shows that this process has stalled."""
+_LARGE_BYTES = 1 << 20
+_LOG_INTERVAL = 60.0
+_BRIEF = 2.0
+"""A node that is slow or silent for fewer seconds is not logged."""
+_MAX_METHODS, _MAX_SETS, _MAX_SCANNED = 1024, 32, 256
+_EXPLANATIONS = {
+    Reason.ERRORS: "it fails more calls than other nodes",
+    Reason.TIMEOUTS: "it misses more deadlines than other nodes",
+    Reason.SLOW: "it is much slower than other nodes",
+    Reason.SILENT: "it acknowledges nothing",
+    Reason.ANNOUNCED: "it reports that the method fails for all its callers",
+    Reason.BREAKER: "its circuit breaker is open",
+}
+
+
+class Watched(Protocol):
+    """What a watch needs from its caller."""
+
+    def workers_of(self, target: Target) -> Nodes: ...
+    def load_of(self, node: NodeInfo) -> int: ...
+    def is_repeatable(self, target: Target) -> bool: ...
+
+
+class _Method:
+    def __init__(self, name: str, outliers: Outliers, announcements: Announcements) -> None:
+        self.name, self.outliers, self.announcements = name, outliers, announcements
+        self.read: BoundedDict[int, Nodes] = BoundedDict(_MAX_SETS)
+        """The sets of workers whose announcements are known, by identity."""
+        self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
+        """The attempts that have not been judged, the oldest first."""
+
+
+class Watch:
+    """What one client has seen of its workers. It calls ``on_change`` when other nodes may have become usable."""
+
+    def __init__(
+        self,
+        caller: Watched,
+        endpoint: Endpoint,
+        rng: Random,
+        breaker: CircuitBreaker | None,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._caller, self._endpoint, self._rng, self._on_change = caller, endpoint, rng, on_change
+        self._now = endpoint.pump.clock.current_time
+        policy = breaker or CircuitBreaker()
+        self.ejections = Ejections(policy.probes, policy.max_ejected)
+        self._breakers = None if breaker is None else Breakers(breaker, self.ejections)
+        self._pauses = None if breaker is None else (breaker.ejection, breaker.max_ejection)
+        self._silence = Silence(endpoint, self.ejections)
+        self._capacities: Capacities | None = None
+        self._methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
+        self._timer: Expiry | None = None
+        self._due, self._resumed_at = inf, -inf
+        self._log_at: dict[tuple[str, int, str], float] = {}
+
+    def _method(self, target: Target) -> _Method:
+        if target.name not in self._methods:
+            name, table = target.full_name, self.ejections
+            made = _Method(name, Outliers(name, table, self._pauses), Announcements(name, table, self._rng))
+            self._methods[target.name] = made
+        return self._methods[target.name]
+
+    # --- questions
+
+    def usable(self, target: Target, nodes: Nodes) -> Nodes:
+        """Return the nodes that are not ejected, or else all; the same tuple as long as nothing changes."""
+        method = self._methods.get(target.name) or self._method(target)
+        if id(nodes) not in method.read and not target.keys.are_used:  # one poison key can cause an announcement
+            method.read[id(nodes)] = nodes
+            if len(nodes) > 1:
+                method.announcements.read(nodes, self._now(), is_repeatable=self._caller.is_repeatable(target))
+                self._tick_if_changed()
+        return self.ejections.usable(method.name, nodes) if self.ejections.current else nodes
+
+    def is_ejected(self, target: Target, node: NodeInfo) -> bool:
+        return self._method(target).outliers.is_ejected(node)
+
+    def works_elsewhere(self, target: Target, node: NodeInfo) -> bool:
+        """Return whether a call that has failed on a node will probably succeed on another."""
+        method = self._method(target)
+        if all(other.id == node.id or method.outliers.is_ejected(other) for other in self._caller.workers_of(target)):
+            return False
+        runs_elsewhere = any(other.id != node.id for other in islice(method.running.values(), _MAX_SCANNED))
+        return method.outliers.works_elsewhere(node, if_unknown=runs_elsewhere)  # the first jobs may take long
+
+    def capacity_of(self, node_id: str) -> float:
+        """Return the load from which a node queues. That is only measured once a strategy has asked."""
+        self._capacities = self._capacities or Capacities()
+        return self._capacities.of(node_id, self._now())
+
+    # --- attempts
+
+    def begin(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
+        """Watch an attempt until it ends."""
+        target = attempt.target
+        method = self._methods.get(target.name) or self._method(target)
+        attempt.judge = self.end
+        attempt.begun = now = self._now()
+        if target.node is None:
+            method.running[attempt] = self._silence.called[node.id] = node
+            if self.ejections.current:
+                self.ejections.begin(node, method.name, now)
+            if self._due > now + TICK:
+                self._tick_at(now + TICK)
+
+    def end(self, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError | None) -> None:
+        """Judge an attempt by its error, or None for a result."""
+        method, now = self._methods.get(attempt.target.name) or self._method(attempt.target), self._now()
+        if method.running.pop(attempt, None) is None:
+            if error is None and attempt.target.node is None:
+                method.outliers.succeeded_late(node, attempt.begun, now)
+        elif error is None:
+            method.outliers.succeeded(node, attempt.begun, now)
+        else:
+            self._judge_error(method, attempt, node, error)
+        if self._breakers is not None:
+            self._breakers.end(node, verdict_on(error), attempt.begun, now)
+        if self._capacities is not None:
+            if isinstance(error, ResourceExhausted) and error.never_ran and not error.is_local:
+                self._capacities.overloaded(node.id, self._caller.load_of(node), now)
+            elif attempt.target.shape is Shape.UNARY and (error is None or isinstance(error, DeadlineExceeded)):
+                self._capacities.took(node.id, method.name, now - attempt.begun, self._caller.load_of(node), now)
+        if self.ejections.has_changed:
+            self._tick_if_changed()
+
+    def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
+        if error.never_ran or verdict_on(error) is Verdict.UNKNOWN or isinstance(error, ResourceExhausted):
+            return
+        if isinstance(error, (Internal, Unavailable)):
+            self._accuse(method, attempt, node, Reason.ERRORS)
+        elif not isinstance(error, DeadlineExceeded):
+            method.outliers.succeeded(node, attempt.begun, self._now())
+        elif not self._is_job(attempt, node) and self._resumed_at <= attempt.begun and self._now() < self._due + _STALL:
+            self._accuse(method, attempt, node, Reason.TIMEOUTS)
+
+    def _accuse(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, reason: Reason) -> None:
+        target, ejection = attempt.target, self.ejections.get(node, ALL_METHODS)
+        is_explained = ejection is not None and ejection.reason is Reason.SILENT
+        if not is_explained and len(self._caller.workers_of(target)) > 1:
+            key, is_repeatable = target.keys.of(attempt.body), self._caller.is_repeatable(target)
+            method.outliers.failed(node, reason, attempt.begun, self._now(), key=key, is_repeatable=is_repeatable)
+
+    def _is_job(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> bool:
+        session = self._endpoint.session(node.address, node.name)
+        entry = None if session is None else session.methods.get(attempt.target.name)
+        return entry is not None and bool(entry.concurrency)
+
+    # --- time
+
+    def _tick_if_changed(self) -> None:
+        if self.ejections.has_changed and self._due > (soon := self._now() + TICK):
+            self._tick_at(soon)
+
+    def _tick_at(self, due: float) -> None:
+        if self._timer is not None:
+            withdraw(self._timer)
+        self._due, self._timer = due, None if due == inf else self._endpoint.expiries.add(due, self._tick)
+
+    def _tick(self) -> None:
+        now, ejections = self._now(), self.ejections
+        if now >= self._due + _STALL:
+            self._resumed_at = now
+        silent = self._silence.tick(now)
+        pause = self._silence.next_tick(now)
+        for method in [method for method in self._methods.values() if method.running]:
+            if silent:
+                self._leave_silent(method, silent)
+            pause = min(pause, self._find_late(method, now))
+        if ejections.due() <= now:
+            ejections.on_time(now)
+        self._tick_at(max(min(now + pause, ejections.due()), now + TICK))
+        self._log(now)
+        if ejections.has_changed:
+            ejections.has_changed = False
+            self._on_change()
+
+    def _leave_silent(self, method: _Method, silent: set[str]) -> None:
+        is_short = method.outliers.is_short()
+        for attempt, node in [each for each in method.running.items() if each[1].id in silent]:
+            if attempt.leave_dial is not None:
+                attempt.leave_dial()
+            elif is_short and not self._is_job(attempt, node):
+                self._set_overdue(attempt)
+
+    def _find_late(self, method: _Method, now: float) -> float:
+        """Judge the attempts that are late, and return the seconds until the next one may be."""
+        first = next(iter(method.running))
+        if first.target.shape is not Shape.UNARY or first.target.keys.are_used:
+            return inf
+        if now - first.begun < TICK:
+            return TICK
+        oldest, on_peers = self._oldest(method, now)
+        pause = inf
+        for node, attempts in oldest:
+            session = self._endpoint.session(node.address, node.name)
+            if session is None or self._is_job(attempts[0], node):
+                continue
+            limit = method.outliers.late_after(node, now, on_peers) + session.link.statistics().rtt
+            pause = pause if limit == inf else TICK
+            late = [each for each in attempts if now - max(each.begun, self._resumed_at) > limit]
+            if late:  # they count once, because one hiccup delays them all
+                self._accuse(method, late[-1], node, Reason.SLOW)
+            for attempt in late:
+                del method.running[attempt]
+                self._set_overdue(attempt)
+        return pause
+
+    def _oldest(self, method: _Method, now: float) -> tuple[list[tuple[NodeInfo, list[Attempt[NodeInfo]]]], float]:
+        """Return the attempts that may be late, by node, and the age of the oldest one on the peers of these nodes.
+
+        Apart from ejected nodes, only the one with the oldest attempt can be slower than all its peers.
+        """
+        found: dict[str, tuple[NodeInfo, list[Attempt[NodeInfo]]]] = {}
+        has_oldest = False
+        for attempt, node in islice(method.running.items(), _MAX_SCANNED):
+            if node.id not in found and not method.outliers.is_ejected(node):
+                if has_oldest:
+                    return list(found.values()), now - attempt.begun
+                has_oldest = True
+            if len(attempt.body) < _LARGE_BYTES and not attempt.target.keys.are_used:
+                found.setdefault(node.id, (node, []))[1].append(attempt)
+        return list(found.values()), 0.0
+
+    def _set_overdue(self, attempt: Attempt[NodeInfo]) -> None:
+        if attempt.deadline != inf and self._caller.is_repeatable(attempt.target):
+            attempt.is_overdue = True
+            attempt.wake()
+
+    def _log(self, now: float) -> None:
+        """Name each avoided node once a minute."""
+        current = self.ejections.current
+        self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
+        for key, each in current.items():
+            if now >= self._log_at.setdefault(key, now + _BRIEF * (each.reason in (Reason.SLOW, Reason.SILENT))):
+                self._log_at[key] = now + _LOG_INTERVAL
+                what = "all methods" if each.method == ALL_METHODS else each.method
+                fields = {"peer": each.node.name, "method": each.method, "reason": each.reason.value}
+                log.warning("avoiding %s for %s: %s", each.node.name, what, _EXPLANATIONS[each.reason], extra=fields)

@@ -1,0 +1,165 @@
+"""The nodes that one client avoids, and their way back.
+
+``outliers.py``, ``failing.py``, ``breaker.py`` and silence all eject nodes into this one table.
+
+The rules of this file:
+
+* An ejected node gets no calls during a pause, and then a trial call. If that does not end, as with a stream or a long
+  job, the node gets further ones, and is restored when none has failed for a while.
+* Trials should cost nothing. So while a method whose calls can be repeated is ejected too, the others wait for it.
+* When a node recovers, its other methods and the method's other nodes are tried at once: they may have shared a cause,
+  and it must not get all calls.
+* If all nodes are ejected, none is. For reasons that overload can cause, only a share of them is skipped, the earliest
+  first ("panic threshold" and "outlier detection" in Envoy's documentation).
+* A record belongs to a boot id, so a restarted process has none.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from typing import TypeAlias
+
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.events import NodeInfo
+
+Nodes: TypeAlias = tuple[NodeInfo, ...]
+ALL_METHODS = "*"
+MAX_PAUSE = 30.0
+_MIN_PROBATION, _MAX_PROBATION = 15.0, 120.0
+_FORGET_AFTER = 60.0
+"""Seconds after which a node that was offered a trial, and has not been called, is forgotten."""
+_MAX_EJECTIONS = 4096
+_MAX_SETS = 256
+
+
+class Reason(enum.StrEnum):
+    """Why a node is avoided."""
+
+    ERRORS = "errors"
+    TIMEOUTS = "timeouts"
+    SLOW = "slow"
+    SILENT = "silent"
+    ANNOUNCED = "announced"
+    BREAKER = "breaker"
+
+
+_MAYBE_OVERLOAD = (Reason.TIMEOUTS, Reason.SLOW, Reason.BREAKER)
+
+
+@attrs.define(eq=False)
+class Ejection:
+    """One node that is avoided for one method, or for ``ALL_METHODS``."""
+
+    node: NodeInfo
+    method: str
+    reason: Reason
+    since: float
+    """When it was ejected, or has last failed a trial. Attempts that began earlier say nothing new."""
+    pause: float
+    is_repeatable: bool = False
+    """Whether a failed trial is repeated on another node."""
+    fails_after: float = 0.0
+    """The seconds that the last attempt took to fail."""
+    due: float = attrs.Factory(lambda self: self.since + self.pause, takes_self=True)
+    trials: int = 0
+    """How many calls it may get now."""
+    restored_at: float = math.inf
+    """When it is restored unless a trial fails; infinity until one has begun."""
+
+
+class Ejections:
+    """The table of avoided nodes.
+
+    Args:
+        trials: how many calls a node gets after a pause.
+        max_share: of the workers that are skipped for reasons that overload can cause.
+    """
+
+    def __init__(self, trials: int, max_share: float) -> None:
+        self._trials, self._max_share = trials, max_share
+        self._usable: BoundedDict[tuple[int, str], tuple[Nodes, Nodes]] = BoundedDict(_MAX_SETS)
+        self.current: BoundedDict[tuple[str, int, str], Ejection] = BoundedDict(_MAX_EJECTIONS)
+        """By node id, boot id and method, in order of ejection."""
+        self.count = 0
+        """How often a node was ejected, or has failed a trial."""
+        self.has_changed = False
+        """Set by every change, and cleared by the owner."""
+
+    def get(self, node: NodeInfo, method: str) -> Ejection | None:
+        return self.current.get((node.id, node.boot_id, method))
+
+    def usable(self, method: str, nodes: Nodes) -> Nodes:
+        """Return the nodes that may be called; the same tuple as long as nothing changes."""
+        known = self._usable.get((id(nodes), method))
+        if known is None:  # holding the tuple keeps its id from being reused
+            known = self._usable[id(nodes), method] = (nodes, self._without_ejected(method, nodes))
+        return known[1]
+
+    def _without_ejected(self, method: str, nodes: Nodes) -> Nodes:
+        here = {(node.id, node.boot_id) for node in nodes}
+        shut = [
+            each
+            for key, each in self.current.items()
+            if key[:2] in here and each.method in (method, ALL_METHODS) and not each.trials
+        ]
+        silent = {each.node.id for each in shut if each.reason is Reason.SILENT}
+        broken = {each.node.id for each in shut if each.reason not in _MAYBE_OVERLOAD}
+        slow = list(dict.fromkeys([each.node.id for each in shut if each.node.id not in broken]))
+        for skipped in (silent, broken, set(slow[: max(1, int((len(nodes) - len(broken)) * self._max_share))])):
+            if skipped:
+                nodes = tuple([node for node in nodes if node.id not in skipped]) or nodes
+        return nodes
+
+    def add(self, ejection: Ejection) -> None:
+        """Eject a node, or begin its next pause."""
+        self.current[ejection.node.id, ejection.node.boot_id, ejection.method] = ejection
+        self.count += 1
+        self._note_change()
+
+    def begin(self, node: NodeInfo, method: str, now: float) -> None:
+        """Record that a node gets a call, which is a trial if its pause is over."""
+        for each in (self.get(node, method), self.get(node, ALL_METHODS)):
+            if each is not None and each.trials:
+                probation = min(max(2 * each.fails_after, _MIN_PROBATION), _MAX_PROBATION)
+                each.trials -= 1
+                each.restored_at = min(each.restored_at, now + probation)
+                each.due = min(now + each.pause, each.restored_at)
+                self._note_change()
+
+    def restore(self, ejection: Ejection, now: float) -> None:
+        """End an ejection because the node has recovered."""
+        self.remove(ejection)
+        for each in self.current.values():
+            if each.method != ALL_METHODS and (each.method == ejection.method or each.node.id == ejection.node.id):
+                self._offer_trial(each, now)
+
+    def remove(self, ejection: Ejection) -> None:
+        del self.current[ejection.node.id, ejection.node.boot_id, ejection.method]
+        self._note_change()
+
+    def due(self) -> float:
+        """Return when :meth:`on_time` has something to do."""
+        return min([each.due for each in self.current.values()], default=math.inf)
+
+    def on_time(self, now: float) -> None:
+        """End the pauses that are over."""
+        has_free_trials = {each.node.id for each in self.current.values() if each.is_repeatable}
+        for each in [each for each in self.current.values() if each.due <= now]:
+            can_wait = each.node.id in has_free_trials and not each.is_repeatable and each.method != ALL_METHODS
+            if each.trials or now >= each.restored_at:
+                self.remove(each)
+            elif can_wait and now < each.since + MAX_PAUSE:
+                each.due = each.since + MAX_PAUSE
+            else:
+                self._offer_trial(each, now)
+        self._note_change()
+
+    def _offer_trial(self, ejection: Ejection, now: float) -> None:
+        ejection.trials, ejection.due = self._trials, now + _FORGET_AFTER
+
+    def _note_change(self) -> None:
+        self._usable.clear()
+        self.has_changed = True

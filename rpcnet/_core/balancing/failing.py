@@ -1,0 +1,113 @@
+"""A node announces the methods that fail for all its callers, so that not every client has to find that out.
+
+The rules of this file:
+
+* A method is failing after a run of failures for several callers, which its earlier failures do not explain. A caller
+  counts twice at most, so its poison calls take no node from the others.
+* The node says so in a tag, like readiness, until a call succeeds or none has failed for a while. It refuses nothing.
+* Clients eject such a node for a random time. The first one to try it again does so for all: a success removes the tag,
+  and a failure changes its number, which restarts the pauses of the others (as IGMP suppresses duplicate reports).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
+
+from .ejections import Ejection, Ejections, Nodes, Reason
+
+if TYPE_CHECKING:
+    from random import Random
+
+FAILING_TAG = "rpcnet.failing"
+"""Its value is ``service.method:number`` for each method, with commas between them."""
+_MIN_CALLERS, _MAX_PER_CALLER, _MAX_RUN = 3, 2, 20
+_LEAST_SHARE, _BY_CHANCE = 0.02, 1e-6
+_KEPT = 0.95
+_TRIAL_GAP = 2.0
+"""A failure after so many seconds without one is that of a trial."""
+_LIFETIME = 45.0
+_MIN_PAUSE, _REPEATABLE_SPREAD, _SPREAD = 3.0, 10.0, 37.0
+_MAX_REMEMBERED = 4096
+
+
+def failing_in(tags: Mapping[str, str]) -> dict[str, str]:
+    """Return the methods that a node announces as failing, with their numbers."""
+    return dict([entry.partition(":")[::2] for entry in tags.get(FAILING_TAG, "").split(",") if entry])
+
+
+@attrs.define(eq=False)
+class _Failures:
+    share: float = 0.0
+    """Of the calls before the current run."""
+    run: Counter[object] = attrs.Factory(Counter)
+    """The failures since the last success, by caller."""
+    latest: float = 0.0
+
+
+class FailingMethods:
+    """The node's side. Methods are identified by their numbers."""
+
+    def __init__(self) -> None:
+        self.watched: dict[int, _Failures] = {}
+        """The methods that have failed recently; the successes of others need not be counted."""
+        self.announced: dict[int, int] = {}
+        """The failing methods, each with the number for the tag."""
+        self._serial = 0
+
+    def succeeded(self, method: int) -> bool:
+        """Count a success of a watched method; return whether ``announced`` has changed."""
+        failures = self.watched[method]
+        failures.share = (1 - (1 - failures.share) * _KEPT ** failures.run.total()) * _KEPT
+        failures.run.clear()
+        if failures.share < _LEAST_SHARE / 10:
+            del self.watched[method]
+        return self.announced.pop(method, None) is not None
+
+    def failed(self, method: int, caller: object, now: float) -> bool:
+        """Count a failure; return whether ``announced`` has changed."""
+        failures = self.watched.setdefault(method, _Failures())
+        run, before, failures.latest = failures.run, failures.latest, now
+        if method in self.announced:
+            is_news = now >= before + _TRIAL_GAP
+        else:
+            run[caller] = min(run[caller] + 1, _MAX_PER_CALLER)
+            is_unlikely = max(failures.share, _LEAST_SHARE) ** run.total() < _BY_CHANCE
+            is_news = len(run) >= _MIN_CALLERS and (is_unlikely or run.total() >= _MAX_RUN)
+        if is_news:
+            self.announced[method] = self._serial = self._serial % 999 + 1
+        return is_news
+
+    def expire(self, now: float) -> float:
+        """Withdraw what no recent call has confirmed, and return when to do so again."""
+        for method in [each for each in self.announced if self.watched[each].latest + _LIFETIME <= now]:
+            del self.announced[method], self.watched[method]
+        return min([self.watched[each].latest + _LIFETIME for each in self.announced], default=math.inf)
+
+
+class Announcements:
+    """The client's side, for one method."""
+
+    def __init__(self, method: str, ejections: Ejections, rng: Random) -> None:
+        self._method, self._ejections, self._rng = method, ejections, rng
+        self._numbers: BoundedDict[str, str] = BoundedDict(_MAX_REMEMBERED)
+
+    def read(self, nodes: Nodes, now: float, *, is_repeatable: bool) -> None:
+        """Eject and restore the nodes whose announcements have changed."""
+        for node in [node for node in nodes if FAILING_TAG in node.tags or node.id in self._numbers]:
+            number, before = failing_in(node.tags).get(self._method), self._numbers.pop(node.id, None)
+            if number is not None:
+                self._numbers[node.id] = number
+            if number == before:
+                continue
+            if number is not None:  # the root makes short pauses rare, so that few of many clients try together
+                pause = _MIN_PAUSE + (_REPEATABLE_SPREAD if is_repeatable else _SPREAD) * math.sqrt(self._rng.random())
+                self._ejections.add(Ejection(node, self._method, Reason.ANNOUNCED, now, pause, is_repeatable))
+            elif (ejection := self._ejections.get(node, self._method)) is not None:
+                self._ejections.restore(ejection, now)

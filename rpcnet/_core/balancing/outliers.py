@@ -1,0 +1,154 @@
+"""Outlier detection: finds the nodes that serve one method worse than their peers do.
+
+A node that fails at once has no calls in flight, so least connections prefers it. A fixed number of failures cannot
+tell it from a call that fails everywhere. So nodes are compared with their peers: the others that are not ejected.
+
+The rules of this file:
+
+* A failure is evidence against its node as far as failures are rare on its peers, and a success is evidence for it
+  (Page's CUSUM test). Two failures suffice if the peers have none; no number does if half of their attempts fail.
+* Frequent calls have more runs of bad luck. So they need more evidence, and their first pause is shorter.
+* Each ejected node raises the evidence needed for the next. But one that only fails joins them, so that the last nodes
+  of a shared outage do not get all calls.
+* A key counts once, or it would eject one owner after another. It counts half, because moving keys is expensive.
+* An attempt is late after three times the longest recent one on the peers, apart from the rarest. If that has taken
+  over a second, the calls are jobs, which differ in length and are never late.
+* Only the latest attempts are kept, so no cost depends on the number of nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+import attrs
+
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet.events import NodeInfo
+
+from .ejections import ALL_METHODS, MAX_PAUSE, Ejection, Ejections, Reason
+
+_WINDOW, _LATE_WINDOW = 128, 16
+_LEAST_SHARE, _RARE_SHARE, _UNKNOWN_SHARE, _BROKEN_SHARE = 0.01, 0.1, 0.15, 0.5
+"""Shares of failed attempts."""
+_EVIDENCE, _EVIDENCE_PER_EJECTED = 6.0, 2.0
+"""Logarithms of how much likelier the outcomes are on a broken node than on a healthy one."""
+_HOPELESS_RUN = 6
+_LOW_RATE = 10.0
+"""The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
+_MIN_PAUSE, _FIRST_PAUSE = 0.5, 4.0
+_MIN_RESULTS = 5
+_LATE_FACTOR, _LATE_MARGIN, _MIN_LATE = 3.0, 0.05, 0.1
+_JOB_SECONDS = 1.0
+_MAX_REMEMBERED = 1024
+
+_Outcome = tuple[NodeInfo, float, float | None]
+"""The node of an attempt, its end, and its seconds; None if it failed."""
+
+
+@attrs.define(eq=False)
+class _Suspect:
+    evidence: float = 0.0
+    in_a_row: int = 0
+    pause: float = 0.0
+
+
+class Outliers:
+    """How the nodes serve one method for one client.
+
+    Args:
+        method: its full name.
+        ejections: the client's table.
+        pauses: the first and the longest pause, if a policy sets them.
+    """
+
+    def __init__(self, method: str, ejections: Ejections, pauses: tuple[float, float] | None = None) -> None:
+        self._method, self._ejections, self._pauses = method, ejections, pauses
+        self._recent: deque[_Outcome] = deque(maxlen=_WINDOW)
+        self._late: deque[_Outcome] = deque(maxlen=_LATE_WINDOW)
+        self._suspects: BoundedDict[tuple[str, int], _Suspect] = BoundedDict(_MAX_REMEMBERED)
+        self._failed_keys: BoundedDict[str, float] = BoundedDict(_MAX_REMEMBERED)
+
+    def succeeded(self, node: NodeInfo, begun: float, now: float) -> None:
+        """Count an attempt that its node has answered in time."""
+        self._recent.append((node, now, now - begun))
+        if self._ejections.current and (ejection := self._ejections.get(node, self._method)) is not None:
+            if begun < ejection.since:
+                return
+            self._ejections.restore(ejection, now)
+        if self._suspects and (suspect := self._suspects.get((node.id, node.boot_id))) is not None:
+            suspect.in_a_row = 0
+            suspect.evidence += math.log(1 - _BROKEN_SHARE)
+            if suspect.evidence <= 0:
+                del self._suspects[node.id, node.boot_id]
+
+    def succeeded_late(self, node: NodeInfo, begun: float, now: float) -> None:
+        """Record the duration of an attempt that has counted as failed, because such calls may be normal."""
+        self._late.append((node, now, now - begun))
+
+    def failed(
+        self, node: NodeInfo, reason: Reason, begun: float, now: float, *, key: str | None, is_repeatable: bool
+    ) -> None:
+        """Count an attempt that has failed or is late, and eject its node if the evidence suffices."""
+        ejection = self._ejections.get(node, self._method)
+        if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
+            return  # it is not a trial
+        if ejection is None and key is not None:
+            if now < self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
+                return
+            self._failed_keys.renew(key, now)
+        suspect = self._suspects[node.id, node.boot_id] = self._suspects.get((node.id, node.boot_id)) or _Suspect()
+        if ejection is not None:
+            suspect.pause = ejection.pause
+        elif not self._convicts(node, suspect, now, weight=1.0 if key is None else 0.5):
+            return
+        first, longest = self._pauses or (max(_FIRST_PAUSE / self._pace(now), _MIN_PAUSE), MAX_PAUSE)
+        suspect.pause = min(2 * suspect.pause or first, longest)
+        self._ejections.add(Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, now - begun))
+
+    def _convicts(self, node: NodeInfo, suspect: _Suspect, now: float, weight: float) -> bool:
+        self._recent.append((node, now, None))
+        ejected = sum([method == self._method for _, _, method in self._ejections.current])
+        needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(ejected, 3)
+        step = weight * math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
+        suspect.evidence = min(suspect.evidence + step, needed)
+        suspect.in_a_row += 1
+        return (step > 0 and suspect.evidence == needed) or (ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN)
+
+    def _pace(self, now: float) -> float:
+        """Return the rate of attempts as a multiple of ``_LOW_RATE``, and at least 1."""
+        if len(self._recent) < _WINDOW:
+            return 1.0
+        return max(_WINDOW / max(now - self._recent[0][1], 0.001) / _LOW_RATE, 1.0)
+
+    def is_ejected(self, node: NodeInfo) -> bool:
+        """Return whether a node is avoided for this method, for any reason."""
+        return bool(self._ejections.get(node, self._method) or self._ejections.get(node, ALL_METHODS))
+
+    def _on_peers(self, node: NodeInfo, outcomes: deque[_Outcome]) -> list[float | None]:
+        methods = (self._method, ALL_METHODS)
+        others = {node.id, *[node_id for node_id, _, method in self._ejections.current if method in methods]}
+        return [seconds for peer, _, seconds in outcomes if peer.id not in others]
+
+    def _share_on_peers(self, node: NodeInfo) -> float:
+        outcomes = self._on_peers(node, self._recent)
+        return max((outcomes.count(None) + _UNKNOWN_SHARE) / (len(outcomes) + 1), _LEAST_SHARE)
+
+    def works_elsewhere(self, node: NodeInfo, *, if_unknown: bool = False) -> bool:
+        """Return whether an attempt on another node will probably succeed."""
+        outcomes = self._on_peers(node, self._recent)
+        return outcomes.count(None) < _RARE_SHARE * len(outcomes) if outcomes else if_unknown
+
+    def is_short(self) -> bool:
+        """Return whether nine of ten calls are known to be shorter than a job."""
+        times = sorted([seconds for _, _, seconds in self._recent if seconds is not None])
+        return bool(times) and times[len(times) * 9 // 10] <= _JOB_SECONDS
+
+    def late_after(self, node: NodeInfo, now: float, running: float = 0.0) -> float:
+        """Return the seconds after which an attempt is late, given those of the oldest one that runs on a peer."""
+        while self._late and self._late[0][1] < now - MAX_PAUSE:
+            self._late.popleft()
+        outcomes = self._on_peers(node, self._recent) + self._on_peers(node, self._late)
+        times = sorted([seconds for seconds in outcomes if seconds is not None])
+        longest = max(times[len(times) * 49 // 50], running) if len(times) >= _MIN_RESULTS else math.inf
+        return max(_LATE_FACTOR * longest + _LATE_MARGIN, _MIN_LATE) if longest <= _JOB_SECONDS else math.inf
