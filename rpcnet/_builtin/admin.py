@@ -22,7 +22,7 @@ import trio
 
 from rpcnet._core.addresses import format_address, is_loopback, is_wildcard, parse_address
 from rpcnet._core.builtin_contracts import Health, KeyListing
-from rpcnet._core.calls.call_meter import MethodCalls
+from rpcnet._core.calls.call_meter import SHORT_DURATIONS, MethodCalls
 from rpcnet._core.keys.keyring import GossipKey
 from rpcnet._core.membership.load_gossip import FULL
 from rpcnet._handlers.call_listing import MAX_CALLS, CallListing
@@ -321,7 +321,8 @@ def _refusals() -> Iterator[None]:
 
 def _counted(calls: MethodCalls) -> MethodReport:
     statuses = {int(status): count for status, count in calls.statuses.items()}
-    return MethodReport(statuses, list(calls.durations), calls.seconds)
+    short, longer = calls.durations[: len(SHORT_DURATIONS)], list(calls.durations[len(SHORT_DURATIONS) :])
+    return MethodReport(statuses, [*short, sum(longer)], calls.seconds, longer, sum(calls.runs), calls.run_seconds)
 
 
 def _rings(report: KeyReport) -> KeyRings:

@@ -86,6 +86,12 @@ class MethodReport:
     """Calls by duration: up to 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500 ms, 1, 2.5, 5, 10, 30 s, and longer."""
     seconds: float = 0.0
     """The sum of all durations."""
+    longer: list[int] = attrs.Factory(list)
+    """The last entry of ``durations`` in detail: up to 1, 2.5, 5, 10, 30 minutes, 1, 2, 6 hours, and longer."""
+    runs: int = 0
+    """The calls whose handlers started."""
+    run_seconds: float = 0.0
+    """The part of ``seconds`` in which their handlers ran."""
 
 
 @attrs.frozen

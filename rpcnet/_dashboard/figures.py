@@ -24,6 +24,8 @@ from rpcnet.errors import Status
 _NO_FAULT = (Status.OK, Status.CANCELLED)  # cancelling a call is not an error
 ERROR_WINDOW = 60.0
 """Seconds for which errors are listed."""
+_RECENT_RUNS = 100
+"""The most weight that earlier calls have in the mean run time. It does not fade, because jobs may take hours."""
 
 
 @attrs.frozen
@@ -75,6 +77,10 @@ class CallBook:
 
     waiting: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
     """The waiting calls of each worker that answers, by service."""
+    running: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
+    slots: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
+    run_times: dict[str, tuple[int, float]] = attrs.field(factory=dict, init=False)
+    """The number and the mean run time of the latest calls of each service."""
     processes: dict[str, Sequence[Mapping[str, Any]]] = attrs.field(factory=dict, init=False)
     """The worker processes of each worker that answers."""
     oldest: dict[str, Sequence[CallReport]] = attrs.field(factory=dict, init=False)
@@ -87,6 +93,8 @@ class CallBook:
         """Store the counters of a worker since its start, by method."""
         last = self._last.get(node_id)
         self._last[node_id] = (now, counted)
+        for name, method in counted.items():
+            self._take_runs(name.rpartition(".")[0], method, None if last is None else last[1].get(name))
         if last is None or now <= last[0]:
             return
         services: dict[str, Rates] = {}
@@ -102,21 +110,32 @@ class CallBook:
         if errors:
             self._errors.append((now, errors))
 
+    def _take_runs(self, service: str, counted: MethodReport, last: MethodReport | None) -> None:
+        runs, seconds = counted.runs, counted.run_seconds
+        if last is not None and last.runs <= runs and last.run_seconds <= seconds:
+            runs, seconds = runs - last.runs, seconds - last.run_seconds
+        if runs:
+            weight, mean = self.run_times.get(service, (0, 0.0))
+            self.run_times[service] = min(weight + runs, _RECENT_RUNS), (weight * mean + seconds) / (weight + runs)
+
     def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
-        """Store the waiting calls and the worker processes of a worker; an older one may report neither."""
-        self.waiting[node_id] = statistics.get("waiting_calls", {})
+        """Store the calls, slots and worker processes of a node; an older one may report none of them."""
+        client = statistics.get("client", {})
+        unreported = Counter[str](client.get("waiting_calls")) - Counter[str](client.get("reported_calls"))
+        self.waiting[node_id] = Counter[str](statistics.get("waiting_calls")) + unreported
+        self.running[node_id], self.slots[node_id] = statistics.get("running_calls", {}), statistics.get("slots", {})
         self.processes[node_id] = statistics.get("processes", ())
 
     def miss(self, node_id: str) -> None:
         """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
-        for figures in (self._rates, self.waiting, self.processes, self.oldest):
+        for figures in (self._rates, self.waiting, self.running, self.slots, self.processes, self.oldest):
             figures.pop(node_id, None)
 
     def forget_all_but(self, node_ids: Iterable[str]) -> None:
         """Remove the workers that are no longer queried."""
         kept = set(node_ids)
-        for gone in [node_id for node_id in self._last if node_id not in kept]:
-            del self._last[gone]
+        for gone in [node_id for node_id in (*self._last, *self.waiting) if node_id not in kept]:
+            self._last.pop(gone, None)
             self.miss(gone)
 
     def forget_old_errors(self, now: float) -> None:
@@ -153,8 +172,14 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
     """Return the calls between two readings by duration, and the failed ones by status."""
     if last is None or sum(counted.durations) < sum(last.durations):
         last = MethodReport({}, [0] * len(counted.durations))
-    durations = [max(0, now - then) for now, then in zip(counted.durations, last.durations, strict=True)]
+    durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
     return durations, _faults(counted) - _faults(last)
+
+
+def _durations(counted: MethodReport) -> list[int]:
+    """Return the calls in all buckets. An older node's calls above 30 seconds count as the next bucket."""
+    known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
+    return known + [0] * (len(DURATIONS) + 1 - len(known))
 
 
 def _faults(counted: MethodReport) -> Counter[int]:

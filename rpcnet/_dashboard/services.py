@@ -3,6 +3,7 @@
 The rules of this file:
 
 * Membership says which nodes have a service, so a service without calls, or without a live node, has a row too.
+  So has one for which calls only wait.
 * Each table is bounded. If rows must be left out, those that show a problem are kept.
 """
 
@@ -19,7 +20,7 @@ from rpcnet._core.registry.readiness import is_ready
 from rpcnet.errors import error_for_status
 from rpcnet.events import NodeState
 
-from .figures import CallBook, Rates
+from .figures import CallBook, Rates, rounded
 
 MOST_ROWS = 100
 """The number of services, and of pools."""
@@ -52,14 +53,15 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
 
 
 def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
-    by_service = defaultdict[str, list[MemberReport]](list)
+    waiting = sum(map(Counter, calls.waiting.values()), Counter[str]())
+    by_service = defaultdict[str, list[MemberReport]](list, {service: [] for service in waiting})
     for worker in workers:
         for service in worker.services:
             by_service[service].append(worker)
     rates, rows = calls.of_services(), []
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
-        waiting = [calls.waiting[node.id].get(service, 0) for node in alive if node.id in calls.waiting]
+        running, run = _total(calls.running, alive, service), calls.run_times.get(service, (0, None))[1]
         is_measured = any(calls.has_rates(node.id) for node in alive)
         rows.append(
             {
@@ -67,11 +69,21 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
                 "nodes": len(nodes),
                 "alive": len(alive),
                 "ready": sum(is_ready(node, service) for node in alive),
-                "waiting": sum(waiting) if waiting else None,
+                "slots": _total(calls.slots, alive, service),
+                "running": running,
+                "waiting": waiting.get(service, 0 if any(node.id in calls.waiting for node in alive) else None),
+                "run": rounded(run),
+                # Little's law: a node cannot measure the wait at callers.
+                "wait": rounded(waiting[service] * run / running) if run and running else None,
                 "figures": rates.get(service, Rates()).row() if is_measured else None,
             }
         )
     return rows
+
+
+def _total(by_node: Mapping[str, Mapping[str, int]], nodes: Iterable[MemberReport], service: str) -> int | None:
+    counts = [by_node[node.id][service] for node in nodes if service in by_node.get(node.id, ())]
+    return sum(counts) if counts else None
 
 
 def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:

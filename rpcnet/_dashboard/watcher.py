@@ -30,6 +30,8 @@ from .services import MOST_CALLS
 
 MOST_WORKERS = 64
 """The number of workers that are asked for their call rates; if there are more, the first ones by name."""
+MOST_OTHERS = 16
+"""The same for nodes without services, which know the calls that wait for a worker to appear."""
 
 _MEMBERS_INTERVAL = 1.0
 _CALLS_INTERVAL = 2.0
@@ -152,19 +154,27 @@ class Watcher:
 
     async def _poll_workers(self) -> None:
         while True:
-            await ask_workers(self.source.admin_of, self._workers(), self.board.calls, lists_calls=self._viewers > 0)
+            workers, others = self._alive(has_services=True)[:MOST_WORKERS], self._alive(has_services=False)
+            await ask_workers(self.source.admin_of, workers, self.board.calls, others, lists_calls=self._viewers > 0)
             self.board.sample(_time_of_day())
             self._ring()
             await self._pause(_CALLS_INTERVAL, trio.sleep_forever)
 
-    def _workers(self) -> list[str]:
-        records = [member.record for member in self.board.members.values()]
-        workers = [record for record in records if record["services"] and record["state"] == NodeState.ALIVE.value]
-        return [record["id"] for record in sorted(workers, key=lambda record: record["name"])[:MOST_WORKERS]]
+    def _alive(self, *, has_services: bool) -> list[str]:
+        records = [
+            member.record for member in self.board.members.values() if bool(member.record["services"]) is has_services
+        ]
+        alive = [record for record in records if record["state"] == NodeState.ALIVE.value]
+        return [record["id"] for record in sorted(alive, key=lambda record: record["name"])]
 
 
 async def ask_workers(
-    admin_of: Callable[[str], Admin], asked: Sequence[str], calls: CallBook, *, lists_calls: bool = False
+    admin_of: Callable[[str], Admin],
+    asked: Sequence[str],
+    calls: CallBook,
+    others: Sequence[str] = (),
+    *,
+    lists_calls: bool = False,
 ) -> None:
     """Store the counters and statistics of workers, and remove those that are not queried.
 
@@ -172,9 +182,11 @@ async def ask_workers(
         admin_of: returns the client for a node, by its id.
         asked: the ids of the workers.
         calls: stores the counters.
+        others: the ids of the nodes without services.
         lists_calls: whether to ask for the oldest calls too.
     """
-    calls.forget_all_but(asked)
+    nodes = [*asked, *others[:MOST_OTHERS]]
+    calls.forget_all_but(nodes)
     calls.forget_old_errors(trio.current_time())
     limiter = trio.CapacityLimiter(_AT_ONCE)
 
@@ -182,7 +194,8 @@ async def ask_workers(
         async with limiter:
             with _failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
-                calls.take(node_id, await admin.served(), trio.current_time())
+                if node_id in asked:
+                    calls.take(node_id, await admin.served(), trio.current_time())
                 report = await admin.info()
                 calls.take_statistics(node_id, report.statistics)
                 calls.oldest[node_id] = await _oldest_calls(admin) if lists_calls and report.active_calls else []
@@ -190,7 +203,7 @@ async def ask_workers(
             calls.miss(node_id)
 
     async with trio.open_nursery() as nursery:
-        for node_id in asked:
+        for node_id in nodes:
             nursery.start_soon(ask, node_id)
 
 

@@ -82,6 +82,13 @@ def duration(seconds: float) -> str:
     return f"{seconds:.0f} s"
 
 
+def call_time(seconds: float | None) -> str:
+    """Return the duration of a call, which may be milliseconds or hours; empty if it is unknown."""
+    if seconds is None or seconds < 1:
+        return milliseconds(seconds)
+    return f"{seconds:.1f} s" if seconds < 60 else duration(seconds)
+
+
 def milliseconds(seconds: float | None) -> str:
     """Return a time in milliseconds; empty if unknown."""
     return "" if seconds is None else f"{seconds * 1000:.1f} ms"

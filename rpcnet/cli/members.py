@@ -13,7 +13,7 @@ from rpcnet._dashboard.figures import CallBook, Rates
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
-from ._tables import duration, listed, milliseconds, print_table, table, text_of, watch_live
+from ._tables import call_time, duration, listed, milliseconds, print_table, table, text_of, watch_live
 
 __all__ = ["members", "members_table", "read_members"]
 
@@ -108,4 +108,4 @@ def _process_counts(processes: Sequence[Mapping[str, Any]]) -> tuple[object, obj
 
 def _rates(rates: Rates | None) -> tuple[str, str]:
     """Return calls per second and the 99th percentile of their latency; empty if unknown."""
-    return ("", "") if rates is None else (f"{rates.calls:.0f}", milliseconds(rates.quantile(0.99)))
+    return ("", "") if rates is None else (f"{rates.calls:.0f}", call_time(rates.quantile(0.99)))

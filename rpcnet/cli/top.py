@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import attrs
 import trio
@@ -16,17 +16,19 @@ from rich.console import Group, RenderableType
 
 import rpcnet
 from rpcnet._dashboard.figures import CallBook
+from rpcnet._dashboard.services import summarize
 from rpcnet._dashboard.watcher import MOST_WORKERS, ask_workers
 
 from ._asking import Question, StubMaker, asking
 from ._lines import data_of, print_json
 from ._running import in_background
-from ._tables import text_of, watch_live
+from ._tables import call_time, table, text_of, watch_live
 from .members import members_table, read_members
 
 __all__ = ["top"]
 
 _MOST_EVENTS = 5
+_FIRST_COUNT_TIMEOUT = 2.0
 
 
 @asking
@@ -38,11 +40,13 @@ def top(
         int | None, typer.Option("--count", min=1, help="Exit after this many updates.", show_default="never")
     ] = None,
 ) -> None:
-    """Watch the cluster: live members, load and recent events. Press q to quit.
+    """Watch the cluster: members, their load, the slots and backlog of services, and recent events. Press q to quit.
 
     The busiest members come first. Up to 64 members with services are asked for their calls per second and their
     worker processes; these are missing for members that cannot be reached from here. With --json, each update is a line
     with the output of 'rpcnet info' and the members.
+
+    For a service, 'run' is the mean time of its latest calls, and 'wait' estimates when all waiting ones have started.
     """
 
     async def ask(stub_of: StubMaker) -> None:
@@ -52,6 +56,8 @@ def top(
             return
         view = _View(admin)
         async with in_background(view.listen), in_background(partial(view.count_calls, question, interval)):
+            with trio.move_on_after(_FIRST_COUNT_TIMEOUT):
+                await view.has_counted.wait()
             await watch_live(view.look, interval=interval, count=count)
 
     question.ask(ask)
@@ -71,6 +77,7 @@ class _View:
     """The current view, and the state needed for the next one."""
 
     admin: rpcnet.Admin
+    has_counted: trio.Event = attrs.field(factory=trio.Event, init=False)
     _events: deque[str] = attrs.field(factory=lambda: deque(maxlen=_MOST_EVENTS), init=False)
     _last: rpcnet.NodeReport | None = attrs.field(default=None, init=False)
     _calls: CallBook = attrs.field(factory=CallBook, init=False)
@@ -90,8 +97,11 @@ class _View:
                 while True:
                     workers = sorted(client.registry.alive(), key=lambda node: node.name)
                     asked = [node.id for node in workers if node.services][:MOST_WORKERS]
-                    await ask_workers(lambda node_id: client.stub(rpcnet.Admin, node=node_id), asked, self._calls)
+                    others = [node.id for node in workers if not node.services]
+                    await ask_workers(lambda each: client.stub(rpcnet.Admin, node=each), asked, self._calls, others)
+                    self.has_counted.set()
                     await trio.sleep(interval)
+        self.has_counted.set()
 
     async def look(self) -> RenderableType:
         """Return the current view."""
@@ -101,7 +111,18 @@ class _View:
         head = [_summary(report), _traffic(report, last), ""]
         known = {**self._calls.processes, report.id: report.statistics.get("processes")}
         shown = members_table(members, self._calls, {node_id: each for node_id, each in known.items() if each})
-        return Group(*map(text_of, head), shown, *map(text_of, ["", *self._events]))
+        services = _services(summarize(members, self._calls)["rows"])
+        return Group(*map(text_of, head), *services, shown, *map(text_of, ["", *self._events]))
+
+
+def _services(rows: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
+    """Return the table of the services and an empty line, if there are any."""
+    counts, times = ("ready", "slots", "running", "waiting"), ("wait", "run")
+    shown = table("service", *counts, *times, right=(*counts, *times))
+    for row in rows:
+        cells = ["" if row[key] is None else row[key] for key in ("name", *counts)]
+        shown.add_row(*map(text_of, [*cells, *(call_time(row[key]) for key in times)]))
+    return [shown, text_of("")] if rows else []
 
 
 def _summary(report: rpcnet.NodeReport) -> str:

@@ -136,6 +136,8 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
     world, markup = World(NAMES[:4], Random(1)), "<img src=x>"
     world.statistics["worker-1"] = {
         "waiting_calls": {"search": 7},
+        "running_calls": {"search": 3},
+        "slots": {"search": 4},
         "processes": [{**process, "pool": markup} for process in PROCESSES],
     }
     served = WorldAdmin.served
@@ -150,7 +152,8 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
         expect(services.locator("tbody th")).to_have_text(
             ["All services", "billing", "printing", "search", "thumbnails"]
         )
-        expect(services.get_by_role("row", name="search").locator("td")).to_have_text(["2", "0", "0", "7", "–", "–"])  # noqa: RUF001 - the dash for a missing figure
+        cells = ["2", "0", "0", "7", "3 of 4", *"–" * 4]  # noqa: RUF001 - the dash for a missing figure
+        expect(services.get_by_role("row", name="search").locator("td")).to_have_text(cells)
         expect(page.locator("#errors tbody tr")).to_have_text(re.compile(rf"thumbnails\.{markup}NotFound\d+"))
         expect(page.locator("#pools tbody tr > *")).to_have_text([markup, "1 of 2 ready, 1 down", "2"])
         for table in ("#services", "#errors", "#pools"):

@@ -17,6 +17,7 @@ from rpcnet._dashboard.event_details import detail_of
 from rpcnet._dashboard.figures import ERROR_WINDOW, CallBook
 from rpcnet._dashboard.services import MOST_ROWS, summarize
 from rpcnet._dashboard.watcher import ask_workers
+from rpcnet.testing import run
 
 pytestmark = pytest.mark.quick
 
@@ -48,11 +49,38 @@ async def test_a_service_has_a_row_until_its_last_node_has_left(autojump_clock):
     change(world, "c", state=NodeState.FAILED)
     change(world, "d", state=NodeState.LEFT)
     world.statistics = {"a": {"waiting_calls": {"shop": 2}}, "b": {"waiting_calls": {"shop": 3}}}
+    unknown = dict.fromkeys(["figures", "slots", "running", "wait", "run"])
     assert (await look(world, CallBook()))["rows"] == [
-        {"name": "mail", "nodes": 1, "alive": 1, "ready": 1, "waiting": 0, "figures": None},
-        {"name": "maps", "nodes": 1, "alive": 0, "ready": 0, "waiting": None, "figures": None},
-        {"name": "shop", "nodes": 3, "alive": 2, "ready": 1, "waiting": 5, "figures": None},
+        {"name": "mail", "nodes": 1, "alive": 1, "ready": 1, "waiting": 0, **unknown},
+        {"name": "maps", "nodes": 1, "alive": 0, "ready": 0, "waiting": None, **unknown},
+        {"name": "shop", "nodes": 3, "alive": 2, "ready": 1, "waiting": 5, **unknown},
     ]
+
+
+def test_a_farm_shows_its_slots_and_backlog_and_jobs_of_minutes():
+    @rpcnet.service
+    class Farm:
+        @rpcnet.rpc(concurrency=2)
+        async def work(self) -> None:
+            await trio.sleep(100)
+
+    async def scenario(cluster):
+        [node], book = [each.node for each in await cluster.start(1, services=lambda _: [Farm()])], CallBook()
+        admin = node.stub(Admin, node=node.id)
+        await ask_workers(lambda _: admin, [node.id], book)
+        async with trio.open_nursery() as nursery:
+            for _ in range(10):
+                nursery.start_soon(node.stub(Farm).work)
+            await trio.sleep(120)
+            await ask_workers(lambda _: admin, [node.id], book)
+            nursery.cancel_scope.cancel()
+        async with admin.members() as members:
+            [row] = summarize([member async for member in members], book)["rows"]
+        assert [row[key] for key in ("slots", "running", "waiting", "run", "wait")] == [2, 2, 6, 100, 300]
+        assert 60 < row["figures"][1] < 150
+        assert len((await admin.served())["Farm.work"].durations) == 16, "as older dashboards expect"
+
+    run(scenario, seed=1)
 
 
 async def test_errors_are_listed_for_a_minute_without_cancelled_and_earlier_calls(autojump_clock):

@@ -174,7 +174,7 @@ def test_a_live_view_is_refreshed_in_place(pair: Pair, run: Runner, monkeypatch:
     assert [member["name"] for member in told["members"]] == ["a", "b"]
     plain = run("top", "--count", "1").said
     assert "\x1b" not in plain
-    assert [line.split()[0] for line in plain.splitlines()[3:6]] == ["name", "a", "b"]
+    assert [line.split(" ")[0] for line in plain.splitlines()[3:9]] == ["service", "Printing", "", "name", "a", "b"]
 
 
 @pytest.mark.slow

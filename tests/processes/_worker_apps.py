@@ -260,5 +260,7 @@ class Limited:
         hold_the_gil("held")
 
     @rpcnet.rpc
-    def nap(self) -> None:
-        time.sleep(0.1)
+    @rpcnet.batched(max_size=2, max_wait=0.2)
+    def nap(self, seconds: list[float]) -> list[float]:
+        time.sleep(seconds[0])
+        return seconds

@@ -161,6 +161,14 @@ async def test_a_handler_that_holds_the_gil_beyond_its_timeout_is_answered_and_k
     assert "was killed, because a cancelled handler did not end within 0.1 s" in caplog.text
 
 
+async def test_the_wait_inside_a_worker_process_is_not_measured_as_run_time():
+    async with serving(pool_of(1, "Limited")) as (node, _):
+        node.measure_calls()
+        await node.stub(Limited).nap(0.1)
+        served = node.statistics().served["Limited.nap"]
+        assert 0.1 <= served.run_seconds <= served.seconds - 0.19
+
+
 async def test_the_node_keeps_a_deadline_and_warns_while_its_worker_is_blocked(caplog, monkeypatch):
     def cancel(process, stream, original=WorkerProcess.cancel):
         cancelled.append(stream)

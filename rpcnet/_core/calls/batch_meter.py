@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from .call_meter import DURATIONS
+from .call_meter import SHORT_DURATIONS
 
 BATCH_SIZES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 """The upper bounds of the buckets for sizes; the last bucket has none."""
@@ -39,7 +39,7 @@ class BatchMeter:
 
     def __init__(self) -> None:
         self._sizes = [0] * (len(BATCH_SIZES) + 1)
-        self._waits = [0] * (len(DURATIONS) + 1)
+        self._waits = [0] * (len(SHORT_DURATIONS) + 1)
         self._seconds = 0.0
 
     def record(self, waits: Sequence[float]) -> None:
@@ -47,7 +47,7 @@ class BatchMeter:
         self._sizes[bisect_left(BATCH_SIZES, len(waits))] += 1
         self._seconds += sum(waits)
         for seconds in waits:
-            self._waits[bisect_left(DURATIONS, seconds)] += 1
+            self._waits[bisect_left(SHORT_DURATIONS, seconds)] += 1
 
     def statistics(self, waiting: int) -> BatchStatistics:
         """Return the counters, given the number of calls that wait."""

@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* Counting only adds to integers; readers compute the rest. A call costs one search in a short list of bounds.
+* Counting only adds to integers; readers compute the rest. A call costs up to three searches in a short list of bounds.
 * The number of methods is bounded. A server knows its own methods, but clients may send any name, so methods beyond the
   bound count as ``OTHER``.
 """
@@ -17,7 +17,9 @@ import attrs
 
 from rpcnet.errors import Status
 
-DURATIONS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
+SHORT_DURATIONS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
+"""The buckets that nodes and worker processes of every version know."""
+DURATIONS = (*SHORT_DURATIONS, 60.0, 150.0, 300.0, 600.0, 1800.0, 3600.0, 7200.0, 21600.0)
 """The upper bounds of the duration buckets, in seconds; the last bucket has none."""
 
 OTHER = "other"
@@ -39,19 +41,27 @@ class MethodCalls:
     """How many calls fell into each bucket of ``DURATIONS``, and into one more for longer calls."""
     seconds: float
     """The total duration of all calls."""
+    waits: tuple[int, ...] = ()
+    """On a server, the same buckets for the time from arrival to the start of the handler, or to the refusal."""
+    runs: tuple[int, ...] = ()
+    """The same for the time from the start of the handler to its end."""
+    run_seconds: float = 0.0
+    """The part of ``seconds`` in which handlers ran."""
 
 
 class _Method:
-    __slots__ = ("durations", "seconds", "statuses")
+    __slots__ = ("durations", "run_seconds", "runs", "seconds", "statuses", "waits")
 
     def __init__(self) -> None:
-        self.durations = [0] * (len(DURATIONS) + 1)
+        self.durations, self.waits, self.runs = ([0] * (len(DURATIONS) + 1) for _ in range(3))
         self.statuses = [0] * _N_STATUSES
-        self.seconds = 0.0
+        self.seconds = self.run_seconds = 0.0
 
     def calls(self) -> MethodCalls:
         statuses = {Status(number): count for number, count in enumerate(self.statuses) if count}
-        return MethodCalls(statuses, tuple(self.durations), self.seconds)
+        return MethodCalls(
+            statuses, tuple(self.durations), self.seconds, tuple(self.waits), tuple(self.runs), self.run_seconds
+        )
 
 
 class CallMeter(Generic[K]):
@@ -72,6 +82,16 @@ class CallMeter(Generic[K]):
         counted.durations[bisect_left(DURATIONS, seconds)] += 1
         counted.statuses[status] += 1
         counted.seconds += seconds
+
+    def split(self, method: K, seconds: float, ran: float | None) -> None:
+        """Count how long a finished call waited and ran; None if its handler never started."""
+        counted = self._methods.get(method) or self._meet(method)
+        if ran is not None:
+            ran = min(ran, seconds)  # a worker process rounds up
+            counted.runs[bisect_left(DURATIONS, ran)] += 1
+            counted.run_seconds += ran
+            seconds -= ran
+        counted.waits[bisect_left(DURATIONS, seconds)] += 1
 
     def _meet(self, method: K) -> _Method:
         key: object = _OTHER

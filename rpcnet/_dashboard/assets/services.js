@@ -44,8 +44,8 @@ export class Services {
     const { find, store } = this;
     const { rows, errors, pools } = store.services;
     if (rows.length && !rows.some(({ name }) => name === this.chosen)) this.chosen = EVERYTHING;
-    const waiting = rows.some((row) => row.waiting != null) ? rows.reduce((sum, row) => sum + row.waiting, 0) : null;
-    const total = { name: EVERYTHING, figures: store.samples.at(-1)?.all, waiting };
+    const sumOf = (key) => (rows.some((row) => row[key] != null) ? rows.reduce((sum, row) => sum + row[key], 0) : null);
+    const total = { name: EVERYTHING, figures: store.samples.at(-1)?.all, waiting: sumOf("waiting"), running: sumOf("running") };
     fill(find("services"), [total, ...rows], ({ name }) => name, (row) => this.line(row), (line, row) => this.show(line, row));
     fill(find("errors"), errors, ({ method, error }) => `${method} ${error}`, () => line(2), (row, { method, error, calls }) => {
       texts(row, [method, error, number(calls)]);
@@ -92,19 +92,20 @@ export class Services {
       this.chosen = name;
       this.update();
     });
-    const row = line(6);
+    const row = line(9);
     row.firstChild.append(button);
     return row;
   }
 
   show(row, service) {
-    const { name, nodes, ready, waiting, figures } = service;
+    const { name, nodes, ready, waiting, running, slots, wait, run, figures } = service;
     const [calls, median, p99, errors] = figures ?? NOTHING;
     const [head, where, , failed, queued] = row.children;
     head.firstChild.setAttribute("aria-pressed", name === this.chosen);
     const text = nodes == null ? "" : ready < nodes ? `${ready} of ${nodes}` : String(nodes);
     if (where.textContent !== text) where.replaceChildren(...(ready < nodes ? [glyph(ready ? "suspect" : "failed")] : []), text);
-    texts(row, [number(calls), number(errors), number(waiting), duration(median), duration(p99)], 2);
+    const busy = slots == null ? number(running) : `${number(running)} of ${number(slots)}`;
+    texts(row, [number(calls), number(errors), number(waiting), busy, duration(wait), duration(run), duration(median), duration(p99)], 2);
     failed.classList.toggle("problem", errors > 0);
     queued.classList.toggle("warning", waiting > 0);
   }

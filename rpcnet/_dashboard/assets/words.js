@@ -31,6 +31,7 @@ export function number(value) {
 
 export function duration(seconds) {
   if (seconds == null) return "–";
+  if (seconds >= 120) return seconds < 7200 ? `${number(seconds / 60)} min` : `${number(seconds / 3600)} h`;
   return seconds < 1 ? `${number(seconds * 1000)} ms` : `${number(seconds)} s`;
 }
 

@@ -22,7 +22,7 @@ from prometheus_client.metrics_core import Metric as Family
 
 import rpcnet
 from rpcnet._core.calls.batch_meter import BATCH_SIZES
-from rpcnet._core.calls.call_meter import DURATIONS, MethodCalls
+from rpcnet._core.calls.call_meter import DURATIONS, SHORT_DURATIONS, MethodCalls
 from rpcnet._net.security.sealing import REFUSALS
 from rpcnet._version import __version__
 from rpcnet.processes import PROCESS_STATES
@@ -193,6 +193,20 @@ COMMON: tuple[Metric[Statistics], ...] = (
         DURATIONS,
     ),
     Metric(
+        "rpcnet_server_call_wait_seconds",
+        "Time from the arrival of a call to the start of its handler, or to its refusal.",
+        lambda s: [(_method(name), (each.waits, each.seconds - each.run_seconds)) for name, each in s.served.items()],
+        ("service", "method"),
+        DURATIONS,
+    ),
+    Metric(
+        "rpcnet_server_call_run_seconds",
+        "Time from the start of a handler to its end.",
+        lambda s: [(_method(name), (each.runs, each.run_seconds)) for name, each in s.served.items()],
+        ("service", "method"),
+        DURATIONS,
+    ),
+    Metric(
         "rpcnet_server_batch_size",
         "Calls in each batch of a batched method.",
         lambda s: [(_method(name), (each.sizes, each.calls)) for name, each in s.batches.items()],
@@ -204,7 +218,7 @@ COMMON: tuple[Metric[Statistics], ...] = (
         "Time that calls wait for their batch to start.",
         lambda s: [(_method(name), (each.waits, each.wait_seconds)) for name, each in s.batches.items()],
         ("service", "method"),
-        DURATIONS,
+        SHORT_DURATIONS,
     ),
     _of_loaded("hits_total", "hits", "Uses of a method with @loaded that found their value open."),
     _of_loaded("loads_total", "loads", "Values that were opened."),
@@ -222,6 +236,13 @@ COMMON: tuple[Metric[Statistics], ...] = (
         "rpcnet_server_calls_waiting",
         "Calls that wait here for the event loop, a handler slot, a thread or a batch.",
         _each(lambda s: s.waiting_calls),
+        ("service",),
+    ),
+    Metric("rpcnet_server_calls_running", "Calls whose handlers run.", _each(lambda s: s.running_calls), ("service",)),
+    Metric(
+        "rpcnet_server_slots",
+        "Slots of the service's methods with concurrency, or else those that it shares, such as threads.",
+        _each(lambda s: s.slots),
         ("service",),
     ),
     Metric(

@@ -32,3 +32,12 @@ def test_methods_beyond_the_bound_share_one_entry() -> None:
         meter.end(method, 0.1, Status.OK)
     counts = {name: sum(calls.durations) for name, calls in meter.calls(lambda number: f"m{number}").items()}
     assert counts == {"m7": 1, "m1": 2, OTHER: 2}
+
+
+def test_waiting_and_running_are_counted_separately_up_to_hours() -> None:
+    meter = CallMeter(["job"])
+    for seconds, ran in ((7001, 1.0), (7000, None)):
+        meter.end("job", seconds, Status.OK)
+        meter.split("job", seconds, ran)
+    job = meter.calls()["job"]
+    assert (job.waits[DURATIONS.index(7200)], job.runs[DURATIONS.index(1)], sum(job.runs)) == (2, 1, 1)

@@ -56,6 +56,8 @@ def test_waiting_does_not_count(method):
             await trio.sleep(5)
             seen = node.statistics()
             assert (seen.slots, seen.running_calls, seen.waiting_calls) == ({"Jobs": 1}, {"Jobs": 1}, {"Jobs": 3})
+        served = node.statistics().served[f"Jobs.{method}"]
+        assert (served.run_seconds, served.seconds) == pytest.approx((4 * 9, 9 + 18 + 27 + 36), abs=1)
 
     simulate(use)
 
