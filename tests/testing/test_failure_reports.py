@@ -43,6 +43,18 @@ def test_the_summary_finds_the_repeated_and_the_named_call_among_many() -> None:
     assert lines[:12] == [str(entry) for entry in (*RETRIED, *usual) if entry.cause in (0, 1, 345)]
 
 
+def test_the_summary_shows_a_late_request_with_the_call_that_overtook_it() -> None:
+    steps = [(number, word, "get('key-1')") for number in range(3, 60) for word in ("calls", "serves", "returns")]
+    late = [(1, word, "fill('key-1', 5)") for word in ("calls", "serves", "returns")]
+    steps[60:60] = [late[0], *[(2, word, "drop('key-1')") for word in ("calls", "serves", "returns")], *late[1:]]
+    trace = [
+        TraceEntry(at=at, node="a", what=f"{word} Cache.{call}", kind="call", cause=number)
+        for at, (number, word, call) in enumerate(steps)
+    ]
+    shown = "".join(summary(trace, "AssertionError: key-1 is stale"))
+    assert shown.index("calls Cache.fill") < shown.index("serves Cache.drop") < shown.index("serves Cache.fill")
+
+
 def test_the_picture_has_calls_crashes_and_partitions() -> None:
     spans = [(span.end, span.outcome, span.is_repeated) for span in call_spans(RETRIED)]
     assert spans == [(3, "error", False), (2, "unfinished", True), (3.4, "result", False), (3.3, "result", True)]

@@ -4,6 +4,7 @@ The rules of this file:
 
 * Entries are taken by priority, and shown in the order of time. The entries of one call are taken together.
 * First come exceptions and faults, then whatever shares a rare word with the message of the failure, such as an id.
+* A late request with a word of that message comes with the calls that overtook it and have the same word.
 * Then come unusual calls: served twice, never finished, or failed. Membership events, the log around the faults and
   the end of the run fill the rest. Each of these has a quota, so that a flood of one kind does not hide the others.
 """
@@ -58,6 +59,7 @@ def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[i
     faults = [entries[place].at for place in kinds["fault"][-MAX_LINES:]]
     yield 9, whole([place for place in details if entries[place].word == "raises"][-1:])
     yield 8, whole(reversed(kinds["fault"]))
+    yield 12, _races(entries, calls.values(), message)
     yield 10, whole(_mentioned(entries, details, message))
     ranks = {places[0]: _strangeness([entries[place] for place in places]) for places in calls.values()}
     yield 8, whole(sorted(filter(ranks.get, ranks), key=lambda place: -ranks[place]))
@@ -68,10 +70,32 @@ def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[i
     yield 4 if faults else MAX_LINES, whole(reversed(details[-MAX_LINES:]))
 
 
+def _identifiers(message: str) -> list[str]:
+    return [word for word in _WORD.findall(message.partition("\n")[0]) if not word.isalpha() or f"'{word}'" in message]
+
+
+def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: str) -> list[list[int]]:
+    """Return each request with the calls that overtook it; first those that share the most words with a message."""
+    wanted, served = set(_identifiers(message)), []
+    for places in calls:
+        steps = [place for place in places if entries[place].word in ("calls", "fails", "serves")]
+        served += [(place, sorted({*steps[:2], place})) for place in steps if entries[place].word == "serves"]
+    latest: dict[str, dict[str, list[int]]] = {word: {} for word in wanted}  # the steps of a call, by word and method
+    races = []
+    for place, steps in sorted(served):
+        method, _, arguments = entries[place].what.partition("(")
+        words = _WORD.findall(arguments)
+        names = [word for word in words if not word.isdigit() and word in wanted]  # numbers often agree by chance
+        for word in names or wanted.intersection(words[:1]):
+            if rivals := [other for other in latest[word].values() if other[0] > steps[0]]:
+                races.append((-len(wanted.intersection(words)), [*steps, *chain(*rivals[:2])]))
+            latest[word][method] = max(steps, latest[word].get(method, steps))
+    return [places for _, places in sorted(races)]
+
+
 def _mentioned(entries: Sequence[TraceEntry], places: Sequence[int], message: str) -> Iterable[int]:
     """Return the entries that share a rare word with the first line of a message, in the order of its words."""
-    words = _WORD.findall(message.partition("\n")[0])
-    found: dict[str, list[int]] = {word: [] for word in words if not word.isalpha() or f"'{word}'" in message}
+    found: dict[str, list[int]] = {word: [] for word in _identifiers(message)}
     for place in places:
         for word in found.keys() & _WORD.findall(entries[place].what):
             found[word].append(place)

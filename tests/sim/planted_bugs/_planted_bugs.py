@@ -1,4 +1,4 @@
-"""Six small programs, each with a bug that only a fault reveals, and with its correction.
+"""Small programs, each with a bug that only a fault reveals, and with its correction.
 
 An instance is the database that outlives the processes. ``main`` is the program of each of three hosts, and ``check``
 the invariant.
@@ -6,6 +6,7 @@ the invariant.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import time
@@ -17,14 +18,15 @@ import attrs
 import trio
 
 import rpcnet
+import rpcnet.ext.asyncio
 from rpcnet.testing import on_exit
 
 HOSTS = ("a", "b", "c")
 log = logging.getLogger("app")
 
 
-def open_node(name: str, *services: object) -> rpcnet.Node:
-    return rpcnet.Node(name, seeds=[f"{host}:7946" for host in HOSTS], services=services)
+def open_node(name: str, *services: object, api=rpcnet) -> rpcnet.Node:
+    return api.Node(name, seeds=[f"{host}:7946" for host in HOSTS], services=services)
 
 
 def repeated(items: list) -> list:
@@ -214,3 +216,94 @@ class ExpiredLease:
     def check(self) -> None:
         assert self.writes
         assert self.writes == sorted(self.writes), "stale write over that of a later lease"
+
+
+# --- asyncio programs
+
+
+@attrs.define
+class LateReservation:
+    """A cancellation overtakes the reservation that has timed out. The correction remembers cancellations."""
+
+    is_corrected: bool
+    held: set[str] = attrs.Factory(set)
+    cancelled: set[str] = attrs.Factory(set)
+
+    async def main(self, name: str) -> None:
+        async with open_node(name, Stock(self), api=rpcnet.ext.asyncio) as node:
+            stock = node.stub(Stock, timeout=2)
+            while True:
+                await asyncio.sleep(1)
+                order = uuid.uuid4().hex[:8]
+                try:
+                    await stock.reserve(order)
+                except rpcnet.RpcNetError:
+                    with suppress(rpcnet.RpcNetError):
+                        await stock.cancel(order)
+
+    def check(self) -> None:
+        assert self.held
+        assert not self.held & self.cancelled, f"cancelled but held: {sorted(self.held & self.cancelled)}"
+
+
+@rpcnet.service(asyncio=True)
+@attrs.define
+class Stock:
+    database: LateReservation
+
+    @rpcnet.rpc
+    async def reserve(self, order: str) -> None:
+        await asyncio.sleep(0.05)  # so a request that arrives together with its CANCEL frame has no effect
+        if not (self.database.is_corrected and order in self.database.cancelled):
+            self.database.held.add(order)
+
+    @rpcnet.rpc(idempotent=True)
+    async def cancel(self, order: str) -> None:
+        self.database.cancelled.add(order)
+        self.database.held.discard(order)
+
+
+@attrs.define
+class LateFill:
+    """A fill of a shared cache arrives after the next invalidation. The correction compares their versions."""
+
+    is_corrected: bool
+    cached: dict[str, int] = attrs.Factory(dict)
+    invalidated: dict[str, int] = attrs.Factory(dict)
+    versions: Counter[str] = attrs.Factory(Counter)
+    stale: list[tuple[str, int]] = attrs.Factory(list)
+
+    async def main(self, name: str) -> None:
+        async with open_node(name, Cache(self), api=rpcnet.ext.asyncio) as node:
+            cache, key = node.stub(Cache, timeout=2), f"price-{name}"
+            while True:
+                with suppress(rpcnet.RpcNetError):
+                    await cache.fill(key, self.versions[key])
+                self.versions[key] += 1
+                with suppress(rpcnet.RpcNetError):
+                    await cache.invalidate(key, self.versions[key])
+                    await asyncio.sleep(2)
+                    if self.cached.get(key, self.versions[key]) < self.versions[key]:
+                        self.stale.append((key, self.cached[key]))
+                await asyncio.sleep(0.1)
+
+    def check(self) -> None:
+        assert self.invalidated
+        assert not self.stale, f"stale read: {self.stale[0]}"
+
+
+@rpcnet.service(asyncio=True)
+@attrs.define
+class Cache:
+    store: LateFill
+
+    @rpcnet.rpc
+    async def fill(self, key: str, version: int) -> None:
+        await asyncio.sleep(0.05)
+        if not (self.store.is_corrected and version < self.store.invalidated.get(key, 0)):
+            self.store.cached[key] = version
+
+    @rpcnet.rpc(idempotent=True)
+    async def invalidate(self, key: str, version: int) -> None:
+        self.store.invalidated[key] = max(version, self.store.invalidated.get(key, 0))
+        self.store.cached.pop(key, None)

@@ -1,4 +1,4 @@
-"""The search of the manual finds six planted bugs, and passes their corrections. ``--release -s`` prints its cost."""
+"""The search of the manual finds eight planted bugs, and passes their corrections. ``--release -s`` prints its cost."""
 
 from __future__ import annotations
 
@@ -6,15 +6,26 @@ from functools import partial
 
 import pytest
 import trio
-from _planted_bugs import HOSTS, DoubleCharge, ExpiredLease, LostUpdate, MissedRestart, StaleLock, TwoLeaders
+from _planted_bugs import (
+    HOSTS,
+    DoubleCharge,
+    ExpiredLease,
+    LateFill,
+    LateReservation,
+    LostUpdate,
+    MissedRestart,
+    StaleLock,
+    TwoLeaders,
+)
 
 from _fault_search import search
-from rpcnet.testing import Bounce, FaultSchedule, HostGone, Partition, Pause, SimulatedCluster, run
+from rpcnet.testing import Bounce, FaultSchedule, HostGone, Partition, Pause, SimulatedCluster, SlowLink, run
 from rpcnet.testing.strategies import fault_schedules
 
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
 SCHEDULES = fault_schedules(nodes=3, seconds=30)
+SLOW_RING = [SlowLink(at, node, (node + 1) % 3, 3, 4) for at in (3, 12) for node in range(3)]
 BUGS = {
     DoubleCharge: ("charged twice", [Bounce(0.5, 0), Bounce(0.5, 1)]),
     StaleLock: ("never released", [Bounce(0.5, node) for node in range(3)]),
@@ -22,14 +33,21 @@ BUGS = {
     TwoLeaders: ("issued twice", [Partition(0, (1, 2), 20)]),
     LostUpdate: ("lost update", [Pause(0, 0, 3)]),
     ExpiredLease: ("stale write", [Pause(0.2, 0, 6), Pause(0.2, 1, 8), Pause(0.2, 2, 8), Pause(6.9, 0, 8)]),
+    LateReservation: ("cancelled but held", SLOW_RING),
+    LateFill: ("stale read", SLOW_RING),
 }
 """The symptom of each program, and faults that cause it whichever node has the lock or the lease at first."""
+RACES = {
+    LateReservation: r"(?s)held: \[[^\n]*('\w+').*serves Stock.cancel\(\1\).*serves Stock.reserve\(\1\)",
+    LateFill: r"(?s)read: \(('\S+'), (\d+).*serves Cache.invalidate\(\1.*serves Cache.fill\(\1, \2\)",
+}
+"""The asyncio programs, and the competing calls that their reports show."""
 
 
 async def scenario(program: type, cluster: SimulatedCluster, *, is_corrected: bool, schedule: FaultSchedule) -> None:
     application = program(is_corrected)
     for name in HOSTS:
-        await cluster.spawn(application.main, name, name=name)
+        await cluster.spawn(application.main, name, name=name, asyncio=program in RACES)
     await cluster.converged()
     await cluster.play(schedule)
     await cluster.converged(within=60)
@@ -46,7 +64,7 @@ def test_a_lost_host_is_replaced_before_the_check() -> None:
 def test_a_fault_reveals_the_bug_unless_it_is_corrected(program: type) -> None:
     symptom, faults = BUGS[program]
     run(partial(scenario, program, is_corrected=False, schedule=FaultSchedule(3)))
-    with pytest.raises(AssertionError, match=symptom):
+    with pytest.raises(AssertionError, match=RACES.get(program, symptom)):
         run(partial(scenario, program, is_corrected=False, schedule=FaultSchedule(3, faults)))
     run(partial(scenario, program, is_corrected=True, schedule=FaultSchedule(3, faults)))
 
@@ -59,6 +77,9 @@ def test_the_search_finds_the_bug_and_shrinks_it_to_two_faults(program: type) ->
     found = search(partial(scenario, program, is_corrected=False), SCHEDULES, BUGS[program][0])
     assert found.schedule is not None
     assert 1 <= len(found.schedule.faults) <= 2
+    if program in RACES:
+        with pytest.raises(AssertionError, match=RACES[program]):
+            run(partial(scenario, program, is_corrected=False, schedule=found.schedule))
 
 
 @pytest.mark.release
