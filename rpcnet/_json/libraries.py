@@ -25,7 +25,7 @@ from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema, is_foreign_hook, schema_parts
 from rpcnet._types.custom_types import custom_type_of
 from rpcnet._types.models import read_model
-from rpcnet._types.pydantic_classes import validates_by_name
+from rpcnet._types.pydantic_classes import HIDES_NOTHING, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator
 
 MASK = "**********"
@@ -213,7 +213,7 @@ def serializer_of(adapter: Any) -> Any:
         )
     except TypeError:  # this version always takes the serializers of the models inside
         if CoreSchema(schema).may_hide(schema):
-            raise TypeError("this pydantic hides nothing inside an Iterable; upgrade it, or annotate a list") from None
+            raise TypeError(HIDES_NOTHING) from None
         return adapter.serializer
 
 

@@ -40,7 +40,7 @@ from rpcnet._types.annotations import (
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
 from rpcnet._types.models import is_typed_dict
-from rpcnet._types.pydantic_kinds import is_root_model
+from rpcnet._types.pydantic_kinds import field_reader, is_root_model
 from rpcnet._types.text_types import text_type
 
 from .layouts import JsonField, Layout, layout_of
@@ -165,7 +165,12 @@ class Writers:
         if is_root:
             write_root = steps[0][2] or _same
             return lambda value: write_root(value.root)
-        write = _object(steps, layout, dict.get if is_typed_dict(described.type) else getattr, by_alias=is_fastapi)
+        write = _object(
+            steps,
+            layout,
+            dict.get if is_typed_dict(described.type) else field_reader(described.type),
+            by_alias=is_fastapi,
+        )
         if (extra := extra_of(described)) is not None:
             write = _with_extra(write, self.of(extra, written_extra(described)), layout)
         if not is_fastapi:

@@ -20,6 +20,7 @@ The rules of this file:
 from __future__ import annotations
 
 import collections.abc
+import contextlib
 import dataclasses
 import datetime as dt
 import decimal
@@ -614,10 +615,12 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
             name: attrs.evolve(one, annotation=_filled(one.annotation, described)) for name, one in fields.items()
         }
     if not is_typed_dict(described.type) and not _is_pydantic(described):
-        return fields
+        return {name: _with_known_members(field) for name, field in fields.items()}
     token = _adapting.set((*_adapting.get(), described))
     try:
         fields = {name: _adapted(described, field) for name, field in fields.items()}
+        if is_typed_dict(described.type):
+            return {name: _with_known_members(field) for name, field in fields.items()}
         if any(field.delegate for field in fields.values()):  # other classes keep their released encoding
             fields |= {
                 name: delegated(described.type, one) for name, one in fields.items() if _is_nominal(described, one)
@@ -658,6 +661,17 @@ def _adapted(owner: Annotation, field: Field) -> Field:
     return delegated(owner.type, field)
 
 
+def _with_known_members(field: Field) -> Field:
+    """Return a field without the members of its unions that rpcnet cannot send, if more than None is left."""
+    try:
+        rest = without_opaque(field.annotation, _is_unknown)
+    except Unsupported:
+        return field
+    if rest is field.annotation or rest is OPAQUE or rest is type(None):
+        return field
+    return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
+
+
 def _is_nominal(owner: Annotation, field: Field) -> bool:
     """Return whether a field may hold other types than it names, such as "2030" for a date."""
     if field.declared is not None or not has_own_schema(
@@ -676,7 +690,13 @@ def _is_nominal(owner: Annotation, field: Field) -> bool:
 def _is_opaque(annotation: Any) -> bool:
     """Return whether nothing can send the values of a type; raises ``Unsupported`` if there is advice for it."""
     cls = typing.get_origin(annotation) or annotation
-    if not isinstance(cls, type) or _is_class(cls) or not is_opaque_class(cls):
+    return isinstance(cls, type) and is_opaque_class(cls) and _is_unknown(annotation)
+
+
+def _is_unknown(annotation: Any) -> bool:
+    """Return whether rpcnet cannot send a class without fields; raises like :func:`_is_opaque`."""
+    cls = typing.get_origin(annotation) or annotation
+    if not isinstance(cls, type) or _is_class(cls):
         return False
     try:
         describe(annotation)
@@ -690,10 +710,13 @@ def _is_opaque(annotation: Any) -> bool:
 def _has_converter(annotation: Any) -> bool:
     """Return whether rpcnet converts an annotation, apart from the pydantic classes in it."""
     try:
-        collections.deque(_walk("", annotation, {}, lambda part: not _is_pydantic(part), with_extra=False), 0)
+        found = [
+            part for _, _, part in _walk("", annotation, {}, lambda part: not _is_pydantic(part), with_extra=False)
+        ]
     except ConfigError:
         return False
-    return True
+    classes = (part for part in found if part.form is Form.CLASS and not _is_pydantic(part))
+    return not any(field.is_partial for part in classes for field in fields_of(part).values())
 
 
 @_cached
@@ -703,14 +726,14 @@ def extra_of(described: Annotation) -> Any:
     if model is None or model.extra is None:
         return None
     written = _filled(model.extra, described)
-    try:
+    with contextlib.suppress(ConfigError, Unsupported):
         collections.deque(_walk("", written, {}, with_extra=False), 0)
         if not model.is_validated:
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
-    except (ConfigError, Unsupported):
-        is_delegated = model.is_validated and not has_costly_extra(described.type)
-        return Any if is_delegated else type(None)  # the class still works without extra fields
-    return written
+        if _has_converter(written):
+            return written
+    is_delegated = model.is_validated and not has_costly_extra(described.type)
+    return Any if is_delegated else type(None)  # the class still works without extra fields
 
 
 _WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()

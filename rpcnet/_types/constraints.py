@@ -131,6 +131,9 @@ def _checks(metadata: Iterable[Any]) -> Iterator[Any]:
         names = _class_names(one, "pydantic", "annotated_types")
         if is_field_info(one):
             yield from _checks(one.metadata)
+        elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(one):  # the sender chooses the member
+            if others := {name: value for name, value in vars(one).items() if name != "union_mode"}:
+                yield from importlib.import_module("pydantic").Field(**others).metadata
         elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(one):
             yield one
 
@@ -176,6 +179,8 @@ class _Rewriter:
         return self.rewrite(value, checks, (*aliases, alias)) if checks else found
 
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
+        if Any in members and not checks:  # it accepts what the other members refuse
+            return None
         found = [self.rewrite(member, checks, aliases) for member in members]
         if not any(found):
             return None

@@ -4,6 +4,7 @@ The rules of this file:
 
 * A type is *opaque* if its objects are not data, such as a function, a class or an open file. The classes of an SDK
   often allow one beside data, so opaque members are removed from unions, and only such values are rejected.
+* Outside pydantic's classes, the members that only pydantic knows are removed too.
 * Any other such field of a pydantic class is *delegated*: it is sent as the JSON data that pydantic writes for it, and
   the validator of the class reads that. The sender checks that this gives an equal value.
 * What rpcnet refuses because a peer could make it take endless time is never delegated.
@@ -29,7 +30,7 @@ from .core_schemas import CoreSchema, containers_in, schema_parts
 from .fields import Delegate, Field, Model
 from .iterables import has_raw_iterator
 from .pydantic_classes import class_parts
-from .pydantic_kinds import config_of, has_validator, is_root_model
+from .pydantic_kinds import config_of, field_reader, has_validator, is_root_model
 from .union_work import with_work_limit
 
 OPAQUE = object()
@@ -128,11 +129,12 @@ def delegated(cls: Any, field: Field) -> Field:
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # such a class only validates by alias
     by_class = _has_field_serializer(cls, name)
     is_inside = by_class and not is_root_model(cls)
+    read = field_reader(cls)
     kinds = {part["type"] for part in found}
     is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
-        if has_raw_iterator(value := getattr(owner, name), has_serializer=is_custom):
+        if has_raw_iterator(value := read(owner, name), has_serializer=is_custom):
             raise ValueError("it has a generator or another iterator; assign a list")
         serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
         data = serializer.to_python(

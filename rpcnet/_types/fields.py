@@ -82,6 +82,8 @@ class Field:
     declared: Any = None
     """The annotation in the class, if the field is sent with another one; see ``delegation.py``."""
     delegate: Delegate | None = None
+    is_partial: bool = False
+    """Whether its union has lost members that pydantic may know, so that a model leaves the class to pydantic."""
 
     @property
     def is_optional(self) -> bool:

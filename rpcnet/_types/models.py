@@ -38,6 +38,7 @@ _PYDANTIC_TYPES: Mapping[str, Any] = {
     "Json": Any,
 }
 """Classes that only occur in annotations, and the types of their values."""
+CYCLE = "nests too deep, or has a reference cycle; send a name or an id instead of an object that refers back"
 _PYDANTIC_URLS = ("_BaseUrl", "_BaseMultiHostUrl")
 
 
@@ -249,6 +250,8 @@ def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
 
 def explain(error: Exception) -> tuple[str, str]:
     """Return where and why an object is rejected, without the values in pydantic's own message."""
+    if isinstance(error, RecursionError):
+        return "", f"it {CYCLE}"
     library = type(error).__module__.partition(".")[0]
     if library == "pydantic_core" and hasattr(error, "errors"):
         first = error.errors(include_url=False, include_context=False, include_input=False)[0]

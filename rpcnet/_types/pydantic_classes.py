@@ -18,6 +18,7 @@ import collections
 import copy
 import functools
 import importlib
+import logging
 import sys
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -36,6 +37,9 @@ from .iterables import with_limited_lists, with_lists
 from .pydantic_kinds import has_validator
 from .union_work import with_work_limit
 
+logger = logging.getLogger("rpcnet.rpc")
+
+HIDES_NOTHING = "before 2.13, pydantic hides nothing inside an Iterable; upgrade it, or annotate a list"
 _Adapter = Callable[[Any], Any]
 """Converts the value of a field; returns other values as they are."""
 _Fields = dict[str, Any]
@@ -55,6 +59,9 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
     _reject_imports(cls)
     models = _Models(cls, as_json)
+    schema = cls.__pydantic_core_schema__
+    if not as_json and _version() < (2, 13) and has_iterators(cls) and CoreSchema(schema).may_hide(schema):
+        logger.warning("%s cannot be a response of the gateway: %s", cls.__name__, HIDES_NOTHING)
     return Model(
         models.fields,
         models.build,
@@ -162,7 +169,11 @@ def _extra_attributes(value: Any) -> _Fields:
 
 def validates_by_name() -> bool:
     """Return whether the installed pydantic can be told to take both names and aliases."""
-    return tuple(map(int, importlib.import_module("pydantic").VERSION.split(".")[:2])) >= (2, 11)
+    return _version() >= (2, 11)
+
+
+def _version() -> tuple[int, ...]:
+    return tuple(map(int, importlib.import_module("pydantic").VERSION.split(".")[:2]))
 
 
 class _Models:
@@ -239,7 +250,7 @@ class _Models:
         except ValueError:
             # Defaults may be invalid. They are accepted if the class creates the same ones itself.
             made = self._without(unset, given)
-            if made is None or not all(is_default(value, getattr(made, name)) for name, value in unset.items()):
+            if made is None or not all(is_default(value, vars(made)[name]) for name, value in unset.items()):
                 raise
         else:
             if self._sees_unset and not given.keys().isdisjoint(unset) and self._without(unset, given) is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from typing import Any
 
 
@@ -30,3 +31,13 @@ def is_pydantic_dataclass(cls: type) -> bool:
 def config_of(cls: Any) -> Any:
     """Return pydantic's settings for a model, a dataclass or a typed dict; empty if it has none."""
     return cls.model_config if is_pydantic_model(cls) else getattr(cls, "__pydantic_config__", {})
+
+
+def has_deprecated_fields(cls: Any) -> bool:
+    """Return whether a model has attributes that warn when they are read, and cannot be set; use its ``__dict__``."""
+    return is_pydantic_model(cls) and any(info.deprecated is not None for info in cls.model_fields.values())
+
+
+def field_reader(cls: Any) -> Callable[..., Any]:
+    """Return a function like ``getattr`` for the fields of a class, which does not warn about deprecated ones."""
+    return (lambda value, *name: vars(value).get(*name)) if has_deprecated_fields(cls) else getattr

@@ -27,6 +27,7 @@ from typing import Any, NoReturn, cast
 import attrs
 import cbor2
 
+from rpcnet._types.models import CYCLE
 from rpcnet._util.tally import Tally
 
 from .bulky import (
@@ -358,6 +359,8 @@ def reader(
 
 def reason(error: BaseException) -> str:
     """Return the message of one of ``CBOR_ERRORS``, with that of its cause."""
+    if isinstance(error, RecursionError):
+        return f"it {CYCLE}"
     cause, text = error.__cause__, str(error)
     if cause is not None:  # the tag of a large integer is an encoding detail; any other tag is the error
         text = str(cause) if str(cause).startswith("an integer") else f"{text}: {cause}"

@@ -32,6 +32,7 @@ from rpcnet._types.fields import EXTRA_KEY, Unsupported, empty_object
 from rpcnet._types.iterables import with_limited_lists
 from rpcnet._types.models import is_model
 from rpcnet._types.pydantic_classes import has_iterators
+from rpcnet._types.pydantic_kinds import has_deprecated_fields
 from rpcnet._types.rows import ROW_STATE, empty_row, is_related_rows, is_row_class, row_problem
 
 IMMUTABLE = frozenset((*PLAIN_TYPES, *LEAF_TYPES))
@@ -90,14 +91,26 @@ class Layout:
         return made
 
 
-class _RowLayout(Layout):
-    """Bypasses the attributes of a database row, which run queries and report changes to its session."""
+class _DictLayout(Layout):
+    """Bypasses the attributes of the fields."""
 
     def values(self, value: Any) -> tuple[Any, ...]:
-        return tuple([vars(value).get(name, MISSING) for name in self.names])
+        return tuple(
+            [
+                getattr(value, name, MISSING) if name in self.slots else vars(value).get(name, MISSING)
+                for name in self.names
+            ]
+        )
 
     def store(self, target: Any, name: str, value: Any) -> None:
-        vars(target)[name] = value
+        if name in self.slots:
+            super().store(target, name, value)
+        else:
+            vars(target)[name] = value
+
+
+class _RowLayout(_DictLayout):
+    """For a database row, whose attributes run queries and report changes to its session."""
 
     def copy(self, value: Any, copy_field: Callable[[Any], Any], made: Any = None) -> Any:
         made = self.new(value) if made is None else made
@@ -139,7 +152,8 @@ def layout_of(cls: type) -> Layout | None:
             with_limited_lists(value)  # the copy must not use up the iterators of the original
         return new()
 
-    return Layout(names, slots, new_with_lists if has_iterators(cls) else lambda _: new(), get)
+    kind = _DictLayout if has_deprecated_fields(cls) else Layout
+    return kind(names, slots, new_with_lists if has_iterators(cls) else lambda _: new(), get)
 
 
 def copied(value: Any, originals: dict[int, Any]) -> Any:
@@ -194,9 +208,9 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
         return saved
     layout = layout_of(type(saved))  # type: ignore[arg-type]
     if layout is not None:
-        for name in layout.names:
-            if hasattr(saved, name):
-                layout.store(value, name, restored(getattr(saved, name), originals))
+        for name, inner in zip(layout.names, layout.values(saved), strict=False):
+            if inner is not MISSING:
+                layout.store(value, name, restored(inner, originals))
     elif isinstance(saved, _SEQUENCES):
         value.clear()
         value.extend([restored(inner, originals) for inner in saved])

@@ -25,6 +25,7 @@ from typing import Any
 from rpcnet._types.delegation import inferred_json, is_partly_typed
 from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Model
 from rpcnet._types.iterables import has_raw_iterator
+from rpcnet._types.pydantic_kinds import field_reader
 
 from .copies import COPIER, IMMUTABLE, MISSING, Copier, restored
 from .scalars import Mismatch
@@ -39,7 +40,7 @@ class Rebuilder:
     def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
         self._copied, self._difference = copier.copied, copier.difference
         self._name = cls.__name__
-        self._model = model
+        self._model, self._read = model, field_reader(cls)
         self._build = model.build
         self._content = model.content
         restores = model.has_code and model.can_restore
@@ -63,7 +64,7 @@ class Rebuilder:
         arrived = self._content(made)
         if dumped:
             for name in dumped:
-                self._check_delegated(name, sent[name], getattr(made, name))
+                self._check_delegated(name, sent[name], self._read(made, name))
             sent, arrived = sent | dumped, arrived | dumped
         if model.has_code or sent != arrived:  # without code, the objects inside the fields are the same ones
             added = {name: MISSING for name in arrived if name not in content}  # unset before the validators ran

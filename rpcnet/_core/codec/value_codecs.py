@@ -21,6 +21,7 @@ from typing import Any, cast
 
 import attrs
 
+from rpcnet._types.models import CYCLE
 from rpcnet._types.union_work import with_shared_limit
 from rpcnet.errors import ApplicationError, Internal, InvalidArgument, ResourceExhausted, RpcNetError
 from rpcnet.service import MethodDefinition
@@ -294,7 +295,7 @@ class ArgumentsCodec(ValueCodec):
         except (Mismatch, MemoryError) as error:
             raise self._exhausted("arguments", error) or self.invalid(name + _problem(error, "converted")) from None
         except RecursionError:
-            raise self.invalid(f"{name}: nests too deep") from None
+            raise self.invalid(f"{name}: {CYCLE}") from None
         except (Bulky, TooLarge):
             raise
         except Exception as error:  # noqa: BLE001 - see the rules of this file

@@ -255,3 +255,17 @@ def test_check_service_generates_values_that_satisfy_the_constraints() -> None:
         ) -> PositiveInt: ...
 
     check_service(Shop, generated=10)
+
+
+def test_the_mode_of_a_union_is_not_a_constraint(caplog: pytest.LogCaptureFixture) -> None:
+    assert arrives(declared(Annotated[int | str, Field(union_mode="left_to_right")]), "1") == "1"
+    with pytest.raises(InvalidArgument, match="pattern"):
+        arrives(declared(Annotated[str | None, Field(union_mode="smart", pattern="a")]), "b")
+    assert not caplog.records
+
+
+Content = TypeAliasType("Content", "PositiveInt | list[Content] | Any")
+
+
+def test_a_union_with_any_has_no_constraints() -> None:
+    assert arrives(declared(Content), [-1]) == [-1]

@@ -409,3 +409,32 @@ def test_the_limit_on_an_iterable_counts_what_its_items_contain(item, make, monk
     with pytest.raises(InvalidArgument, match="too long"):
         sent(model(Iterable[item])(it=(make("x" * 10_000) for _ in numbers)))
     assert next(numbers) < 12
+
+
+class Span(NamedTuple):
+    start: int
+    end: int | None = None
+
+
+class AllOf(BaseModel):
+    span: Span
+    parts: "list[AllOf | AnyOf]" = []
+
+
+class AnyOf(BaseModel):
+    span: Span
+    parts: "list[AllOf | AnyOf]" = []
+    note: Json[int] | None = None  # so that the steps are counted exactly
+
+
+def test_a_recursive_union_may_have_named_tuples():
+    tree = AllOf(span=Span(1, 9), parts=[AnyOf(span=Span(3))])
+    assert round_trip(AllOf, tree) == tree
+
+
+def test_a_pydantic_that_hides_nothing_in_an_iterable_is_reported_at_the_declaration(caplog, monkeypatch):
+    monkeypatch.setattr(pydantic, "VERSION", "2.12.0")
+    codec(model(Iterable[int]))
+    assert not caplog.records
+    codec(model(Iterable[SecretStr]))
+    assert "Model cannot be a response of the gateway" in caplog.text

@@ -409,3 +409,78 @@ def test_methods_that_share_classes_have_the_hashes_of_their_own_descriptions():
 def test_only_methods_with_models_have_a_codec_without_unset_fields():
     assert codec(result=Meta).without_unset() is None
     assert cbor2.loads(codec(result=Open).without_unset().encode_result(Open(later=1))) == {"tags": [], "later": 1}
+
+
+class Table(BaseModel, extra="allow"):
+    notes: list[str] = Field([], deprecated=True)
+    phase: complex = Field(0j, deprecated="it has no effect")
+
+
+class Document(BaseModel):
+    tables: list[Table]
+    _check = pydantic.model_validator(mode="after")(lambda self: self)
+
+
+def test_deprecated_fields_are_copied_and_sent_without_a_warning():
+    value = Document(tables=[Table(), Table(notes=["a"], phase=1j, more=[1])])
+    assert round_trip(Document, value) == value
+    copy = copy_of_arguments(value)
+    assert copy == value
+    assert vars(copy.tables[1])["notes"] is not vars(value.tables[1])["notes"]
+    assert copy.tables[1].more is not value.tables[1].more
+
+
+class OtherRole(str):
+    __slots__ = ()
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source, handler):
+        return core_schema.no_info_after_validator_function(cls, core_schema.str_schema())
+
+
+class Turn(TypedDict):
+    role: Literal["user"] | OtherRole
+
+
+@dataclasses.dataclass
+class Delta:
+    details: bytes | Callable[[], bytes] | None
+
+
+@pytest.mark.parametrize(
+    ("cls", "usual", "unusual"),
+    [(Turn, {"role": "user"}, {"role": OtherRole("a")}), (Delta, Delta(b"a"), Delta(bytes))],
+)
+def test_an_unsupported_member_of_a_union_only_refuses_its_own_values(cls, usual, unusual):
+    assert round_trip(cls, usual) == usual
+    with pytest.raises(InvalidArgument, match="the other types of this field cannot be sent"):
+        sent(unusual, cls)
+
+
+def test_inside_a_model_pydantic_converts_a_class_with_such_a_member():
+    assert sent(model(Delta)(it=Delta(b"a"))) == {"it": {"details": "a"}}
+    cls = model(Turn)
+    assert type(round_trip(cls, cls(it={"role": "a"})).it["role"]) is OtherRole
+
+
+@dataclasses.dataclass
+class Folder:
+    children: "list[Folder]"
+
+
+def test_a_reference_cycle_is_named_as_the_cause():
+    folder = Folder([])
+    folder.children.append(folder)
+    with pytest.raises(InvalidArgument, match="reference cycle"):
+        sent(folder)
+    with pytest.raises(TypeError, match="reference cycle"):
+        codec(result=Folder).encode_result(folder)
+
+    class Checked(BaseModel):
+        it: Annotated[
+            Folder | complex, pydantic.PlainValidator(lambda _: folder), pydantic.PlainSerializer(lambda _: "1j")
+        ]
+
+    outer = model(Annotated[Checked, pydantic.AfterValidator(lambda same: same)])
+    with pytest.raises(InvalidArgument, match="reference cycle"):
+        sent(outer(it=Checked(it=folder)))
