@@ -23,10 +23,10 @@ from rpcnet._core.codec.conversion import Conversions, members_by_wire
 from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Conversion, Mismatch
 from rpcnet._types.annotations import Annotation, Form, describe, extra_of, fields_of, strip, union_tags
-from rpcnet._types.core_schemas import CoreSchema
+from rpcnet._types.core_schemas import CoreSchema, gets_input
 from rpcnet._types.delegation import check_lengths
 from rpcnet._types.fields import UNSET_KEY
-from rpcnet._types.pydantic_classes import encoders_of, validates_by_name
+from rpcnet._types.pydantic_classes import class_parts, encoders_of, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
 
@@ -40,6 +40,8 @@ def fields_seen_as_input(described: Annotation) -> frozenset[str]:
     """Return the fields of a pydantic class whose input code of the application can see; none for other types."""
     cls = described.type
     if described.form is not Form.CLASS or not has_validator(cls) or is_row_class(cls) or not validates_by_name():
+        return frozenset()
+    if not any(map(gets_input, class_parts(cls))):  # much quicker for a large class
         return frozenset()
     schema = CoreSchema(cls.__pydantic_core_schema__)
     return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))

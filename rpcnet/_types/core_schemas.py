@@ -102,13 +102,13 @@ def is_foreign_hook(function: Any) -> bool:
 
 def is_foreign_validator(function: Any) -> bool:
     """Return whether something is a function, and not one of pydantic's own validators."""
-    if not callable(function):
+    if not callable(function) or "_fields" in getattr(function, "__dict__", ()):  # before 2.14, it calls a named tuple
         return False
     module = getattr(getattr(function, "func", function), "__module__", None) or ""
     return not module.startswith("pydantic.") or module.endswith("_v1")  # which wraps the old kind of validators
 
 
-def _gets_input(part: Schema) -> bool:
+def gets_input(part: Schema) -> bool:
     """Return whether a schema passes its input to code of the application, before pydantic has validated it."""
     if part["type"] in ("function-before", "function-wrap", "function-plain"):
         return is_foreign_validator(part["function"]["function"])
@@ -149,14 +149,14 @@ class CoreSchema:
 
     def seen_as_input(self) -> Iterator[Schema]:
         """Yield the parts whose input code of the application can see, such as a validator with ``mode="before"``."""
-        return self._reachable([part for part in self._reachable(self.root) if _gets_input(part)])
+        return self._reachable([part for part in self._reachable(self.root) if gets_input(part)])
 
     def shows_input_of(self, name: str) -> bool:
         """Return whether such code can see a field of the class, or a part of it."""
         part = self.root
-        while not _gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
+        while not gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
             part = inner
-        return any(map(_gets_input, self._reachable(field_schemas(part).get(name, part))))
+        return any(map(gets_input, self._reachable(field_schemas(part).get(name, part))))
 
     def _reachable(self, schemas: Any) -> Iterator[Schema]:
         waiting, seen = [schemas], set[int]()

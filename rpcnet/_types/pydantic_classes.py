@@ -30,7 +30,7 @@ import attrs
 
 from rpcnet._util.introspection import own_annotations
 
-from .core_schemas import CoreSchema, is_foreign_validator, schema_parts
+from .core_schemas import CoreSchema, gets_input, is_foreign_validator, schema_parts
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
 from .input_keys import InputKeys, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists
@@ -321,7 +321,7 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
 
 @functools.lru_cache(maxsize=1024)
 def _keys_of(cls: Any) -> InputKeys | None:
-    return input_keys(CoreSchema(cls.__pydantic_core_schema__))
+    return input_keys(CoreSchema(cls.__pydantic_core_schema__)) if any(map(gets_input, class_parts(cls))) else None
 
 
 def _takes_names(part: Mapping[str, Any]) -> bool:

@@ -3,6 +3,7 @@
 import dataclasses
 
 import pydantic
+from _accounts import HAS_EXCLUDE_IF
 from _sites import call, in_asyncio, in_both_styles, site
 
 import rpcnet
@@ -12,7 +13,9 @@ import rpcnet
 class Login:
     name: str = dataclasses.field(default="shop", metadata={"exclude": False})
     password: str = dataclasses.field(default="hunter2", metadata={"exclude": True})
-    hint: str = dataclasses.field(default="hunter3", metadata={"exclude_if": bool})
+    hint: str = dataclasses.field(
+        default="hunter3", metadata={"exclude_if": bool} if HAS_EXCLUDE_IF else {"exclude": True}
+    )
 
 
 class Account(pydantic.BaseModel):

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import pytest
 from _sites import call, in_asyncio, in_both_styles, refusal, site
-from pydantic import BaseModel, Field, PlainSerializer, SecretStr, create_model
+from pydantic import VERSION, BaseModel, Field, PlainSerializer, SecretStr, create_model
 from typing_extensions import TypedDict
 
 import rpcnet
@@ -52,6 +52,7 @@ class App:
         return it
 
 
+@pytest.mark.skipif(VERSION.startswith(("2.11.", "2.12.")), reason="this pydantic hides nothing inside an Iterable")
 @in_both_styles
 @in_asyncio
 async def test_they_arrive_and_hide_what_pydantic_hides(style):

@@ -255,8 +255,10 @@ class And(BaseModel):
     inner: "And | Or | None" = None
 
 
-class Or(And):
+class Or(BaseModel):
     op: Literal["or"]
+    name: str = ""
+    inner: "And | Or | None" = None
 
 
 @in_both_styles
