@@ -15,7 +15,6 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
-import copy
 import functools
 import importlib
 import logging
@@ -308,7 +307,11 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
     needs_no_alias = by_name and all(map(_takes_names, class_parts(cls)))
 
     def with_keys(given: Any, **options: Any) -> Any:
-        accepted = copy.copy(given) if needs_no_alias else keys.renamed(given, is_by_name=True, keeps_names=True)
+        accepted = (
+            {**given}
+            if needs_no_alias and type(given) is dict
+            else keys.renamed(given, is_by_name=True, keeps_names=True)
+        )
         try:
             return validate(accepted, by_name=by_name, **options)
         except KeyError as error:  # the class may take names too, although its validator only knows the aliases
