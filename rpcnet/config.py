@@ -420,7 +420,7 @@ class PartitionConfig:
     lost_share: float = attrs.field(default=0.2, validator=_between(0, 1))
     """Share of all members that must be lost as well.
 
-    Members that fail one after another lose their vote at each stable point. With ``least_lost=1`` and
+    On a writable side, failed members lose their vote within about a minute. With ``least_lost=1`` and
     ``lost_share=0``, every failed member keeps its vote until it returns, leaves, or is forgotten after
     ``dead_reap_after``. This is safer if nodes that were cut off may return while others fail, but every crash counts
     until it is repaired.

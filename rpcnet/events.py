@@ -221,7 +221,7 @@ class PartitionDetected(ClusterEvent):
     reachable: tuple[NodeInfo, ...]
     """The nodes on this side, including this one."""
     unreachable: tuple[NodeInfo, ...]
-    """The members of the last stable point that this node cannot reach."""
+    """The known members that this node cannot reach."""
     status: PartitionStatus
     """Which side this node is on, according to the configured strategy."""
     zones: tuple[str, ...] = ()

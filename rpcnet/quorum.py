@@ -4,8 +4,8 @@ The rules of this file:
 
 * A strategy is a value, and every node of a cluster must use the same one. It is evaluated in one place, from what that
   node sees.
-* Only the members of the last stable point count. A node that joined later has no vote, on any side, until the cluster
-  is whole again.
+* With ``KeepMajority`` and ``KeepOldest``, the voters of a writable side follow its members within about a minute.
+  A node that joins another side has no vote.
 * A node that starts on a side that is not writable is not writable either, until it meets a side that is;
   ``StaticQuorum`` counts the node instead. Once all older nodes of that side are gone, only stopping all of its nodes
   together ends that state.

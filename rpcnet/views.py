@@ -29,7 +29,7 @@ class PartitionView:
     reachable: tuple[NodeInfo, ...]
     """The nodes that are currently alive, including this one, sorted by id."""
     unreachable: tuple[NodeInfo, ...]
-    """The members of the last stable point that have failed, or did not refute a suspicion in time, sorted by id."""
+    """The known members that have failed, or did not refute a suspicion in time, sorted by id."""
     since: float
     """When ``status`` last changed, in Trio time."""
     is_suspected: bool

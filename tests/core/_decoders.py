@@ -70,6 +70,7 @@ from rpcnet._core.membership.messages import (
 )
 from rpcnet._core.membership.metadata import digest_of
 from rpcnet._core.membership.swim import Emit, SendDatagram, SwimMachine
+from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing
 from rpcnet._services.keys import KeyRule
 from rpcnet.config import GossipConfig
 from rpcnet.errors import Hop, Internal, InvalidArgument, ProtocolError, ResourceExhausted
@@ -398,6 +399,11 @@ DECODERS: Mapping[str, Decoder] = {
         _values(lambda one, data: one.decode_application_error("Lost", data)), _seeds(_fields), ()
     ),
     "datagrams": Decoder(decode_datagram, _DATAGRAMS, (MessageError,)),
+    "standings": Decoder(
+        decode_standing,
+        [encode_standing(AskStanding("ab" * 16, 2.0)), encode_standing(Standing("ab" * 16, 2.0, 7.0))],
+        (MessageError,),
+    ),
     "user strings": Decoder(decode_user, _STRINGS, (MessageError,)),
     "exchange requests": Decoder(lambda data: answer(data, _VIEW, 1.0), _REQUESTS, (MessageError,)),
     "exchange answers": Decoder(_asked, _ANSWERS, (MessageError,)),

@@ -13,7 +13,7 @@ from rpcnet._core.membership.swim import SendDatagram, SwimMachine
 
 __all__ = ["MEMBERSHIP", "run_decoders", "run_machine"]
 
-MEMBERSHIP = ("datagrams", "user strings", "exchange requests", "exchange answers", "bodies of tags")
+MEMBERSHIP = ("datagrams", "user strings", "standings", "exchange requests", "exchange answers", "bodies of tags")
 """The decoders of membership."""
 
 _LIFETIME = 500
