@@ -74,7 +74,7 @@ WAYS = {
     "uvloop": pytest.mark.skipif(sys.platform == "win32", reason="uvloop does not run on Windows"),
     "without-readers": (),
     "trio": needs_trio_asyncio,
-    "simulation": needs_trio_asyncio,
+    "simulation": (),
 }
 
 

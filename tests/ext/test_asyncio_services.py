@@ -20,7 +20,6 @@ import rpcnet
 import rpcnet.ext.asyncio as aio
 from _asyncio_loops import in_loops
 from _stepping import run_program
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet.service import Kind, definition_of
 
 pytestmark = pytest.mark.traced
@@ -398,7 +397,6 @@ async def test_the_node_and_the_drain_of_the_current_call_are_awaited_from_async
         assert await call == "draining"
 
 
-@needs_trio_asyncio
 def test_a_handler_awaits_the_stubs_of_a_trio_program() -> None:
     async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:
         shop = Shop()
@@ -559,7 +557,6 @@ class InTrio:
         return user.get()
 
 
-@needs_trio_asyncio
 def test_asyncio_middleware_gives_the_server_of_a_trio_program_a_loop() -> None:
     async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:
         async with rpcnet.Node(services=[InTrio()], middleware=[authenticate], security=cluster.security) as node:

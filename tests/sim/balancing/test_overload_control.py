@@ -19,7 +19,6 @@ import trio
 from trio.testing import MockClock
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._simulator.net.memory_threads import run_plain
 from rpcnet._util.threads import set_thread_runner
 from rpcnet.testing import SimulatedCluster, run
@@ -390,7 +389,6 @@ def in_asyncio(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setitem(globals(), "serving", lambda cluster, **settings: original(cluster, *middleware, **settings))
 
 
-@needs_trio_asyncio
 @pytest.mark.release
 @pytest.mark.usefixtures("in_asyncio")
 @pytest.mark.parametrize("method", ["compute", "wait_and_compute", "use_pool"])
@@ -399,7 +397,6 @@ def test_asyncio_handlers_are_protected_in_the_same_way(method: str) -> None:
     test_bursts_that_can_be_served_in_time_are_not_refused(method)
 
 
-@needs_trio_asyncio
 @pytest.mark.release
 @pytest.mark.usefixtures("in_asyncio")
 def test_asyncio_handlers_are_limited_by_their_number_but_not_while_they_poll() -> None:
@@ -414,7 +411,6 @@ def test_asyncio_handlers_are_limited_by_their_number_but_not_while_they_poll() 
     test_calls_that_wait_for_max_running_handlers_are_refused_in_time()
 
 
-@needs_trio_asyncio
 @pytest.mark.slow
 @pytest.mark.usefixtures("in_asyncio")
 @pytest.mark.parametrize("in_asyncio", ["started-directly"], indirect=True)

@@ -15,7 +15,6 @@ import trio
 from numpy.typing import NDArray
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._simulator.net.memory_threads import run_plain
 from rpcnet._util.context import inherited_deadline
 from rpcnet._util.threads import set_thread_runner
@@ -121,7 +120,7 @@ async def outcomes(stub, numbers, *, timeouts=None, cancel_after=None):
     return list(found.values())
 
 
-@pytest.mark.parametrize("make", [doubler, InThread, pytest.param(InAsyncio, marks=needs_trio_asyncio)])
+@pytest.mark.parametrize("make", [doubler, InThread, InAsyncio])
 def test_a_batch_is_whatever_waits_when_the_handler_becomes_free(make):
     async def scenario(cluster):
         service = make()

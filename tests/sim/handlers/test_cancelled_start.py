@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from contextlib import AsyncExitStack
 
 import pytest
@@ -39,8 +38,6 @@ class Journal:
 
 @pytest.mark.parametrize("kind", ["trio", "asyncio", "shielded"])
 def test_a_cancelled_start_exits_the_services_that_were_entered(kind: str) -> None:
-    if kind == "asyncio" and sys.version_info >= (3, 14):
-        pytest.skip("trio-asyncio does not run on this Python")
     steps: list[str] = []
 
     @rpcnet.service(asyncio=kind == "asyncio")

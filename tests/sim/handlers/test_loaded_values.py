@@ -18,12 +18,11 @@ import pytest
 import trio
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._services.loaded import LoadedStatistics, served_caches
 from rpcnet.testing import call_plain, run
 
 pytestmark = pytest.mark.traced
-KINDS = ["plain", "trio", pytest.param("asyncio", marks=needs_trio_asyncio)]
+KINDS = ["plain", "trio", "asyncio"]
 
 
 class Model:

@@ -12,7 +12,6 @@ import pytest
 import trio
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._core.calls.framing import FrameKind
 from rpcnet.testing import current_environment, run
 
@@ -245,7 +244,7 @@ def passing(method):
     return functools.wraps(method)(hiding(method))
 
 
-@pytest.mark.parametrize("kind", ["plain", "trio", "wrapped", pytest.param("asyncio", marks=needs_trio_asyncio)])
+@pytest.mark.parametrize("kind", ["plain", "trio", "wrapped", "asyncio"])
 def test_a_run_is_a_call_with_middleware_metrics_and_a_log(kind, caplog):
     seen, passed = [], []
 

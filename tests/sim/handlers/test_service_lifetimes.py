@@ -12,7 +12,6 @@ import pytest
 import trio
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.traced
@@ -245,7 +244,6 @@ def test_calls_and_service_objects_share_one_drain_timeout(call_seconds: float, 
     run(scenario)
 
 
-@needs_trio_asyncio
 def test_a_node_can_be_killed_while_its_asyncio_service_is_entered_and_serves_a_call() -> None:
     @rpcnet.service(asyncio=True)
     class Waiting:

@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,10 @@ import trio
 
 import rpcnet
 import rpcnet.ext.asyncio
+import rpcnet.ext.sync
 from _trio_asyncio import needs_trio_asyncio, trio_asyncio
+from rpcnet._asyncio.host import run_in_host
+from rpcnet._asyncio.nested import open_nested_loop
 from rpcnet.testing import ScenarioStuck, run
 
 
@@ -219,6 +223,46 @@ def test_the_order_of_tasks_does_not_depend_on_their_addresses():
     orders, kept = [], []
     run_program(main, check_determinism=True)
     assert orders[0] == orders[1]
+
+
+def test_trio_cancels_asyncio_tasks_in_the_order_of_their_start():
+    async def wait():
+        started.append(asyncio.current_task())
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(2)
+        cancelled.append(asyncio.current_task())
+
+    async def scenario(_):
+        async with open_nested_loop("the test") as bridge, trio.open_nursery() as nursery:
+            nursery.cancel_scope.relative_deadline = 1
+            for _ in range(20):
+                nursery.start_soon(run_in_host, bridge, wait)
+
+    started, cancelled = [], []
+    run(scenario)
+    assert cancelled == started
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_the_timeout_of_a_call_to_a_paused_node_follows_the_clock_of_its_caller(is_blocking):
+    async def main():
+        async with rpcnet.ext.asyncio.connect("a:7946") as connection:
+            blocking = rpcnet.ext.sync.connect("a:7946", timeout=2).stub(Kitchen).cook
+            cook = partial(asyncio.to_thread, blocking) if is_blocking else connection.stub(Kitchen, timeout=2).cook
+            await cook(0)
+            began = time.monotonic()
+            with pytest.raises(rpcnet.DeadlineExceeded):
+                await cook(60)
+            assert time.monotonic() - began == pytest.approx(2, abs=0.05)
+
+    async def scenario(cluster):
+        a, caller = await cluster.spawn(serve, [], name="a", asyncio=True), await cluster.spawn(main, asyncio=True)
+        cluster.set_clock_skew(caller, drift=0.2)
+        await trio.sleep(1)
+        cluster.pause(a)
+        await caller.ended.wait()
+
+    run(scenario)
 
 
 def test_a_loop_pauses_and_drifts_with_its_host():

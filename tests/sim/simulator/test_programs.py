@@ -24,7 +24,6 @@ import pytest
 import trio
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet.testing import Bounce, FaultSchedule, Partition, SimulatedCluster, on_exit, run
 
 
@@ -99,7 +98,6 @@ def test_no_code_of_a_crashed_node_runs(is_program: bool) -> None:
     run(scenario)
 
 
-@needs_trio_asyncio
 @pytest.mark.slow
 def test_a_crash_freezes_asyncio_handlers(caplog: pytest.LogCaptureFixture) -> None:
     @rpcnet.service(asyncio=True)

@@ -13,7 +13,6 @@ import trio
 import trio.lowlevel
 
 import rpcnet
-from _trio_asyncio import needs_trio_asyncio
 from rpcnet._simulator.net.memory import thread_seconds
 from rpcnet._simulator.net.memory_threads import no_threads
 from rpcnet.errors import ConfigError
@@ -189,7 +188,6 @@ def test_trio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
     run(scenario, check_determinism=True)
 
 
-@needs_trio_asyncio
 def test_asyncio_to_thread_runs_in_virtual_time_without_a_thread() -> None:
     @rpcnet.service(name="looped")
     class Looped:
