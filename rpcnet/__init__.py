@@ -68,7 +68,7 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time, _HOMES lists th
     )
     from ._core.balancing.breaker import CircuitBreaker as CircuitBreaker
     from ._core.balancing.hedging import HedgePolicy as HedgePolicy
-    from ._core.balancing.in_flight_limiter import LoadLimit as LoadLimit
+    from ._core.scheduling.load_limit import LoadLimit as LoadLimit
     from ._core.balancing.resilience import RetryPolicy as RetryPolicy
     from ._core.balancing.strategies import (
         LatencyAware as LatencyAware,
@@ -224,7 +224,7 @@ _HOMES: dict[str, tuple[str, ...]] = {
     "_core.balancing.balancing": ("LeastConnections", "LoadBalancingStrategy", "Random", "RoundRobin", "WorkerView"),
     "_core.balancing.breaker": ("CircuitBreaker",),
     "_core.balancing.hedging": ("HedgePolicy",),
-    "_core.balancing.in_flight_limiter": ("LoadLimit",),
+    "_core.scheduling.load_limit": ("LoadLimit",),
     "_core.balancing.resilience": ("RetryPolicy",),
     "_core.balancing.strategies": ("LatencyAware", "PowerOfTwoChoices", "PreferZone", "Weighted"),
     "_core.balancing.warm_policy": ("WarmPolicy",),

@@ -27,10 +27,10 @@ from ._clients.timeouts import checked_timeout
 from ._core.balancing.balancing import LoadBalancingStrategy
 from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
-from ._core.balancing.in_flight_limiter import LoadLimit
 from ._core.balancing.resilience import RetryPolicy
 from ._core.balancing.warm_policy import WarmPolicy
 from ._core.calls.bodies import encode_metadata
+from ._core.scheduling.load_limit import LoadLimit
 from ._net.endpoint import Endpoint
 from ._tasks.channels.subscriptions import EventStream, Listeners
 from ._util.blocks import Block
@@ -154,11 +154,12 @@ class ClusterClient:
             ejected=tuple(dict.fromkeys(each.node.id for each in ejections.current.values())),
             ejections=ejections.count,
             avoided=tuple((each.node.name, each.method, each.reason.value) for each in ejections.current.values()),
-            waiting=0 if caller.limiter is None else caller.limiter.waiting,
-            shed=0 if caller.limiter is None else caller.limiter.shed,
+            waiting=caller.waiting.for_room,
+            shed=caller.waiting.shed,
             cold=caller.cold,
             warm=self._prewarmer.kept(),
-            waiting_calls=dict(caller.waiting),
+            waiting_calls=caller.waiting.by_service(),
+            reported_calls=caller.waiting.by_service(reported=True),
         )
 
     def stub(

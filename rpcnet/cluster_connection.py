@@ -12,8 +12,8 @@ from ._clients.middleware import ClientCall
 from ._core.balancing.balancing import LoadBalancingStrategy
 from ._core.balancing.breaker import CircuitBreaker
 from ._core.balancing.hedging import HedgePolicy
-from ._core.balancing.in_flight_limiter import LoadLimit
 from ._core.balancing.resilience import RetryPolicy
+from ._core.scheduling.load_limit import LoadLimit
 from ._net.relay.urls import RelayUrl
 from ._net.security.identity import Security
 from ._net.seeds.seeds import Seed, SeedSource

@@ -5,6 +5,7 @@ The rules of this file:
 * The balancing strategy chooses among the nodes that advertise the service and match the selector.
 * A call with a key goes to its owner, unless the strategy uses keys itself. A strategy that does not still chooses for
   the key of a stub, which it may read without saying so; that is logged.
+* If the chosen node has no room, the strategy chooses among those that have, or the call waits (``waiting.py``).
 * ``caller.py`` makes the calls and decides when to retry.
 * A node that is ejected (``watch.py``), not ready, or was unreachable a moment ago is called only if there is no other.
 * A handler also reaches the services of its own node while that drains, if no other node is left to try.
@@ -14,11 +15,9 @@ The rules of this file:
 
 from __future__ import annotations
 
-import functools
 import logging
-from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from random import Random
 from typing import Protocol
 
@@ -29,27 +28,35 @@ from rpcnet._core.balancing.affinity import Owners, threshold_in
 from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
 from rpcnet._core.balancing.breaker import CircuitBreaker
 from rpcnet._core.balancing.hedging import HedgePolicy
-from rpcnet._core.balancing.in_flight_limiter import InFlightLimiter, LoadLimit, WaitingCall
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
 from rpcnet._core.balancing.versions import Compatibility, count_arguments, explain
+from rpcnet._core.calls.bodies import MethodEntry, SlotKind
+from rpcnet._core.calls.calls import Returned
 from rpcnet._core.registry.readiness import ready_first
 from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
+from rpcnet._core.scheduling.backlog import Reach, RemoteSlots
+from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._services.keys import key_text
-from rpcnet._tasks.channels.subscriptions import EventStream, Listeners
+from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
 from rpcnet._util.middleware import Middleware
-from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError
+from rpcnet.errors import ConfigError, NoWorkers, ResourceExhausted, StatusError, Unavailable
 from rpcnet.events import NodeInfo
 
+from .attempt import Attempt
 from .contracts import Incompatible, no_compatible_workers
 from .hedging import HedgingCaller
 from .middleware import ClientCall
 from .targets import Request, Target
+from .waiting import WaitingCalls
 
 logger = logging.getLogger("rpcnet.client")
 _MAX_COUNTED_NODES = 4096
+_SAMPLE = 32
+"""Among so many workers, a call looks for room before it asks for offers."""
 
 
 @attrs.define(eq=False)
@@ -63,7 +70,6 @@ class Registry(Protocol):
 
     def snapshot(self) -> RegistrySnapshot: ...
     def crowded(self, now: float) -> Mapping[str, float]: ...
-    def subscribe(self) -> AbstractAsyncContextManager[EventStream]: ...
 
 
 class Host(Protocol):
@@ -107,14 +113,21 @@ class ClusterCaller(HedgingCaller):
         self._owners, self._spill_over = Owners(), threshold_in(balancing)
         self._has_strategy, self._strategy_uses_keys = balancing is not None, getattr(balancing, "uses_keys", False)
         self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
-        limit = policy_or_none("limit", limit, LoadLimit)
-        self.limiter = None if limit is None else InFlightLimiter(limit)
+        self._limit = policy_or_none("limit", limit, LoadLimit)
         self._registry = host.registry
         self._compatibility = Compatibility()
         self._active: dict[str, int] = {}
         self._counts: dict[str, _Counts] = {}
-        self.waiting = Counter[str]()
-        """The calls that wait for a worker, by service."""
+        self.waiting = WaitingCalls(
+            host.endpoint,
+            host.listeners,
+            host.rng,
+            limit=self._limit,
+            active=self._active,
+            candidates=self._askable,
+            unsent=self.unsent,
+        )
+        self._with_slots, self._lane_limit = self.waiting.methods, host.endpoint.config.lane_limit_bytes
 
     def counts_by_node(self) -> dict[str, tuple[int, int, int]]:
         """Return the numbers of active, successful and failed attempts, by node id."""
@@ -124,8 +137,6 @@ class ClusterCaller(HedgingCaller):
     # --- counting
 
     def _begin(self, peer: NodeInfo) -> None:
-        if self.limiter is not None:
-            self.limiter.take(peer)
         active, node_id = self._active, peer.id
         active[node_id] = active.get(node_id, 0) + 1
 
@@ -134,15 +145,15 @@ class ClusterCaller(HedgingCaller):
         counts = self._counts.get(node_id) or self._count_for(node_id)
         if error is None:
             counts.done += 1
-        elif not isinstance(error, Incompatible):
+        elif not isinstance(error, (Incompatible, Returned)):
             counts.failed += 1
         left = active[node_id] - 1
         if left:
             active[node_id] = left
         else:
             del active[node_id]
-        if self.limiter is not None:
-            self.limiter.release(peer)
+        if self.waiting.groups:
+            self.waiting.on_worker(peer)
 
     def load_of(self, node: NodeInfo) -> int:
         return self.view_of((node,)).load(node.id)
@@ -199,8 +210,7 @@ class ClusterCaller(HedgingCaller):
         return self.watch.usable(target, nodes)
 
     def _workers_changed(self) -> None:
-        if self.limiter is not None:
-            self.limiter.wake_waiting()
+        self.waiting.refresh()
 
     def _reachable(self, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
         """Return the nodes whose last dial has not failed, or else all; the others are dialled in the background."""
@@ -213,8 +223,8 @@ class ClusterCaller(HedgingCaller):
         nodes = self._candidates(target, body)
         if state is not None and target.node is None and all(state.avoids(node.id) for node in nodes):
             nodes += self._draining_self(target, body)
-        if self.limiter is not None:
-            nodes = self.limiter.free(nodes)
+        if self._limit is not None:
+            nodes = self.waiting.below_limit(nodes, self._limit)
         if state is not None:
             nodes = state.candidates(nodes)
         if self._endpoint.redialling.unreachable and target.node is None:
@@ -266,46 +276,116 @@ class ClusterCaller(HedgingCaller):
             return ()
         return self.compatible(target, count_arguments(body), (own,))
 
-    async def _wait_for_peer(self, target: Target, body: bytes) -> NodeInfo:
-        service = target.name[0]
-        self.waiting[service] += 1
-        try:
-            return await self._wait_for_free_worker(target, body)
-        finally:
-            self.waiting[service] -= 1
-            if not self.waiting[service]:
-                del self.waiting[service]
+    # --- slots
 
-    async def _wait_for_free_worker(self, target: Target, body: bytes) -> NodeInfo:
+    def slots(self, target: Target) -> int:
+        if not self.waiting.is_job(target):
+            return 0
+        nodes = self.workers_of(target)
+        rooms = [each.room for node in nodes if isinstance(each := self.waiting.reach(target, node), RemoteSlots)]
+        return sum(rooms) * len(nodes) // max(len(rooms), 1)
+
+    def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
+        target, waiting = attempt.target, self.waiting
+        slots = waiting.reach(target, peer)
+        rule = slots.rule if isinstance(slots, RemoteSlots) else waiting.methods[target.name].rule
+        if not waiting.is_loose(target, rule, attempt.deadline):
+            return peer
+        if waiting.groups and waiting.has_backlog(target):
+            return None
+        chosen = peer if self._has_room(peer, slots) else self._other_with_room(attempt, peer)
+        if len(attempt.body) > self._lane_limit and rule.kind is not SlotKind.SHARED:
+            attempt.preferred = chosen
+            return None
+        if chosen is peer and isinstance(slots, RemoteSlots):
+            attempt.slots, attempt.is_loose = slots, True
+            slots.in_flight += 1
+        return chosen
+
+    def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
+        return (
+            slots.has_room
+            if isinstance(slots, RemoteSlots)
+            else slots is Reach.UNLIMITED or node.id not in self._active
+        )
+
+    def _other_with_room(self, attempt: Attempt[NodeInfo], full: NodeInfo) -> NodeInfo | None:
+        target = attempt.target
+        nodes = self._askable(target, attempt.body, ())
+        if len(nodes) > _SAMPLE:
+            nodes = tuple(self._rng.sample(nodes, _SAMPLE))
+        nodes = tuple(
+            [one for one in nodes if one.id != full.id and self._has_room(one, self.waiting.reach(target, one))]
+        )
+        nodes = nodes if self._limit is None else self.waiting.below_limit(nodes, self._limit)
+        return self.choose_among(nodes) if nodes else None
+
+    def _askable(self, target: Target, body: bytes, avoided: tuple[str, ...]) -> tuple[NodeInfo, ...]:
+        nodes = self._candidates(target, body)
+        if self._endpoint.redialling.unreachable and target.node is None:
+            nodes = self._reachable(nodes)
+        return (tuple([node for node in nodes if node.id not in avoided]) or nodes) if avoided else nodes
+
+    def _take_slot(self, attempt: Attempt[NodeInfo], session: ClientSession, method: MethodEntry) -> None:
+        if attempt.slots is not None:  # the connection has been replaced
+            attempt.slots.release(declines=attempt.has_offer)
+            attempt.slots, attempt.has_offer, attempt.is_loose = None, False, False
+        if session.is_draining or (slots := session.slots_of(method)) is None:
+            return
+        self.waiting.learn(attempt.target, slots.rule)
+        attempt.is_loose = self.waiting.is_loose(attempt.target, slots.rule, attempt.deadline)
+        if attempt.is_loose:
+            if not slots.has_room:
+                raise Returned
+            if len(attempt.body) > self._lane_limit and slots.rule.kind is not SlotKind.SHARED:
+                attempt.preferred = attempt.peer
+                raise Returned
+            attempt.slots = slots
+            slots.in_flight += 1
+
+    def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
+        target = attempt.target
+        if attempt.is_loose:
+            self.waiting.note_work(target)
+            if isinstance(error, Returned):
+                if attempt.preferred is None and not self.waiting.has_backlog(target):
+                    attempt.preferred = self._other_with_room(attempt, peer)
+                return True
+        is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
+        return is_gone and error.never_ran and self.waiting.survives_outage(target, attempt.deadline)
+
+    async def _start_in_turn(
+        self, request: Request, preferred: NodeInfo | None, *, only_jobs: bool = False
+    ) -> Attempt[NodeInfo] | None:
+        target, waiting = request.target, self.waiting
+        method = waiting.methods.get(target.name)
+        if method is None or not waiting.is_loose(target, method.rule, request.deadline):
+            return None
+        if request.deadline <= trio.current_time() or (only_jobs and not waiting.is_job(target)):
+            return None
+        grant = await waiting.wait_for_slot(request, preferred)
+        return None if grant is None else self._start_on(grant.node, request, grant.slots)
+
+    # --- waiting for workers
+
+    async def _wait_for_peer(self, target: Target, body: bytes) -> NodeInfo:
         until = trio.current_time() + target.wait_for_worker
         node = None
         while node is None:
-            if self.limiter is not None and self._matching(target, body):  # they are at their limit
-                workers = functools.partial(self._candidates, target, body)
-                group = (target.contracted, count_arguments(body), target.where, target.node)
-                node = await _wait_for_slot(self.limiter, target.full_name, group, workers, self._host.listeners)
+            if self._limit is not None and self._matching(target, body):  # they are at their limit
+                node = await self.waiting.wait_for_limit(target, body, self._limit)
             else:
-                await self._wait_for_workers(target, body, until)
+                with trio.move_on_at(until) as scope:
+                    await self.waiting.wait_for_worker(target, body)
+                if scope.cancelled_caught:
+                    raise self._no_workers(target, count_arguments(body))
+            if self._endpoint.is_closed:
+                raise self._no_workers(target, count_arguments(body))
             node = node or self._select(target, body)
         return node
 
-    async def _wait_for_workers(self, target: Target, body: bytes, until: float) -> None:
-        """Wait until a worker serves the method, however busy it is. A checkpoint.
-
-        Raises:
-            NoWorkers: there is none at the deadline.
-        """
-        with trio.move_on_at(until):
-            async with self._registry.subscribe() as events:
-                while not self._matching(target, body):
-                    if await anext(events, None) is None:
-                        break  # the node has stopped
-                else:
-                    return
-        raise self._no_workers(target, count_arguments(body))
-
     async def _peer_for_retry(self, target: Target, body: bytes) -> NodeInfo | None:
-        if self.limiter is None or not self._matching(target, body):
+        if self._limit is None or not self._matching(target, body):
             return await super()._peer_for_retry(target, body)
         with suppress(NoWorkers, ResourceExhausted):  # the error of the previous attempt says more
             return await self._wait_for_peer(target, body)
@@ -332,48 +412,3 @@ class ClusterCaller(HedgingCaller):
             return NoWorkers(f"no live node serves {target.name[0]}{where}")
         message = f"no live node serves a version of {target.full_name}{where} that is compatible with this call"
         return no_compatible_workers(f"{message}: {explain(limits)}", limits)
-
-
-async def _wait_for_slot(
-    limiter: InFlightLimiter,
-    name: str,
-    group: Hashable,
-    workers: Callable[[], tuple[NodeInfo, ...]],
-    listeners: Listeners,
-) -> NodeInfo | None:
-    """Wait until a worker has a free slot for a call, which must start before its task sleeps again. A checkpoint.
-
-    Args:
-        limiter: the client's limiter.
-        name: the name of the method, for messages.
-        group: identical for all calls that can use the same workers.
-        workers: returns the workers that this call can use.
-        listeners: called when workers join, leave or change.
-
-    Returns:
-        The worker; None if there is no suitable one any more.
-
-    Raises:
-        ResourceExhausted: too many calls are waiting, or this one has waited too long; nothing was sent.
-    """
-    limit, event = limiter.limit, trio.Event()
-    call = WaitingCall(group, workers, event.set)
-    why = f"every worker for {name} has {limit.max_in_flight} calls of this client in flight"
-    if not limiter.wait(call):
-        await trio.lowlevel.checkpoint()
-        raise ResourceExhausted(f"{why}, and {limit.max_waiting} wait already; see LoadLimit", never_ran=True)
-    listeners[limiter.wake_waiting] = None
-    try:
-        with trio.move_on_after(limit.max_wait):
-            await event.wait()
-    except BaseException:
-        limiter.leave(call)
-        raise
-    else:
-        node = limiter.claim(call)
-    finally:
-        if not limiter.waiting:
-            listeners.pop(limiter.wake_waiting, None)
-    if node is None and not event.is_set():
-        raise ResourceExhausted(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit", never_ran=True)
-    return node

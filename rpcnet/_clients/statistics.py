@@ -49,6 +49,8 @@ class ClientStatistics:
     """Open connections that ``keep_warm`` maintains."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """Calls that wait for a worker to appear or to have a free slot, by service; services without any are missing."""
+    reported_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
+    """Those of them that a node counts among its own ``waiting_calls``."""
     avoided: tuple[tuple[str, str, str], ...] = ()
     """The name of each ejected node, its method or ``"*"`` for all, and the reason."""
 

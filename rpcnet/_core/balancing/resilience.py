@@ -197,6 +197,11 @@ class RetryState:
         """Stop avoiding a node, because its attempt was not sent."""
         self._avoided = [avoided for avoided in self._avoided if avoided != node_id]
 
+    @property
+    def avoided(self) -> tuple[str, ...]:
+        """The ids of the nodes on which attempts were made."""
+        return tuple(self._avoided)
+
     def avoids(self, node_id: str) -> bool:
         """Return whether an attempt was made on this node."""
         return node_id in self._avoided

@@ -31,6 +31,7 @@ class Returned(ResourceExhausted):
 
     def __init__(self, message: str = "the node has no free slot") -> None:
         super().__init__(message, never_ran=True)
+        self.is_local = True  # so that it counts against no node
 
 
 def status_error_of(frame: Frame) -> StatusError:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from random import Random
 
 _STEP, _QUICK_WIDTH = 8, 32
-"""How many more workers are asked at each review, and how many may be asked before the first one."""
+"""How many more workers are asked at each review, and how many may be asked for a new call before that."""
 REVIEW_INTERVAL, _CALM_INTERVAL = 0.1, 0.5
 
 
@@ -171,7 +171,7 @@ class Backlog:
         self._asked: dict[RemoteSlots, None] = {}
         self._direct: dict[str, tuple[NodeInfo, Reach]] = {}
         """The considered workers that take calls without offers."""
-        self._with_deadline = 0
+        self._with_deadline = self._quick_width = 0
         self._repeated_at = math.inf
         self.wanted: int = 0
         """The number of calls, rounded up so that it seldom changes."""
@@ -209,8 +209,8 @@ class Backlog:
                 slots.tell()
         if preferred is not None:
             self._consider(preferred)
-        least = len(self._nodes) if self._policy is None else 1 if preferred else _STEP
-        self._widen(max(least, len(self)))
+        self._quick_width = len(self._considered) + _QUICK_WIDTH
+        self._widen(len(self._nodes) if self._policy is None else len(self._considered) + (0 if preferred else 2))
 
     def remove(self, call: QueuedCall) -> None:
         """Take a call out of the queue, if it is still there."""
@@ -274,7 +274,7 @@ class Backlog:
 
     def on_full(self) -> None:
         """Ask more workers, because one has no room."""
-        self._widen(min(max(len(self._considered) + 1, _STEP), _QUICK_WIDTH))
+        self._widen(min(len(self._considered) + 2, self._quick_width))
 
     def _widen(self, width: int) -> None:
         nodes = self._nodes

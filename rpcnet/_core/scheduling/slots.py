@@ -33,7 +33,7 @@ _FORGET_AFTER = 3 * REFRESH_INTERVAL
 _MIN_HORIZON, _MAX_HORIZON = 0.03, 1.0
 _SHORT = 5
 """Calls are short if they take less than so many horizons."""
-_WEIGHT = 0.125
+_MIN_SAMPLES, _SAMPLES = 4, 8
 
 
 class Caller(Protocol):
@@ -121,7 +121,8 @@ class SlotScheduler(Generic[C, P]):
         """The waiters that can use another offer, the next first."""
         self._unanswered: dict[_Waiter[P], int] = {}
         self._offered = self._starting = 0
-        self._costs: dict[int, float] = {}
+        self._costs: dict[int, tuple[float, int]] = {}
+        """The moving average of each method, and its number of samples."""
         self._ended_at = -math.inf
         self._is_overtaken = False
 
@@ -181,8 +182,13 @@ class SlotScheduler(Generic[C, P]):
 
     def record(self, method: int, seconds: float, now: float) -> None:
         """Record the duration of a call with a result. Errors do not count, or a broken node would prefetch most."""
-        cost = self._costs.get(method, seconds)
-        self._costs[method], self._ended_at = cost + _WEIGHT * (seconds - cost), now
+        mean, count = self._costs.get(method, (0.0, 0))
+        count += count < _SAMPLES
+        self._costs[method], self._ended_at = (mean + (seconds - mean) / count, count), now
+
+    def _cost(self, method: int, *, default: float) -> float:
+        mean, count = self._costs.get(method, (0.0, 0))
+        return mean if count >= _MIN_SAMPLES else default
 
     # --- callers
 
@@ -254,7 +260,7 @@ class SlotScheduler(Generic[C, P]):
             counts[waiter] = counts.get(waiter, 0) + 1
         for waiter, count in counts.items():
             room = capacity.slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            offer = Offer(count, capacity.slots, room, self._costs.get(waiter.method, 0.0))
+            offer = Offer(count, capacity.slots, room, self._cost(waiter.method, default=0.0))
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
 
@@ -268,7 +274,7 @@ class SlotScheduler(Generic[C, P]):
 
     def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
         """Return how many calls may wait here, so that no slot is idle while an offer travels."""
-        horizon, cost = _horizon(caller), self._costs.get(method, math.inf)
+        horizon, cost = _horizon(caller), self._cost(method, default=math.inf)
         if max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0
         work = capacity.slots * horizon

@@ -22,6 +22,7 @@ from __future__ import annotations
 import contextvars
 import enum
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from random import Random
 
 import trio
@@ -545,6 +546,19 @@ class Dialler:
             self._redialled[key] = None
             contextvars.Context().run(self._nursery.start_soon, self._redial, key)
         return True
+
+    def dial_soon(self, key: DialKey, on_end: Callable[[], None]) -> bool:
+        """Connect in the background; return False instead if the address is avoided, or its server drains."""
+        if self._nursery is None or self._open_session(key) is not None or self.avoids(*key):
+            return False
+        contextvars.Context().run(self._nursery.start_soon, self._dial_in_background, key, on_end)
+        return True
+
+    @enable_ki_protection
+    async def _dial_in_background(self, key: DialKey, on_end: Callable[[], None]) -> None:
+        with suppress(RpcNetError):
+            await self.connect(*key, Pause.ONCE, even_draining=True)
+        on_end()
 
     @enable_ki_protection
     async def _redial(self, key: DialKey) -> None:

@@ -1,0 +1,404 @@
+"""The one queue of a client: calls wait here for a worker to appear, for their ``LoadLimit``, or for a slot.
+
+``_core/scheduling/backlog.py`` has the rules of the queue. The rules of this file:
+
+* A call with a key or a fixed node has no choice, and waits at its node.
+* Every other *job*, which is a call of a method with ``concurrency``, waits here. A call that only needs a thread or a
+  handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
+* A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
+* If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping
+from functools import partial
+from math import inf
+from random import Random
+from typing import Protocol
+
+import attrs
+import trio
+
+from rpcnet._core.balancing.versions import count_arguments
+from rpcnet._core.calls.bodies import SlotKind, SlotRule
+from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Grant, QueuedCall, Reach, RemoteSlots
+from rpcnet._core.scheduling.load_limit import LoadLimit
+from rpcnet._core.scheduling.messages import PATIENT_AFTER
+from rpcnet._net.endpoint import Endpoint
+from rpcnet._net.rpc.expiries import Expiry, withdraw
+from rpcnet._tasks.channels.subscriptions import Listeners
+from rpcnet._util.bounded_dict import BoundedDict
+from rpcnet._util.context import call_maker, served_call
+from rpcnet.errors import ResourceExhausted
+from rpcnet.events import NodeInfo
+
+from .targets import Request, Target, next_order
+
+log = logging.getLogger("rpcnet.client")
+MAX_WAITING = 1_000_000
+OUTAGE_TIMEOUT = 120.0
+_MAX_METHODS = 1024
+_TIME_TO_ASK = 0.5
+"""A shorter limit on waiting could end a call before the offer of an idle worker has arrived."""
+_CONCURRENCY, _SHARED = SlotKind.CONCURRENCY, SlotKind.SHARED  # looking up the member of an enum is slow
+
+
+class Need(enum.Enum):
+    """What a call waits for."""
+
+    WORKER = enum.auto()
+    LIMIT = enum.auto()
+    SLOT = enum.auto()
+
+
+class Candidates(Protocol):
+    """Returns the workers for a call, and only the avoided ones, given by id, if there is no other."""
+
+    def __call__(self, target: Target, body: bytes, avoided: tuple[str, ...]) -> tuple[NodeInfo, ...]: ...
+
+
+@attrs.define(eq=False)
+class _Method:
+    rule: SlotRule
+    """The latest announcement of the kind for which most calls wait."""
+    policy: QueuePolicy = attrs.field(factory=lambda: QueuePolicy(1))
+    reached_at: float = -inf
+    """When it was last known to be at work."""
+    has_warned: bool = False
+
+
+class _Group:
+    """The calls that wait for the same thing on the same workers; see ``Workers``."""
+
+    def __init__(
+        self, queue: WaitingCalls, target: Target, need: Need, usable: Callable[[], tuple[NodeInfo, ...]]
+    ) -> None:
+        self._queue, self.target, self.need, self._usable = queue, target, need, usable
+        self.method = queue.methods.get(target.name) if need is Need.SLOT else None
+        self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
+        self.timer: Expiry | None = None
+        self.is_patient = False
+
+    def close(self) -> None:
+        """Free the arguments of the first call without the garbage collector."""
+        self._usable = tuple
+
+    def usable(self) -> tuple[NodeInfo, ...]:
+        return self._usable()
+
+    def reach(self, node: NodeInfo) -> RemoteSlots | Reach:
+        if self.method is None:
+            return Reach.UNLIMITED
+        reach = self._queue.reach(self.target, node)
+        if reach is Reach.DIALLING and not self._queue.dial(node):
+            return Reach.UNREACHABLE
+        is_refusing = isinstance(reach, RemoteSlots) and reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
+        return Reach.UNANNOUNCED if is_refusing else reach
+
+    def in_flight(self, node: NodeInfo) -> int:
+        return self._queue.in_flight(node)
+
+    def is_at_limit(self, node: NodeInfo) -> bool:
+        limit = self._queue.limit
+        return limit is not None and self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
+
+
+class WaitingCalls:
+    """The calls of one client that have not been sent.
+
+    Args:
+        endpoint: owns the connections.
+        listeners: are called when workers join, leave or change.
+        rng: chooses the workers to ask.
+        limit: the client's own limit.
+        active: its attempts in flight, by node id.
+        candidates: returns the workers for a call.
+        unsent: functions that return how many calls a batch has yet to make.
+    """
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        listeners: Listeners,
+        rng: Random,
+        *,
+        limit: LoadLimit | None,
+        active: Mapping[str, int],
+        candidates: Candidates,
+        unsent: Mapping[Callable[[], int], Target],
+    ) -> None:
+        self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
+        self._active, self._candidates, self._unsent = active, candidates, unsent
+        self._now = endpoint.pump.clock.current_time
+        self.methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
+        """The methods for which a worker has announced slots."""
+        self.groups: dict[Hashable, _Group] = {}
+        self._woken = Counter[str]()
+        """The calls that have a worker, and whose tasks have not run yet, by node id."""
+        self._dials: dict[str, None] = {}
+        self.shed = 0
+        """How many calls were refused."""
+
+    def by_service(self, *, reported: bool = False) -> dict[str, int]:
+        """Return how many calls wait; with ``reported``, only those that a worker counts."""
+        found = Counter[str]()
+        for group in self.groups.values():
+            if not reported or group.backlog.reports_to is not None:
+                found[group.target.name[0]] += len(group.backlog)
+        return dict(+found)
+
+    @property
+    def for_room(self) -> int:
+        """How many calls wait although they have workers."""
+        return sum([len(group.backlog) for group in self.groups.values() if group.need is not Need.WORKER])
+
+    # --- workers
+
+    def in_flight(self, node: NodeInfo) -> int:
+        """Return the calls on a node, including those that are about to be sent."""
+        return self._active.get(node.id, 0) + self._woken.get(node.id, 0)
+
+    def below_limit(self, nodes: tuple[NodeInfo, ...], limit: LoadLimit) -> tuple[NodeInfo, ...]:
+        """Return the nodes that may get another call."""
+        if not self._woken and max(self._active.values(), default=0) < limit.max_in_flight:
+            return nodes
+        return tuple([node for node in nodes if self.in_flight(node) < limit.max_in_flight])
+
+    def reach(self, target: Target, node: NodeInfo) -> RemoteSlots | Reach:
+        """Return the slots of a method on a node; ``DIALLING`` if it needs a connection."""
+        session = self._endpoint.session(node.address, node.name)
+        if session is None:
+            return Reach.DIALLING
+        entry = session.methods.get(target.name)
+        if entry is not None and (slots := session.slots.get(entry.number) or session.slots_of(entry)) is not None:
+            return slots
+        is_known = entry is not None and session.peer_hello is not None and session.peer_hello.knows_slots
+        return Reach.UNLIMITED if is_known else Reach.UNANNOUNCED
+
+    def dial(self, node: NodeInfo) -> bool:
+        """Connect to a node in the background; return False if it is unreachable, or drains."""
+        if node.id not in self._dials and self._endpoint.dial_soon(
+            (node.address, node.name), partial(self._on_dial, node)
+        ):
+            self._dials[node.id] = None
+        return node.id in self._dials
+
+    def _on_dial(self, node: NodeInfo) -> None:
+        self.on_worker(node)  # first, so that only the next review repeats a dial that has failed
+        del self._dials[node.id]
+
+    def on_worker(self, node: NodeInfo) -> None:
+        """Let the oldest calls use a worker on which a call has ended."""
+        for backlog in sorted([group.backlog for group in self.groups.values() if group.backlog], key=Backlog.oldest):
+            backlog.on_worker(node)
+
+    def refresh(self) -> None:
+        """Follow a change of the workers, or the end of the client."""
+        for group in sorted(
+            [each for each in self.groups.values() if each.backlog], key=lambda one: one.backlog.oldest()
+        ):
+            if not self._endpoint.is_closed:
+                group.backlog.refresh()
+            self._release_if_stranded(group)
+
+    # --- which calls wait for slots
+
+    def learn(self, target: Target, rule: SlotRule) -> None:
+        """Record that a worker has slots for a method."""
+        method = self.methods.get(target.name)
+        if method is None:
+            self.methods[target.name] = _Method(rule)
+        elif rule.kind is _CONCURRENCY or (
+            method.rule.kind is not _CONCURRENCY and (rule.kind is _SHARED) == (self.limit is None)
+        ):  # workers may differ, as during a deployment
+            method.rule = rule
+
+    def is_loose(self, target: Target, rule: SlotRule, deadline: float) -> bool:
+        """Return whether a call waits here for such slots, and not at its node."""
+        kind = rule.kind
+        if kind is _SHARED:
+            waits = self.limit is None and served_call.get() is None and (deadline == inf or self._is_patient(deadline))
+        else:
+            waits = kind is _CONCURRENCY or self.limit is not None
+            if kind is _CONCURRENCY and served_call.get() is not None:
+                self._warn_of_recursion(target)
+        return waits and target.node is None and not target.keys.are_used
+
+    def _is_patient(self, deadline: float) -> bool:
+        return deadline - self._now() > PATIENT_AFTER
+
+    def _warn_of_recursion(self, target: Target) -> None:
+        served, make, method = served_call.get(), call_maker.get(), self.methods.get(target.name)
+        if served is None or make is None or method is None or method.has_warned:
+            return
+        if (served.context or make(served)).method == target.full_name:
+            method.has_warned = True
+            log.warning(
+                "%s calls itself, and keeps its slot meanwhile: it waits forever when all its slots do (concurrency)",
+                target.full_name,
+            )
+
+    def is_job(self, target: Target) -> bool:
+        """Return whether a method is known to declare ``concurrency``, and a call of it can choose its worker."""
+        method = self.methods.get(target.name)
+        return method is not None and method.rule.kind is _CONCURRENCY and self.is_loose(target, method.rule, inf)
+
+    def note_work(self, target: Target) -> None:
+        """Record that a worker has had a call of a method until now."""
+        if (method := self.methods.get(target.name)) is not None:
+            method.reached_at = self._now()
+
+    def survives_outage(self, target: Target, deadline: float) -> bool:
+        """Return whether a call would wait now, even if no worker can be reached."""
+        if self._endpoint.is_closed or not (self.is_job(target) and self._is_patient(deadline)):
+            return False
+        return self._now() < self.methods[target.name].reached_at + OUTAGE_TIMEOUT
+
+    def has_backlog(self, target: Target) -> bool:
+        """Return whether older calls wait for the same slots."""
+        return any(
+            each.need is Need.SLOT
+            and each.target.name == target.name
+            and each.target.where == target.where
+            and each.backlog
+            for each in self.groups.values()
+        )
+
+    # --- waiting
+
+    async def wait_for_worker(self, target: Target, body: bytes) -> None:
+        """Wait until a worker serves a call, however busy it is, or the client has stopped. A checkpoint."""
+        await self._wait(target, body, Need.WORKER)
+
+    async def wait_for_limit(self, target: Target, body: bytes, limit: LoadLimit) -> NodeInfo | None:
+        """Wait until a worker is below the limit; see :meth:`wait_for_slot`."""
+        why = f"every worker for {target.full_name} has {limit.max_in_flight} calls of this client in flight"
+        if self.for_room >= limit.max_waiting:
+            await trio.lowlevel.checkpoint()
+            raise self._refusal(f"{why}, and {limit.max_waiting} wait already; see LoadLimit")
+        with trio.move_on_after(limit.max_wait):
+            grant = await self._wait(target, body, Need.LIMIT)
+            return None if grant is None else grant.node
+        raise self._refusal(f"{why}, and none has ended within {limit.max_wait:g} s; see LoadLimit")
+
+    async def wait_for_slot(self, request: Request, preferred: NodeInfo | None) -> Grant | None:
+        """Wait for a slot. The call must start before its task sleeps again. A checkpoint.
+
+        Returns:
+            None if no worker can be reached, or the deadline has passed.
+
+        Raises:
+            ResourceExhausted: too many calls wait, or this one has waited too long or would be late; nothing was sent.
+        """
+        target, limit = request.target, self.limit
+        why = f"no worker for {target.full_name} has a free slot"
+        timeout, setting = self.methods[target.name].rule.queue_timeout, "queue_timeout"
+        if limit is not None and self.for_room >= max(limit.max_waiting, 1):
+            await trio.lowlevel.checkpoint()
+            raise self._refusal(f"{why}, and {self.for_room} calls wait already; see LoadLimit")
+        if limit is not None and limit.max_wait < timeout:
+            timeout, setting = limit.max_wait, "LoadLimit"
+        with trio.move_on_at(min(trio.current_time() + max(timeout, _TIME_TO_ASK), request.deadline)):
+            return await self._wait(target, request.body, Need.SLOT, request, preferred)
+        if trio.current_time() >= request.deadline:
+            return None
+        raise self._refusal(f"{why} after {timeout:g} s ({setting})")
+
+    def _refusal(self, message: str) -> ResourceExhausted:
+        self.shed += 1
+        return ResourceExhausted(message, never_ran=True)
+
+    async def _wait(
+        self, target: Target, body: bytes, need: Need, request: Request | None = None, preferred: NodeInfo | None = None
+    ) -> Grant | None:
+        order, deadline = (next_order(), inf) if request is None else (request.order, request.deadline)
+        avoided = () if request is None else request.state.avoided
+        is_patient = request is not None and self._is_patient(deadline)
+        key = (target.contracted, count_arguments(body), target.where, target.node, need, avoided, is_patient)
+        if key not in self.groups:
+            self._open(key, _Group(self, target, need, partial(self._candidates, target, body, avoided)))
+        group, woken, outcomes = self.groups[key], trio.Event(), list[Grant | float | None]()
+        if len(group.backlog) >= MAX_WAITING:
+            raise self._refusal(f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more")
+
+        def wake(outcome: Grant | float | None) -> None:
+            if isinstance(outcome, Grant):
+                self._woken[outcome.node.id] += 1
+            outcomes.append(outcome)
+            woken.set()
+
+        call, group.is_patient = QueuedCall(order, deadline, self._now(), wake), is_patient
+        try:
+            group.backlog.add(call, preferred)
+            group.backlog.refuse_late(self._now())
+            if len(group.backlog) == 1:
+                self._release_if_stranded(group)
+            await woken.wait()
+        except BaseException:
+            group.backlog.remove(call)
+            if outcomes and isinstance(outcomes[0], Grant):
+                self._pass_on(outcomes[0])
+            raise
+        finally:
+            if not group.backlog and self.groups.get(key) is group:
+                self._close(key)
+        if isinstance(outcome := outcomes[0], Grant):
+            self._claim(outcome)
+        elif outcome is not None:
+            raise self._refusal(
+                f"the workers of {target.full_name} are overloaded: the call would wait {outcome:.2f} s for a slot, "
+                f"and has {deadline - self._now():.2f} s left"
+            )
+        return outcome
+
+    def _claim(self, grant: Grant) -> None:
+        self._woken[grant.node.id] -= 1
+        if not self._woken[grant.node.id]:
+            del self._woken[grant.node.id]
+
+    def _pass_on(self, grant: Grant) -> None:
+        self._claim(grant)
+        if grant.slots is not None:
+            grant.slots.release(declines=True)
+        self.on_worker(grant.node)
+
+    def _open(self, key: Hashable, group: _Group) -> None:
+        self.groups[key] = group
+        self._listeners[self.refresh] = self._endpoint.on_close[self.refresh] = None
+        if group.method is not None:
+            group.timer = self._endpoint.expiries.add(self._now() + REVIEW_INTERVAL, partial(self._review, group))
+
+    def _close(self, key: Hashable) -> None:
+        group = self.groups.pop(key)
+        if group.timer is not None:
+            withdraw(group.timer)
+        if group.method is not None:
+            group.method.policy.on_empty(self._now())
+        group.close()
+        if not self.groups:
+            self._listeners.pop(self.refresh, None)
+            del self._endpoint.on_close[self.refresh]
+
+    def _review(self, group: _Group) -> None:
+        name, now = group.target.name, self._now()
+        first = next(each for each in self.groups.values() if each.target.name == name and each.need is Need.SLOT)
+        unsent = sum([count() for count, target in self._unsent.items() if target.name == name and group is first])
+        pause = group.backlog.review(now, unsent)
+        self._release_if_stranded(group)
+        group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))
+
+    def _release_if_stranded(self, group: _Group) -> None:
+        backlog = group.backlog
+        if self._endpoint.is_closed:
+            backlog.release_all()
+        elif backlog.reports_to is not None:
+            self.note_work(group.target)
+        elif group.need is Need.WORKER or (group.is_patient and self.survives_outage(group.target, inf)):
+            return
+        elif backlog.is_stranded:
+            backlog.release_all()

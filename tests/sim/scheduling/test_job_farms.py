@@ -1,0 +1,370 @@
+"""A call waits at its caller until some node can start it."""
+
+import functools
+import inspect
+import os
+from collections import Counter
+from contextlib import nullcontext, suppress
+from random import Random
+
+import pytest
+import trio
+from _farms import Farm, Jobs, batch
+
+import rpcnet
+from rpcnet._core.scheduling.messages import Demand
+from rpcnet.testing import run
+
+pytestmark = pytest.mark.traced
+slow = functools.partial(pytest.param, marks=pytest.mark.slow)
+LIMITS = ["concurrency", slow("max_threads"), slow("max_running_handlers")]
+
+
+def simulated(scenario):
+    """Turn an async function whose first argument is a cluster into a test."""
+
+    def test(**parameters):
+        run(functools.partial(scenario, **parameters), seed=parameters.get("seed", 0))
+
+    signature = inspect.signature(scenario)
+    test.__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
+    return test
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@simulated
+async def test_callers_fill_machines_of_different_sizes_without_errors(cluster, limit):
+    farm = await Farm.make(cluster, 6, 1, 1, callers=2, limit=limit, access_log=True)
+    begun = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for number, caller in enumerate(farm.callers):
+            nursery.start_soon(batch, caller.node.stub(Jobs).once, [1.0] * 16, 16 * number)
+    assert trio.current_time() - begun < 1.1 * 4
+    served = [Counter(worker.node.statistics().served["Jobs.once"].statuses) for worker in farm.workers]
+    assert sum(served, Counter()) == {rpcnet.Status.OK: 32}
+    assert len(farm.starts) == farm.starts.total() == 32
+    for counts in (caller.node.client.statistics() for caller in farm.callers):
+        assert (counts.retries, counts.failures, sum(each.failed for each in counts.per_node.values())) == (0, 0, 0)
+    assert not any(worker.node.statistics().shed_calls for worker in farm.workers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITS)
+@simulated
+async def test_a_machine_that_joins_takes_waiting_jobs_and_a_slow_one_takes_few(cluster, limit):
+    farm = await Farm.make(cluster, 1, limit=limit)
+    await farm.add(1, slowness=4)
+    await cluster.converged()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(after, 3, farm.add, 6)
+        assert await batch(farm.client.stub(Jobs).work, [4.0] * 23) < 1.1 * 16
+
+
+async def after(seconds, function, *arguments):
+    await trio.sleep(seconds)
+    await function(*arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("is_pinned", [False, True])
+@simulated
+async def test_a_call_without_a_deadline_waits(cluster, limit, is_pinned):
+    farm = await Farm.make(cluster, 1, limit=limit)
+    stub = farm.client.stub(Jobs, node=next(iter(farm.workers)).name if is_pinned else None)
+    assert 200 <= await batch(stub.once, [100.0] * 2) < 201
+
+
+@pytest.mark.parametrize("is_pinned", [False, slow(True)])
+@simulated
+async def test_queue_timeout_ends_the_wait_for_a_slot(cluster, is_pinned):
+    farm = await Farm.make(cluster, 1, queue_timeout=1)
+    stub = farm.client.stub(Jobs, node=next(iter(farm.workers)).name if is_pinned else None)
+    with pytest.RaisesGroup(pytest.RaisesExc(rpcnet.ResourceExhausted, match="queue_timeout")):
+        await batch(stub.once, [10.0] * 2)
+    assert farm.starts.total() == 1
+
+
+@pytest.mark.slow
+@simulated
+async def test_only_a_client_with_a_load_limit_waits_for_method_limits(cluster):
+    farm = await Farm.make(cluster, 1, 3, limit="method_limits")
+    patient = rpcnet.ClusterClient(farm.callers[0].node, limit=rpcnet.LoadLimit(max_wait=60))
+    assert await batch(patient.stub(Jobs).once, [2.0] * 12) < 6.5
+    with pytest.RaisesGroup(rpcnet.ResourceExhausted):
+        await batch(farm.client.stub(Jobs).once, [2.0] * 5)
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+@simulated
+async def test_a_drain_hands_back_what_has_not_started(cluster, limit):
+    farm = await Farm.make(cluster, 1, limit=limit)
+    (worker,) = farm.workers
+    pinned = rpcnet.ClusterClient(farm.callers[0].node, retry=rpcnet.RetryPolicy(max_attempts=1)).stub(
+        Jobs, node=worker.name
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pinned.once, 0, 4)
+        nursery.start_soon(after, 2, cluster.stop, worker)
+        with trio.fail_after(3), pytest.raises(rpcnet.Unavailable) as caught:
+            await after(1, pinned.once, 1, 4)
+    assert caught.value.never_ran
+    assert farm.starts == {0: 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", LIMITS)
+@simulated
+async def test_calls_without_a_choice_starve_no_waiting_caller(cluster, limit):
+    farm = await Farm.make(cluster, 1, callers=2, limit=limit)
+    pinned = farm.callers[1].node.stub(Jobs, node=next(iter(farm.workers)).name)
+
+    async def keep_calling():
+        while True:
+            await pinned.once(-1, 1)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(keep_calling)
+        await trio.sleep(1)
+        assert await batch(farm.client.stub(Jobs).once, [1.0] * 5) < 16
+        assert farm.starts[-1] >= 5
+        nursery.cancel_scope.cancel()
+
+
+@simulated
+async def test_nodes_count_each_waiting_call_once_until_it_is_cancelled(cluster):
+    farm = await Farm.make(cluster, 1, 2)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(batch, functools.partial(farm.client.call_worker, "Jobs.once"), [10.0] * 20)
+        await trio.sleep(1)
+        counts = farm.client.statistics()
+        assert farm.backlog() == counts.waiting == counts.waiting_calls["Jobs"] == counts.reported_calls["Jobs"] == 17
+        nursery.cancel_scope.cancel()
+    await trio.sleep(0.1)
+    assert farm.backlog() == 0
+
+
+@pytest.mark.slow
+@simulated
+async def test_large_arguments_and_requests_leave_only_for_a_free_slot(cluster):
+    farm = await Farm.make(cluster, 1, callers=2)
+    busy, stub = (caller.node.stub(Jobs) for caller in farm.callers)
+    taken = []
+
+    async def chat(stub, seconds):
+        async def pauses():
+            taken.append(seconds)
+            yield seconds
+
+        async with stub.chat(pauses()) as names:
+            assert len([name async for name in names]) == 1
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(busy.once, 0, 3)
+        nursery.start_soon(chat, busy, 3)
+        nursery.start_soon(after, 1, stub.once, 1, 0, bytes(100_000))
+        nursery.start_soon(after, 1, chat, stub, 0)
+        await trio.sleep(2.5)
+        assert next(iter(farm.workers)).node.statistics().active_calls == 2
+        assert taken == [3]
+    assert farm.starts[1] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.untraced
+@simulated
+async def test_short_jobs_from_far_away_use_the_slots(cluster):
+    farm = await Farm.make(cluster, 2, 1)
+    cluster.set_latency(None, None, 0.02)
+    await batch(farm.client.stub(Jobs).once, [0.005] * 60)
+    used = 4 / await batch(farm.client.stub(Jobs).once, [0.005] * 2400)
+    print(f"{used:.0%} of the slots")
+    assert used > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.untraced
+@pytest.mark.parametrize(
+    ("limit", "seconds", "is_pinned"),
+    [("concurrency", 0.1, False), ("concurrency", 0.1, True), ("max_threads", 2, False)],
+)
+@simulated
+async def test_overload_is_refused_early_and_keeps_the_goodput(cluster, limit, seconds, is_pinned):
+    farm = await Farm.make(cluster, 2, callers=2, limit=limit)
+    (worker,), outcomes, rng = farm.workers, [], Random(1)
+
+    async def call(stub):
+        try:
+            outcomes.append(await stub.once(0, seconds * rng.uniform(0.7, 1.3)))
+        except rpcnet.StatusError as error:
+            outcomes.append(error.status.name)
+
+    stubs = [
+        each.node.stub(Jobs, timeout=10 * seconds, node=worker.name if is_pinned else None) for each in farm.callers
+    ]
+    async with trio.open_nursery() as nursery:
+        for _ in range(450):
+            nursery.start_soon(call, rng.choice(stubs))
+            await trio.sleep(rng.expovariate(6 / seconds))
+    assert outcomes.count(worker.name) > 0.9 * 150
+    assert outcomes.count("DEADLINE_EXCEEDED") < 25
+    assert worker.node.statistics().shed_calls > 250
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_member", [False, True])
+@simulated
+async def test_a_batch_survives_an_outage_of_its_caller(cluster, is_member):
+    farm = await Farm.make(cluster, 2, 2, 1)
+
+    async def program():
+        seeds = [farm.callers[0].address]
+        async with rpcnet.Node(seeds=seeds) if is_member else rpcnet.connect_cluster(seeds) as client:
+            await batch(client.stub(Jobs, timeout=3600).work, [2.0] * 30)
+        done.set()
+
+    done = trio.Event()
+    caller = await cluster.spawn(program)
+    await trio.sleep(5)
+    cluster.partition(caller, [*farm.callers, *farm.workers])
+    await trio.sleep(60)
+    cluster.repair()
+    with trio.fail_after(60):
+        await done.wait()
+    assert len(farm.starts) == 30
+
+
+@pytest.mark.slow
+@simulated
+async def test_waiting_jobs_end_if_no_worker_returns_or_their_node_stops(cluster):
+    farm = await Farm.make(cluster, 1, callers=2)
+    ended = {}
+
+    async def call(caller):
+        with pytest.raises((rpcnet.NoWorkers, rpcnet.Unavailable)):
+            await after(1, caller.node.stub(Jobs).once, 1, 1)
+        ended[caller] = trio.current_time() - begun
+
+    begun = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(farm.client.stub(Jobs).once, 0, 5)
+        for caller in farm.callers:
+            nursery.start_soon(call, caller)
+        await after(2, cluster.stop, farm.callers[1])
+        await cluster.stop(*farm.workers)
+    assert ended[farm.callers[1]] < 5
+    assert 120 < ended[farm.callers[0]] < 130
+
+
+@pytest.mark.parametrize("fault", ["unknown method", slow("ignored offers")])
+@simulated
+async def test_a_wrong_demand_holds_no_slot_of_a_busy_node(cluster, fault):
+    farm = await Farm.make(cluster, 2, callers=2)
+    (worker,) = farm.workers
+    session = await farm.callers[1].node.client._host.endpoint.connect(worker.address, worker.name)
+    entry = session.methods["Jobs", "once"]
+    session.slots_of(entry).on_offer = lambda _: None
+    session._send_demand(entry.number if fault == "ignored offers" else 999, Demand(1024))
+    assert await batch(farm.client.stub(Jobs).once, [1.0] * 8) < 5.5
+    assert session.is_closed == (fault == "unknown method")
+
+
+@rpcnet.service
+class Special:
+    @rpcnet.rpc(concurrency=1, allow="trusted")
+    async def secret(self, data: bytes) -> None: ...
+
+    @rpcnet.rpc(concurrency=1)
+    async def descend(self) -> None:
+        await rpcnet.current_node().stub(Special).descend()
+
+
+@simulated
+async def test_a_forbidden_job_gets_its_error_and_a_recursive_one_a_warning(cluster, caplog):
+    (worker,) = await cluster.start(1, services=lambda _: [Special()])
+    stub = worker.node.stub(Special, timeout=2)
+    with pytest.raises(rpcnet.PermissionDenied):
+        await stub.secret(bytes(20_000))
+    with pytest.raises(rpcnet.DeadlineExceeded):
+        await stub.descend()
+    assert caplog.text.count("Special.descend calls itself") == 1
+
+
+@pytest.mark.parametrize("value", [0, -1, 1.5, True, "2", 10**7])
+def test_an_invalid_concurrency_is_an_error_at_the_declaration(value):
+    with pytest.raises(rpcnet.ConfigError, match=r"concurrency = .*: must be a whole number from 1"):
+        rpcnet.rpc(concurrency=value)(lambda _: None)
+
+
+def test_a_batched_method_has_no_concurrency():
+    class Model:
+        @rpcnet.rpc(concurrency=2)
+        @rpcnet.batched(max_size=4)
+        def double(self, number: list[int]) -> list[int]: ...
+
+    with pytest.raises(rpcnet.ConfigError, match=r"Model\.double: concurrency cannot be combined with @batched"):
+        rpcnet.service(Model)
+
+
+@pytest.mark.slow
+@pytest.mark.untraced
+@pytest.mark.parametrize("seed", range(int(os.environ.get("FARM_SEEDS", "12"))))
+@simulated
+async def test_a_campaign_of_faults_loses_no_slot_and_starts_no_job_twice(cluster, seed):
+    rng = Random(seed)
+    farm = await Farm.make(
+        cluster,
+        *rng.choices([1, 2, 3], k=3),
+        callers=3,
+        limit=rng.choice(["concurrency"] * 2 + ["max_running_handlers", "max_threads"]),
+    )
+    callers, failed = list(farm.callers), []
+
+    async def call(stub, job):
+        await trio.sleep(rng.uniform(0, 15))
+        with trio.move_on_after(rng.uniform(0, 5)) if job % 5 == 0 else nullcontext():
+            try:
+                await stub.once(job, rng.choice([0, 0.01, 1, 3]), bytes(rng.choice([0, 0, 0, 20_000])))
+            except (rpcnet.StatusError, rpcnet.NoWorkers) as error:
+                failed.append((job, getattr(error, "never_ran", True)))
+
+    async def calls(caller, first):
+        async with trio.open_nursery() as nursery:
+            for job in range(first, first + 40):
+                nursery.start_soon(call, caller.node.stub(Jobs), job)
+
+    async def calls_until_killed(caller, first):
+        with suppress(trio.BrokenResourceError) if caller is farm.callers[2] else nullcontext():
+            await cluster.run_on(caller, calls, caller, first)
+
+    with trio.fail_after(300):
+        async with trio.open_nursery() as nursery:
+            for number, caller in enumerate(callers):
+                nursery.start_soon(calls_until_killed, caller, 100 * number)
+            for _ in range(5):
+                await after(rng.uniform(0, 3), disturb, cluster, farm, callers, rng)
+    assert max(farm.starts.values()) == 1
+    assert not any(farm.starts[job] for job, never_ran in failed if never_ran)
+    await trio.sleep(70)
+    assert farm.backlog() == 0
+    assert await batch(farm.client.stub(Jobs).once, [5.0] * sum(farm.workers.values()), 1000) < 6
+
+
+async def disturb(cluster, farm, callers, rng):
+    worker, anyone = rng.choice(list(farm.workers)), rng.choice([*farm.workers, *callers])
+    match rng.randrange(4):
+        case 0:
+            del farm.workers[worker]
+            await rng.choice([cluster.kill, cluster.crash, cluster.stop])(worker)
+            await farm.add(rng.randint(1, 3))
+        case 1:
+            cluster.pause(anyone)
+            await trio.sleep(rng.choice([0.5, 3, 12]))
+            cluster.resume(anyone)
+        case 2:
+            cluster.partition(anyone, [each for each in (*farm.workers, *callers) if each is not anyone])
+            await trio.sleep(rng.choice([0.5, 3, 12]))
+            cluster.repair()
+        case _ if len(callers) == 3:
+            await cluster.crash(callers.pop())
