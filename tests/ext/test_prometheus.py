@@ -234,6 +234,7 @@ def test_waiting_calls_are_counted_by_service_on_both_sides() -> None:
                     nursery.start_soon(node.stub(Scanner).scan)
                     nursery.start_soon(node.stub(Till, wait_for_worker=60).pay, 1)
                     await trio.sleep(0.1)
+                await trio.sleep(0.5)  # a caller reports its backlog twice a second
                 assert waiting() == {
                     ("rpcnet_server_calls_waiting", "Model"): 2,
                     ("rpcnet_server_calls_waiting", "Scanner"): 2,

@@ -409,7 +409,7 @@ NODE: tuple[Metric[NodeSeen], ...] = (
     Metric(
         "rpcnet_client_calls_waiting",
         "Calls of the node and its worker processes that wait for a worker to appear or to have a free slot.",
-        _each(lambda n: n.statistics.client.waiting_calls),
+        _each(lambda n: Counter(n.statistics.client.waiting_calls) - Counter(n.statistics.client.reported_calls)),
         ("service",),
     ),
     Metric(
