@@ -139,8 +139,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         if not self.bridge.is_ending:
             super().default_exception_handler(context)
-            if "exception" in context and "handle" in context:
-                self._report(context["exception"], "an asyncio callback")
+            error, future = context.get("exception"), context.get("future")
+            # A `_Task` is reported at the end, and libraries leave expected errors in plain futures.
+            is_expected = type(future) is asyncio.Future and not isinstance(error, AssertionError)
+            if error and not (is_expected or isinstance(future, _Task) or isinstance(error, asyncio.CancelledError)):
+                self._report(error, "an asyncio callback" if future is None else "an asyncio future, never awaited")
 
     # --- for the functions of trio-asyncio, which the services of a Trio program may use
 

@@ -361,6 +361,19 @@ def test_the_exception_of_a_task_fails_the_run_unless_it_is_retrieved(ending):
             run(scenario)
 
 
+@pytest.mark.parametrize("start", [asyncio.create_task, asyncio.Task, asyncio.gather])
+def test_the_exception_of_a_forgotten_task_fails_the_run(start):
+    async def audit():
+        raise KeyError("books")
+
+    async def main():
+        start(audit())
+        await asyncio.sleep(1)
+
+    with pytest.raises(KeyError, match="never awaited"):
+        run_program(main)
+
+
 def test_the_exception_of_a_callback_or_an_exit_code_fails_the_run():
     async def main(*callback):
         asyncio.get_running_loop().call_soon(*callback)
