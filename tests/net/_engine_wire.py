@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 
 import attrs
+from aioquic import buffer
 from aioquic.quic.connection import QuicConnection
 from aioquic.quic.events import (
     ConnectionTerminated,
@@ -30,6 +31,15 @@ CLIENT: Address = ("10.0.0.1", 7946)
 SERVER: Address = ("10.0.0.2", 7946)
 LATENCY = 0.002
 _SHORTEST_SLEEP = 0.0001  # a timer may be due again at the same time because of rounding
+
+
+def new_writer():
+    """Return a buffer to write to; from aioquic 1.10 on, that is a class of its own."""
+    return buffer.BufferWriter() if hasattr(buffer, "BufferWriter") else buffer.Buffer(capacity=8192)
+
+
+def bytes_of(writer) -> bytes:
+    return bytes(getattr(writer, "data", writer))
 
 
 @functools.cache

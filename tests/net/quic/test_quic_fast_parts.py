@@ -7,6 +7,7 @@ from typing import Any
 
 import attrs
 import pytest
+from _engine_wire import bytes_of, new_writer
 from aioquic._crypto import CryptoError
 from aioquic.buffer import Buffer, encode_uint_var  # type: ignore[attr-defined]
 from aioquic.quic.crypto import CryptoPair
@@ -66,11 +67,11 @@ def packet_ranges(draw: st.DrawFn) -> list[range]:
 @settings(max_examples=50)
 @given(packet_ranges(), st.integers(0, 1 << 20))
 def test_an_acknowledgement_is_encoded_and_decoded_as_in_aioquic(ranges: list[range], delay: int) -> None:
-    buffer = Buffer(capacity=2000)
+    buffer = new_writer()
     buffer.push_uint_var(2)
     push_ack_frame(buffer, RangeSet(ranges), delay, 1900)
     written = write_acknowledgement(ranges, delay, 1200)
-    assert written == buffer.data
+    assert written == bytes_of(buffer)
     assert read_acknowledgement(b"?" + written + b"?", 1) == (ranges, delay, 1 + len(written))
     buffer = Buffer(data=written)
     buffer.pull_uint_var()
@@ -203,7 +204,7 @@ class Twin:
             initial_rtt=0.1,
             max_datagram_size=1200,
             peer_completed_address_validation=True,
-            send_probe=lambda: None,
+            send_probe=lambda *_: None,
         )
         recovery.handshake_confirmed = True
         space = QuicPacketSpace(is_application_data=True)

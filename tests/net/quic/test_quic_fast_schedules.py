@@ -188,6 +188,17 @@ def test_the_end_of_a_stream_that_does_not_fit_in_a_packet_is_sent_later(is_fast
     assert {number for number, heard in wire.heard[1].items() if heard.ended} == set(streams)
 
 
+def test_streams_whose_packets_are_all_lost_arrive_after_the_probes_and_get_more_credit() -> None:
+    wire = Wire(window_bytes=20_000, loss=1.0, on_step=check_engines)
+    sizes = {}
+    for size in (100, 200, 300, 100_000):
+        sizes[send(wire, 0, bytes(size))] = size
+        wire.run(0.001 if size < 300 else 0.5)  # the small ones get a packet each, and a probe timeout
+    wire.loss = 0.0
+    wire.run(5)
+    assert {number: len(heard.data) for number, heard in wire.heard[1].items()} == sizes
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("reliable_peer")
 @pytest.mark.parametrize("ours", ["client", "server", "both"])

@@ -13,6 +13,7 @@ from typing import Any
 
 import attrs
 import pytest
+from _engine_wire import bytes_of, new_writer
 from _quic_engines import only_aioquic, pytest_generate_tests, quic_engine  # noqa: F401
 from _quic_pair import CLIENT, LATENCY, SERVER, Pair, TrustingSecurity, security
 from aioquic import tls
@@ -411,9 +412,9 @@ def test_a_handshake_offers_a_single_key_share() -> None:
     for groups in (None, [tls.Group.X25519]):
         context = tls.Context(is_client=True)
         context._supported_groups = groups or context._supported_groups
-        buffers = {epoch: Buffer(capacity=8192) for epoch in tls.Epoch}
+        buffers = {epoch: new_writer() for epoch in tls.Epoch}
         context.handle_message(b"", buffers)
-        hello = tls.pull_client_hello(Buffer(data=buffers[tls.Epoch.INITIAL].data))
+        hello = tls.pull_client_hello(Buffer(data=bytes_of(buffers[tls.Epoch.INITIAL])))
         assert hello.key_share is not None
         sizes.append(len(hello.key_share))
     assert sizes[0] >= sizes[1] == 1
@@ -456,11 +457,11 @@ def test_streams_in_one_datagram_are_served_in_a_reproducible_order() -> None:
 def test_the_memory_of_a_connection_in_handshake_is_limited() -> None:
     pair = Pair()
     link, _ = pair.dial()
-    frame = Buffer(capacity=64)
+    frame = new_writer()
     for number in (40_000, 8):
         frame.push_uint_var(number)
     frame.push_bytes(bytes(8))
-    frame.seek(0)
+    frame = Buffer(data=bytes_of(frame))
     context = QuicReceiveContext(
         epoch=tls.Epoch.INITIAL,
         host_cid=b"",

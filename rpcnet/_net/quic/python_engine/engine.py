@@ -13,7 +13,7 @@ The rules of this file:
 * If the server rejects early data, the data is dropped with its streams, as if nothing had been sent (RFC 9001, 4.6.2).
   It is not sent again here, because it may have been meant for the previous server process.
 
-aioquic 1.7 to 1.9 are supported. Where they differ:
+aioquic 1.7 to 1.10 are supported. Where they differ:
 
 * **Receive windows.** From 1.8 on, credit follows delivered data, and the windows double up to 16 times. rpcnet keeps
   them at their initial size (``FastConnection._open_windows``): 8 MiB per round trip is more than Python can process on
@@ -26,6 +26,9 @@ aioquic 1.7 to 1.9 are supported. Where they differ:
   certificate when the ticket has been accepted or rejected, not when it is found.
 * **Gaps.** From 1.9 on, a stream with more than 64 gaps ends its connection. rpcnet allows 1,024, see
   ``fast_streams.py``.
+* **The queue of streams** is a dict from 1.10 on, and only its streams grant credit. A probe timeout then sends two
+  probes in one flush. See ``FastConnection._write_application``.
+* **Path MTU discovery** exists from 1.10 on, and stays off: rpcnet sets the size of datagrams.
 * **Key exchange** could be X25519MLKEM768 from 1.9 on. rpcnet keeps X25519, which every released version supports.
 """
 

@@ -31,7 +31,7 @@ from aioquic.quic.connection import (
     QuicConnectionState,
     QuicNetworkPath,
 )
-from aioquic.quic.packet_builder import QuicDeliveryState
+from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
 from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.quic.stream import QuicStream
 
@@ -144,12 +144,7 @@ class FastConnection(ReceivingConnection):
             and not self.has_other_output
         ):
             return self._send_fast(established, now)
-        if GRANTS_BY_DELIVERY:
-            self._open_windows()
-        self._streams_queue = self._table.queue()
         datagrams = self._send_slow(now)
-        self._table.requeue(self._streams_queue)
-        self._streams_queue.clear()
         self._has_new_ids = any(not connection_id.was_sent for connection_id in self._host_cids)
         return datagrams
 
@@ -162,6 +157,19 @@ class FastConnection(ReceivingConnection):
             return super().datagrams_to_send(now)
         finally:
             self._max_datagram_size = full
+
+    def _write_application(self, builder: QuicPacketBuilder, network_path: QuicNetworkPath, now: float) -> None:
+        """Lend the engine the streams with output. Between two probes of one flush, a loss can add further ones."""
+        if GRANTS_BY_DELIVERY:
+            self._open_windows()
+        engine: Any = self
+        streams, is_keyed = self._table.queue(), isinstance(engine._streams_queue, dict)
+        engine._streams_queue = {each.stream_id: each for each in streams} | self._table.limits if is_keyed else streams
+        try:
+            super()._write_application(builder, network_path, now)
+        finally:
+            self._table.requeue(engine._streams_queue.values() if is_keyed else engine._streams_queue)
+            self._streams_queue.clear()
 
     def _on_keys(self) -> None:
         self._keys_since, self._former_keys_until = self._packet_number, None
