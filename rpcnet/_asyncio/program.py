@@ -22,11 +22,12 @@ def run_as_guest(main: Callable[[], Awaitable[T]]) -> T:
         finally:
             await guest.release()
 
-    with asyncio.Runner(loop_factory=_new_loop) as runner:
+    with asyncio.Runner(loop_factory=new_loop) as runner:
         return runner.run(host())
 
 
-def _new_loop() -> asyncio.AbstractEventLoop:
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Return a new event loop for this thread, which is uvloop's if that is installed."""
     if sys.platform == "win32":
         loop = asyncio.ProactorEventLoop()
     else:

@@ -153,7 +153,7 @@ def gateway(
         from rpcnet.ext.asyncio import connect_cluster  # noqa: PLC0415
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
     except ModuleNotFoundError as error:
-        raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette uvicorn httptools") from None
+        raise rpcnet.ConfigError(f"the gateway needs {error.name}: pip install starlette httptools") from None
     application = _application(options, expose)
     security = security_of(options.cluster, options.ca, options.cert, options.key)
     server = GatewayServer(

@@ -310,9 +310,9 @@ import socket, rpcnet.ext.gateway._errors as errors
 errors.WRITE_TIMEOUT = 3600
 
 class Reporting(connections._Connection):
-    async def run(self, client):
+    async def run(self, client, tls):
         client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
-        await super().run(client)
+        await super().run(client, tls)
 
     def pause_writing(self):
         super().pause_writing()
@@ -460,7 +460,7 @@ def test_mistakes_are_reported_before_anything_is_served(refusal, monkeypatch, t
     monkeypatch.setenv("RPCNET_GATEWAY_TOKEN", "")
     assert "at least 16" in refusal("--expose", "Store")
     monkeypatch.setitem(sys.modules, "rpcnet.ext.gateway._server", None)
-    assert "pip install starlette uvicorn" in refusal("--expose", "Store")
+    assert "pip install starlette httptools" in refusal("--expose", "Store")
 
 
 def test_the_command_has_the_default_limits_and_listens_on_loopback():

@@ -12,13 +12,13 @@ import sys
 from collections.abc import AsyncIterator
 
 import pytest
-import uvicorn
 from _gateway_processes import needs_program, run, slow
 from starlette.responses import Response
 
 from _stepping import PATIENCE, run_program
 from rpcnet.ext.gateway import _connections
 from rpcnet.ext.gateway._access import PERMITTED
+from rpcnet.ext.gateway._server import tls_context
 
 STEP = 1 << 19
 linux = pytest.mark.skipif(sys.platform != "linux", reason="only there, the gateway sees the buffer of a socket")
@@ -47,15 +47,10 @@ async def serving(body: bytes, max_connections: int = 2048, **tls) -> AsyncItera
         scope["state"][PERMITTED].set()
         await Response(body)(scope, receive, send)
 
-    config = uvicorn.Config(app, ws="none", lifespan="off", log_config=None, timeout_keep_alive=3600, **tls)
-    server = _connections.LimitedServer(config, max_connections, lambda: None)
     listener = socket.create_server(("127.0.0.1", 0))
-    task = asyncio.create_task(server.serve_listener(listener))
-    try:
+    context = tls_context(*tls.values()) if tls else None
+    async with (server := _connections.LimitedServer(app, listener, context, max_connections, 3600)):
         yield server._open, listener.getsockname()
-    finally:
-        server.should_exit = True
-        await task
 
 
 def download(address: tuple[str, int], tls: dict[str, str], connection: str) -> http.client.HTTPResponse:

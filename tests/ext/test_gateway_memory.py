@@ -18,7 +18,6 @@ from contextlib import asynccontextmanager
 
 import attrs
 import pytest
-import uvicorn
 from _endings import SIZE, Endings
 from _gateway_processes import ENVIRONMENT, slow, started
 from _sites import in_asyncio, in_both_styles
@@ -133,17 +132,11 @@ class Site:
 async def site(node: str, style: str) -> AsyncIterator[Site]:
     limits = GatewayLimits(max_body_bytes=3 * SIZE, max_upload_bytes=3 * SIZE)
     gateway = Gateway(["Endings"], json_style=style, limits=limits)
-    config = uvicorn.Config(gateway, ws="none", lifespan="off", log_config=None, proxy_headers=False)
-    server = _connections.LimitedServer(config, 10, lambda: None)
     security = rpcnet.Security.shared_secret(ENVIRONMENT["RPCNET_SECRET"])
     async with rpcnet.ext.asyncio.connect_cluster([node], security=security) as cluster, gateway.serving(cluster):
         listener = socket.create_server(("127.0.0.1", 0))
-        serving = asyncio.create_task(server.serve_listener(listener))
-        try:
+        async with _connections.LimitedServer(gateway, listener, None, 10, 5):
             yield Site(gateway, listener.getsockname(), cluster.stub(Endings))
-        finally:
-            server.should_exit = True
-            await serving
 
 
 async def eventually(condition) -> bool:

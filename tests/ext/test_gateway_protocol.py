@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import http.client
 import json
+import signal
 import socket
 import subprocess
 import time
@@ -24,9 +25,8 @@ from _gateway_processes import (
     store_node,
     wait_for_history,
 )
-from uvicorn.server import ServerState
 
-from _stepping import run_program
+from _stepping import PATIENCE, run_program
 from rpcnet.cli.gateway import _Options
 from rpcnet.ext.gateway._protocol import HttpConnection
 
@@ -207,7 +207,7 @@ def test_a_header_with_a_line_break_is_never_sent(caplog):
 
     async def main() -> bytes:
         loop = asyncio.get_running_loop()
-        async with await loop.create_server(lambda: HttpConnection(app, ServerState(), {}), "127.0.0.1", 0) as server:
+        async with await loop.create_server(lambda: HttpConnection(app, set(), {}), "127.0.0.1", 0) as server:
             reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
             with closing(writer):
                 writer.write(head("/"))
@@ -297,6 +297,23 @@ def test_a_connection_whose_client_does_not_read_a_finished_response_is_closed(n
                 with suppress(ConnectionError), Client(url, request("/Store/history")) as client:
                     assert client.answer()[0] == 200
                     break
+
+
+@slow
+@posix
+def test_it_needs_no_uvicorn_and_a_second_signal_cuts_the_drain_short(node):
+    prelude = "import sys; sys.modules['uvicorn'] = None"
+    with (
+        gateway(node, "--drain-timeout", "3600", prelude=prelude) as (process, url),
+        Client(url, b"") as idle,
+        Client(url, request("/Store/news", count=1, then="wait")) as events,
+    ):
+        assert b"\r\ndate: " in events.socket.recv(1000)
+        process.terminate()
+        assert idle.socket.recv(1) == b""
+        assert process.poll() is None
+        process.send_signal(signal.SIGINT)
+        assert process.wait(PATIENCE) == 1
 
 
 @slow

@@ -1,12 +1,8 @@
 """Accepts the connections of ``rpcnet gateway``, and limits their number and their idle time.
 
-uvicorn provides the settings, the signals and the drain. Its ``ServerState`` is not public, so its version has an
-upper bound.
-
 The rules of this file:
 
-* A connection counts from the moment it is accepted. uvicorn only sees it after the TLS handshake, and its own limit
-  answers 503 without closing the idle connections that cause it.
+* A connection counts from the moment it is accepted, before its TLS handshake.
 * At the limit, a new connection replaces the oldest idle one, as in nginx. So connections that send nothing, which need
   no token, cannot lock clients out. If none is idle, the new one is closed.
 * Waiting connections are accepted in groups, because an iteration of a busy loop takes long. A group is a small part of
@@ -21,11 +17,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 import sys
-from collections.abc import Callable
 
-import uvicorn
-from uvicorn.server import ServerState
+from starlette.types import ASGIApp
 
 from ._access import PERMITTED
 from ._errors import log
@@ -47,19 +42,19 @@ _ACCEPT_PAUSE = 1.0
 class _Connection(HttpConnection):
     """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request."""
 
-    _is_made = False
+    is_made = False
     has_started = False
     """Whether :meth:`run` has begun. Cancelling its task earlier would leave the socket open."""
 
-    def __init__(self, config: uvicorn.Config, server: ServerState) -> None:
+    def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], keep_alive: float) -> None:
         self._permitted, self._lost = asyncio.Event(), asyncio.Event()
-        super().__init__(config.loaded_app, server, {PERMITTED: self._permitted, RESETS: True})
-        self._config = config
+        super().__init__(app, tasks, {PERMITTED: self._permitted, RESETS: True})
+        self._keep_alive = keep_alive
 
-    async def run(self, client: socket.socket) -> None:
+    async def run(self, client: socket.socket, tls: ssl.SSLContext | None) -> None:
         """Serve a socket until it is closed. Cancelling closes it."""
         self.has_started = True
-        self._socket, tls = client, self._config.ssl
+        self._socket = client
         timeout = None if tls is None else _TLS_SHUTDOWN_TIMEOUT
         with contextlib.suppress(OSError):  # the TLS handshake has failed
             await self.loop.connect_accepted_socket(lambda: self, client, ssl=tls, ssl_shutdown_timeout=timeout)
@@ -72,7 +67,7 @@ class _Connection(HttpConnection):
     @property
     def is_idle(self) -> bool:
         """Whether it has neither a request in progress nor a response to send, or has never passed the guard."""
-        is_permitted = self._is_made and self._permitted.is_set()
+        is_permitted = self.is_made and self._permitted.is_set()
         return not is_permitted or not (self.is_running or any(self._unsent()))
 
     def _unsent(self) -> tuple[int, int, int]:
@@ -81,14 +76,14 @@ class _Connection(HttpConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._is_made = True
+        self.is_made = True
         self._check_progress(None)
         self._check_keep_alive()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost.set()
-        if self._is_made:
-            self._is_made = False
+        if self.is_made:
+            self.is_made = False
             self._progress_timer.cancel()
             self._keep_alive_timer.cancel()
         super().connection_lost(exc)
@@ -103,7 +98,7 @@ class _Connection(HttpConnection):
 
     def _check_keep_alive(self) -> None:
         idle_for = 0.0 if self.idle_since is None else self.loop.time() - self.idle_since
-        if (left := self._config.timeout_keep_alive - idle_for) > 0:
+        if (left := self._keep_alive - idle_for) > 0:
             self._keep_alive_timer = self.loop.call_later(left, self._check_keep_alive)
         else:
             self.close()
@@ -120,41 +115,51 @@ def _unsent_by_system(client: socket.socket) -> int:
     return 0
 
 
-class LimitedServer(uvicorn.Server):
-    """A uvicorn server with a limit on its connections.
+class LimitedServer:
+    """An HTTP server with a limit on its connections. It serves during ``async with``, whose end closes everything.
 
     Args:
-        config: the settings of uvicorn.
+        app: the application.
+        listener: a listening socket.
+        tls: None for plain HTTP.
         max_connections: how many connections may be open.
-        on_shutdown: called when it has stopped accepting connections.
+        keep_alive: seconds that a connection stays open between two requests.
     """
 
-    def __init__(self, config: uvicorn.Config, max_connections: int, on_shutdown: Callable[[], object]) -> None:
-        super().__init__(config)
-        self._on_shutdown = on_shutdown
-        self._max_connections = max_connections
+    def __init__(
+        self, app: ASGIApp, listener: socket.socket, tls: ssl.SSLContext | None, max_connections: int, keep_alive: float
+    ) -> None:
+        self._app, self._listener, self._tls = app, listener, tls
+        self._max_connections, self._keep_alive = max_connections, keep_alive
+        self._requests: set[asyncio.Task[None]] = set()
         self._open: dict[_Connection, asyncio.Task[None]] = {}
         """The oldest first."""
 
-    async def serve_listener(self, listener: socket.socket) -> None:
-        """Serve a listening socket until ``should_exit`` is set, and then close it and all connections."""
-        listener.setblocking(False)  # noqa: FBT003 - it takes no keywords
-        self._accepting = asyncio.create_task(self._accept(listener))
-        try:
-            await self.serve([])
-        finally:
-            # After a second Ctrl-C, uvicorn leaves requests running.
-            tasks = [self._accepting, *self.server_state.tasks, *self._open.values()]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+    async def __aenter__(self) -> None:
+        self._listener.setblocking(False)  # noqa: FBT003 - it takes no keywords
+        self._accepting = asyncio.create_task(self._accept(self._listener))
 
-    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Refuse new connections, and let the running requests end."""
+    async def __aexit__(self, *error: object) -> None:
+        await self._stop_accepting()
+        tasks = [*self._requests, *self._open.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def drain(self) -> None:
+        """Refuse new connections, and wait until the running requests have ended and their responses are sent."""
+        await self._stop_accepting()
+        for connection, task in list(self._open.items()):
+            if connection.is_made:
+                connection.shutdown()
+            else:
+                task.cancel()
+        if tasks := [*self._requests, *self._open.values()]:
+            await asyncio.wait(tasks)
+
+    async def _stop_accepting(self) -> None:
         self._accepting.cancel()
         await asyncio.wait([self._accepting])
-        self._on_shutdown()
-        await super().shutdown(sockets)
 
     async def _accept(self, listener: socket.socket) -> None:
         with listener:
@@ -181,8 +186,8 @@ class LimitedServer(uvicorn.Server):
         if len(self._open) >= self._max_connections and not self._close_idle():
             client.close()
             return
-        connection = _Connection(self.config, self.server_state)
-        task = self._open[connection] = asyncio.create_task(connection.run(client))
+        connection = _Connection(self._app, self._requests, self._keep_alive)
+        task = self._open[connection] = asyncio.create_task(connection.run(client, self._tls))
         task.add_done_callback(lambda _: self._open.pop(connection, None))
 
     def _close_idle(self) -> bool:

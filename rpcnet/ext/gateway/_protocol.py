@@ -24,19 +24,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import http
 import re
 import socket
 import struct
 import sys
+import time
 from collections import deque
 from contextvars import copy_context
+from email.utils import formatdate
 from typing import Any, cast
 from urllib.parse import unquote
 
 import httptools
 from starlette.types import ASGIApp, Message, Scope
-from uvicorn.server import ServerState
 
 from rpcnet._util.app_context import copier_of
 
@@ -139,15 +141,15 @@ class HttpConnection(asyncio.Protocol):
 
     Args:
         app: the application.
-        server: where uvicorn keeps its connections and tasks, and the date.
+        tasks: holds the task of each running request.
         state: each request gets a copy.
     """
 
     transport: asyncio.Transport
 
-    def __init__(self, app: ASGIApp, server: ServerState, state: dict[str, Any]) -> None:
+    def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], state: dict[str, Any]) -> None:
         self.loop = asyncio.get_running_loop()
-        self._app, self._server, self._state = app, server, state
+        self._app, self._tasks, self._state = app, tasks, state
         self._new_context = copier_of(copy_context())
         """A request may start in the task of the previous one, whose user it must not inherit."""
         self._unanswered: deque[_Request] = deque()
@@ -175,7 +177,6 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self._server.connections.add(cast(Any, self))
         self._has_tls = transport.get_extra_info("sslcontext") is not None
         if self._has_tls:
             self.transport.set_write_buffer_limits(_TLS_SLICE_BYTES)
@@ -187,7 +188,6 @@ class HttpConnection(asyncio.Protocol):
         }
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._server.connections.discard(cast(Any, self))
         if self._resetting is not None:
             with self._resetting, contextlib.suppress(OSError):
                 if exc is None and not (self._unanswered or self._unwritten or self._is_aborted):
@@ -211,7 +211,7 @@ class HttpConnection(asyncio.Protocol):
         return bool(self._unanswered) and not self.is_closing
 
     def shutdown(self) -> None:
-        """Close the connection after the running request; uvicorn calls this."""
+        """Close the connection after the running request."""
         if self._unanswered:
             self._unanswered[0].is_last = True
         else:
@@ -365,7 +365,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _start(self, request: _Request) -> None:
         request.task = self.loop.create_task(self._answer(request), context=self._new_context())
-        self._server.tasks.add(request.task)
+        self._tasks.add(request.task)
 
     async def _answer(self, request: _Request) -> None:
         try:
@@ -375,13 +375,13 @@ class HttpConnection(asyncio.Protocol):
         except Exception:  # noqa: BLE001 - it ends only this connection
             log.exception("%r has failed", request.scope["path"])
         finally:
-            self._server.tasks.discard(request.task)
+            self._tasks.discard(request.task)
             if not request.is_over:
                 (self.close if self._resetting is None else self.abort)()
 
     def head(self, status: int, headers: Headers, *, is_last: bool) -> bytes:
         """Return the head of a response."""
-        headers = [*self._server.default_headers, *headers]
+        headers = [_date_header(int(time.time())), *headers]
         if is_last:
             headers.append((b"connection", b"close"))
         lines = b"\r\n".join(map(b": ".join, headers))
@@ -409,6 +409,11 @@ class HttpConnection(asyncio.Protocol):
             self.idle_since = self.loop.time()
         if self.is_paused:
             self.read_on()
+
+
+@functools.lru_cache(maxsize=1)
+def _date_header(second: int) -> tuple[bytes, bytes]:
+    return b"date", formatdate(second, usegmt=True).encode()
 
 
 def _checked(version: str, headers: Headers) -> dict[bytes, bytes]:

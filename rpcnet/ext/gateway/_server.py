@@ -1,4 +1,4 @@
-"""Runs a gateway in uvicorn, for ``rpcnet gateway``.
+"""Runs a gateway for ``rpcnet gateway``.
 
 The rules of this file:
 
@@ -8,7 +8,7 @@ The rules of this file:
 * The probes ``/livez`` and ``/readyz`` pass no checks, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
 * SIGTERM and SIGINT stop new connections, and give the running requests ``drain_timeout`` seconds. Then they get
-  an error, and a moment to read it.
+  an error, and a moment to read it. A further SIGINT ends them immediately.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ import functools
 import gc
 import signal
 import socket
+import ssl
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
-import uvicorn
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
 import rpcnet
+from rpcnet._asyncio.program import new_loop
 from rpcnet._core.addresses import format_address, parse_address
 from rpcnet._net.security.identity import has_expired
 
@@ -37,6 +38,8 @@ from ._connections import LimitedServer
 from ._errors import send_in_time
 
 _RETRY_INTERVAL = 1.0
+_BACKLOG = 2048
+_SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name)]
 _YOUNG_OBJECTS = 20_000
 _ERROR_TIMEOUT = 2
 """Seconds after the drain in which clients may read their errors."""
@@ -79,26 +82,10 @@ class GatewayServer:
         self._needs_worker = needs_worker
         self._security = security
         self._exit_code = 0
-        self._config = uvicorn.Config(
-            self._answer,
-            interface="asgi3",
-            http="httptools",
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
-            timeout_graceful_shutdown=drain_timeout + _ERROR_TIMEOUT,
-            timeout_keep_alive=keep_alive,
-            ssl_certfile=None if tls is None else str(tls[0]),
-            ssl_keyfile=None if tls is None else str(tls[1]),
-        )
-        try:
-            self._config.load()
-        except OSError as error:
-            raise rpcnet.ConfigError(f"the certificate or the key for HTTPS cannot be used: {error}") from None
-        self._server = LimitedServer(self._config, max_connections, self._begin_drain)
+        self._tls = None if tls is None else tls_context(*tls)
+        self._max_connections, self._keep_alive = max_connections, keep_alive
+        self._stopping = asyncio.Event()
+        self._draining: asyncio.Task[None] | None = None
 
     def run(
         self,
@@ -132,14 +119,14 @@ class GatewayServer:
                     started(url)
                     await asyncio.Event().wait()
             finally:
-                self._server.should_exit = True
+                self._stopping.set()
 
         async def serve() -> None:
             address = format_address(listener.getsockname()[:2])
             with self._signals():
-                following = asyncio.create_task(follow(f"{'https' if self._config.is_ssl else 'http'}://{address}"))
+                following = asyncio.create_task(follow(f"{'https' if self._tls else 'http'}://{address}"))
                 try:
-                    await self._server.serve_listener(listener)
+                    await self._serve(listener)
                 finally:
                     following.cancel()
                     with contextlib.suppress(asyncio.CancelledError):
@@ -149,23 +136,34 @@ class GatewayServer:
             async with beside:
                 await serve()
 
-        with self._listen() as listener, asyncio.Runner(loop_factory=self._config.get_loop_factory()) as runner:
+        with self._listen() as listener, asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(main())
         return self._exit_code
 
-    def _begin_drain(self) -> None:
-        asyncio.get_running_loop().call_later(self._drain_timeout, self._end_drain)
+    async def _serve(self, listener: socket.socket) -> None:
+        server = LimitedServer(self._answer, listener, self._tls, self._max_connections, self._keep_alive)
+        async with server:
+            await self._stopping.wait()
+            draining = self._draining = asyncio.create_task(server.drain())
+            await asyncio.wait([draining], timeout=self._drain_timeout)
+            if not draining.done() and self._gateway.statistics().running:
+                self._exit_code = 1
+                self._gateway.cancel_requests()
+            await asyncio.wait([draining], timeout=_ERROR_TIMEOUT)
+            draining.cancel()
 
-    def _end_drain(self) -> None:
-        if self._gateway.statistics().running:
-            self._exit_code = 1
-            self._gateway.cancel_requests()
+    def _on_signal(self, number: int) -> None:
+        self._stopping.set()
+        if number == signal.SIGINT:
+            self._exit_code = self._exit_code or 128 + number
+            if self._draining is not None:
+                self._draining.cancel()
 
     def _listen(self) -> socket.socket:
         host, port = parse_address(self._bind)
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            listener = socket.create_server((host, port), family=family, backlog=self._config.backlog)
+            listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         except OSError as error:
             raise rpcnet.ConfigError(f"--bind {self._bind}: {error.strerror or error}") from error
         # asyncio only turns off Nagle's algorithm for sockets that name their protocol.
@@ -173,14 +171,8 @@ class GatewayServer:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
-        """Handle the signals that come before uvicorn's own handlers, and those that it raises again at its end."""
-
-        def stop(number: int, _: object) -> None:
-            self._server.should_exit = True
-            if number == signal.SIGINT:
-                self._exit_code = self._exit_code or 128 + number
-
-        before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
+        soon = asyncio.get_running_loop().call_soon_threadsafe  # Windows has no add_signal_handler
+        before = {each: signal.signal(each, lambda number, _: soon(self._on_signal, number)) for each in _SIGNALS}
         try:
             yield
         finally:
@@ -204,6 +196,20 @@ class GatewayServer:
         if not self._needs_worker or any(self._gateway.workers().values()):
             return PlainTextResponse("ready\n")
         return PlainTextResponse("waiting for a worker\n", 503)
+
+
+def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
+    """Return Python's default settings for a server, which allow TLS 1.2 with forward secrecy, and TLS 1.3.
+
+    Raises:
+        ConfigError: the files cannot be used.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(certificate, key)
+    except OSError as error:
+        raise rpcnet.ConfigError(f"the certificate or the key for HTTPS cannot be used: {error}") from None
+    return context
 
 
 def _calm_collector() -> None:
