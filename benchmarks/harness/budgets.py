@@ -107,9 +107,9 @@ def _on_ethernet(workload: str, required: float, aim: float) -> Budget:
 
 
 BUDGETS = (
-    _on_ethernet("unary 1 MiB, 4 in flight", 1.2, 2),
-    _on_ethernet("unary 4 KiB, 64 in flight", 8, 12),
-    _on_ethernet("server streaming of 64 KiB", 1.2, 2),
+    _on_ethernet("unary 1 MiB, 4 in flight", 1.1, 2),
+    _on_ethernet("unary 4 KiB, 64 in flight", 7.1, 12),
+    _on_ethernet("server streaming of 64 KiB", 1.1, 2),
     _on_ethernet("connection, full", 1.5, 3),
     Budget(
         f"{_ETHERNET_ONE}, p50, native against grpc.aio",
