@@ -17,7 +17,8 @@ unexport PYTHONDONTWRITEBYTECODE
 ENGINE := rpcnet/_net/quic/_native.abi3.so
 
 .PHONY: help demo quick test test-all test-torch check format engine wheels docs site bench bench-stable campaign mutations fuzz \
-	test-net test-aioquic test-newest test-lowest test-windows test-pythons clean prepare python cover-core cover-rest
+	test-net test-aioquic test-newest test-lowest test-windows test-pythons test-uncapped test-log-export \
+	clean prepare python cover-core cover-rest
 
 # --- Everyday targets
 
@@ -150,7 +151,7 @@ test-net: prepare ## Test real faults on hosts in network namespaces
 
 # Each version is installed in a folder that precedes .venv on the path.
 # If the native engine is installed, the other targets use aioquic only where a test asks for it.
-AIOQUIC := 1.7.0 1.9.3
+AIOQUIC := 1.7.0 1.10.0
 QUIC_TESTS = $(shell find tests -name 'test_quic*.py' -o -name test_early_calls.py -o -name test_resumption.py \
 	-o -name test_streams.py -o -name test_two_way.py -o -name 'test_hostile*.py' -o -name 'test_bad_*.py')
 test-aioquic: $(addprefix test-aioquic-,$(AIOQUIC)) ## Test the oldest and the newest supported aioquic
@@ -158,6 +159,19 @@ test-aioquic-%: $(VENV)/.installed
 	$(PIP) --no-deps --upgrade --target $(VENV)/aioquic-$* aioquic==$*
 	PYTHONPATH=$(VENV)/aioquic-$* $(BIN)/python -c 'import aioquic; assert aioquic.__version__ == "$*", aioquic'
 	RPCNET_ENGINE=aioquic PYTHONPATH=$(VENV)/aioquic-$* $(PYTEST) $(QUIC_TESTS) $(ARGS)
+
+test-uncapped: prepare ## Try the newest Trio and aioquic, beyond their upper bounds
+	rm -rf $(VENV)/uncapped
+	$(PIP) --target $(VENV)/uncapped trio aioquic
+	@ls -d $(VENV)/uncapped/trio-* $(VENV)/uncapped/aioquic-*
+	RPCNET_ENGINE=aioquic PYTHONPATH=$(CURDIR)/$(VENV)/uncapped $(PYTEST) --short $(QUIC_TESTS) \
+		tests/util/test_trio_internals.py tests/handlers tests/sim/simulator tests/ext/test_guest_turns.py $(ARGS)
+
+# The package changes the log of every instrumented program, and needs its own version of the SDK.
+test-log-export: $(VENV)/.installed ## Test the log with OpenTelemetry's logging instrumentation
+	rm -rf $(VENV)/log-export
+	$(PIP) --target $(VENV)/log-export 'opentelemetry-instrumentation-logging>=0.66b1' 'opentelemetry-distro>=0.66b1'
+	PYTHONPATH=$(CURDIR)/$(VENV)/log-export $(BIN)/python -m pytest --release tests/e2e/test_auto_instrumentation.py -k exported $(ARGS)
 
 test-newest: prepare $(BIN)/uv ## Test Python 3.15 with the newest packages
 	.ci/versions newest $(ARGS)

@@ -55,7 +55,7 @@ def test_each_record_is_exported_once_and_written_to_standard_error_once(tmp_pat
     method = "    @rpcnet.rpc\n    def price(self): raise KeyError"
     (tmp_path / "shop.py").write_text(f"import rpcnet\n{setup}\n@rpcnet.service\nclass Shop:\n{method}")
     command, variables = [sys.executable, "-m", "rpcnet", "run", "shop:Shop", "--access-log", *options], ENVIRONMENT
-    if find_spec("opentelemetry.instrumentation.logging"):  # `make test-newest` installs it
+    if find_spec("opentelemetry.instrumentation.logging"):  # `make test-log-export` installs it
         instrument = Path(sysconfig.get_path("scripts"), "opentelemetry-instrument")
         command[:0] = instrument, "--logs_exporter=console", "--traces_exporter=none", "--metrics_exporter=none", "--"
     else:

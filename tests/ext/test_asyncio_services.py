@@ -20,6 +20,7 @@ import rpcnet
 import rpcnet.ext.asyncio as aio
 from _asyncio_loops import in_loops
 from _stepping import run_program
+from _trio_asyncio import needs_trio_asyncio
 from rpcnet.service import Kind, definition_of
 
 pytestmark = pytest.mark.traced
@@ -682,3 +683,23 @@ def test_an_asyncio_program_does_not_need_trio_asyncio(monkeypatch: pytest.Monke
 
     monkeypatch.setitem(sys.modules, "trio_asyncio", None)
     run_program(main())
+
+
+@needs_trio_asyncio
+def test_a_failed_task_that_nobody_awaits_is_logged_and_the_node_of_a_trio_program_goes_on(caplog):
+    async def send_receipt():
+        raise ConnectionError
+
+    @rpcnet.service(asyncio=True)
+    class Orders:
+        @rpcnet.rpc
+        async def place(self) -> None:
+            await asyncio.wait([asyncio.create_task(send_receipt())])
+
+    async def main():
+        async with rpcnet.Node(services=[Orders()], bind="127.0.0.1:0", security=SECURITY) as node:
+            for _ in range(3):
+                await node.stub(Orders).place()
+            assert "Task exception was never retrieved" in caplog.text
+
+    trio.run(main)

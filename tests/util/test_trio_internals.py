@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import select
 import sys
 import threading
@@ -13,6 +14,7 @@ from outcome import capture
 from trio.lowlevel import current_task
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from _trio_asyncio import needs_trio_asyncio, trio_asyncio
 from rpcnet._util import trio_internals as internals
 
 pytestmark = pytest.mark.quick
@@ -233,3 +235,20 @@ async def test_descendants_inherit_the_protection_from_ctrl_c():
     internals.protect_task_tree()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(child)
+
+
+@needs_trio_asyncio
+async def test_a_cancelled_wait_of_trio_asyncio_is_found():
+    started = trio.Event()
+
+    async def wait():
+        started.set()
+        await asyncio.Event().wait()
+
+    async with trio_asyncio.open_loop(), trio.open_nursery() as nursery:
+        nursery.start_soon(trio_asyncio.aio_as_trio(wait))
+        await started.wait()
+        [task] = nursery.child_tasks
+        assert internals.asyncio_wait(task) is None
+        nursery.cancel_scope.cancel()
+        assert internals.asyncio_wait(task) is not None
