@@ -10,6 +10,7 @@ The rules of this file:
   callers that failed together do not return together.
 * While a call waits for workers, attempts on nodes that are down but not declared failed yet do not count: they send
   nothing, and dials have pauses of their own.
+* The refusal of a draining node does not count, once per node: an autoscaler stops many nodes at the same moment.
 * A message that is too large for one worker is not retried on others, because they share one configuration.
 * All calls of a client share a budget, so retries stay a small part of the traffic when many calls fail at once (as in
   Finagle's RetryBudget and gRPC's retry throttling).
@@ -122,6 +123,11 @@ def is_doubtful(error: BaseException) -> bool:
     return isinstance(error, Unavailable) and bool(error.hops)
 
 
+def _is_from_drain(error: BaseException) -> bool:
+    """Return whether a draining node has refused a call; in every version, only the message says so."""
+    return isinstance(error, Unavailable) and error.never_ran and error.message.endswith(" is draining")
+
+
 class RetryState:
     """The retry state of one call.
 
@@ -137,6 +143,7 @@ class RetryState:
         self._waits_until = -math.inf
         self._uncounted = 0
         self._avoided: list[str] = []
+        self._draining: list[str] = []
         self._has_doubted = False
         self.failures = 0
         self.hedges = 0
@@ -144,7 +151,7 @@ class RetryState:
 
     def has_attempts_left(self) -> bool:
         """Return whether the policy and the budget allow an attempt after the current ones."""
-        made = self.failures - self._uncounted + self.hedges + 1
+        made = self.failures - len(self._draining) - self._uncounted + self.hedges + 1
         return made < self._policy.max_attempts and self._budget.tokens >= 1
 
     def on_failure(
@@ -157,7 +164,7 @@ class RetryState:
         deadline: float = math.inf,
         works_elsewhere: bool = False,
     ) -> float | None:
-        """Decide what follows a failed attempt.
+        """Decide what follows a failed attempt, on the node that was last passed to :meth:`avoid`.
 
         Args:
             error: how it ended.
@@ -176,8 +183,13 @@ class RetryState:
         self.failures += 1
         has_reached = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
         is_uncounted = not has_reached and now < self._waits_until
-        self._uncounted += is_uncounted
-        policy, counted = self._policy, self.failures - (self._uncounted if now < self._waits_until else 0)
+        if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
+            self._draining.append(self._avoided[-1])
+            is_uncounted = True
+        else:
+            self._uncounted += is_uncounted
+        policy = self._policy
+        counted = self.failures - len(self._draining) - (self._uncounted if now < self._waits_until else 0)
         if is_doubtful(error):
             is_useful, self._has_doubted = idempotent and works_elsewhere and not self._has_doubted, True
         else:

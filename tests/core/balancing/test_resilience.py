@@ -202,3 +202,11 @@ def test_contradictory_retry_settings_are_rejected(changes: dict[str, Any], mess
     with pytest.raises(ConfigError) as caught:
         RetryPolicy(**changes)
     assert message in str(caught.value)
+
+
+def test_each_draining_node_may_refuse_once_without_using_an_attempt_or_the_budget() -> None:
+    one, retried = state(RetryPolicy(budget_burst=2)), []
+    for node_id in "abcdeaaa":
+        one.avoid(node_id)
+        retried.append(delay_of(one, Unavailable("the node is draining", never_ran=True)) is not None)
+    assert retried == [True] * 7 + [False]

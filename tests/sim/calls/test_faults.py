@@ -159,3 +159,32 @@ def survive(seed: int) -> Counter[str]:
 def test_a_cluster_survives_random_faults(seed: int) -> None:
     outcomes = survive(seed)
     assert outcomes["result"] > CALLS / 4
+
+
+@pytest.mark.slow
+def test_calls_survive_a_scale_in_by_more_nodes_than_they_have_attempts() -> None:
+    @rpcnet.service
+    class Named:
+        @rpcnet.rpc
+        async def name(self) -> str:
+            return rpcnet.current_node().name
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        kept, *leaving = await cluster.start(6, services=lambda _: [Named()])
+        await cluster.converged()
+
+        class LeavingFirst:
+            """Chooses a node that begins to drain while the call is on its way."""
+
+            def select(self, view):
+                chosen = leaving.pop() if leaving else kept
+                if chosen is not kept:
+                    nursery.start_soon(chosen.node.drain)
+                return next(node for node in view.nodes if node.name == chosen.name)
+
+        for each in leaving:
+            await kept.node.stub(Named, node=each.name).name()
+        async with trio.open_nursery() as nursery:
+            assert await rpcnet.ClusterClient(kept.node, balancing=LeavingFirst()).stub(Named).name() == kept.name
+
+    run(scenario)
