@@ -162,7 +162,7 @@ test-aioquic-%: $(VENV)/.installed
 
 test-uncapped: prepare ## Try the newest Trio and aioquic, beyond their upper bounds
 	rm -rf $(VENV)/uncapped
-	$(PIP) --target $(VENV)/uncapped trio aioquic
+	$(PIP) --no-warn-conflicts --target $(VENV)/uncapped trio aioquic
 	@ls -d $(VENV)/uncapped/trio-* $(VENV)/uncapped/aioquic-*
 	RPCNET_ENGINE=aioquic PYTHONPATH=$(CURDIR)/$(VENV)/uncapped $(PYTEST) --short $(QUIC_TESTS) \
 		tests/util/test_trio_internals.py tests/handlers tests/sim/simulator tests/ext/test_guest_turns.py $(ARGS)
@@ -170,7 +170,7 @@ test-uncapped: prepare ## Try the newest Trio and aioquic, beyond their upper bo
 # The package changes the log of every instrumented program, and needs its own version of the SDK.
 test-log-export: $(VENV)/.installed ## Test the log with OpenTelemetry's logging instrumentation
 	rm -rf $(VENV)/log-export
-	$(PIP) --target $(VENV)/log-export 'opentelemetry-instrumentation-logging>=0.66b1' 'opentelemetry-distro>=0.66b1'
+	$(PIP) --no-warn-conflicts --target $(VENV)/log-export 'opentelemetry-instrumentation-logging>=0.66b1' 'opentelemetry-distro>=0.66b1'
 	PYTHONPATH=$(CURDIR)/$(VENV)/log-export $(BIN)/python -m pytest --release tests/e2e/test_auto_instrumentation.py -k exported $(ARGS)
 
 test-newest: prepare $(BIN)/uv ## Test Python 3.15 with the newest packages
