@@ -14,6 +14,7 @@ from ._clients.all_workers import call_each
 from ._clients.argument_copies import copied_arguments, sends_arguments
 from ._clients.by_name import MethodsByName
 from ._clients.cluster_caller import ClusterCaller
+from ._clients.demand import UnseenDemand
 from ._clients.former_attributes import former_attribute
 from ._clients.middleware import ClientCall
 from ._clients.nursery import ClusterNursery, open_cluster_nursery
@@ -73,6 +74,8 @@ class ClientHost:
     """Returns the names of its services, also while it drains."""
     hooks: tuple[Middleware[ClientCall], ...] = ()
     """Run outside the middleware of each client."""
+    demand: UnseenDemand = attrs.field(factory=UnseenDemand, kw_only=True)
+    """Counts the waiting calls that no worker knows of."""
 
 
 class ClientOwner(Protocol):

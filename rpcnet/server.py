@@ -68,7 +68,7 @@ class ServerStatistics:
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished calls, by method; empty until :meth:`Server.measure_calls`."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
-    """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
+    """Calls that wait for the event loop, a slot, a thread or a batch, and those that callers report, by service."""
     running_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
     """Incoming calls whose handlers run, by service."""
     slots: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)

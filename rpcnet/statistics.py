@@ -57,7 +57,7 @@ class NodeStatistics:
     served: Mapping[str, MethodCalls] = attrs.field(hash=False)
     """Finished incoming calls, by method; empty until :meth:`Node.measure_calls`."""
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
-    """Incoming calls that wait for the event loop, a handler slot, a thread or a batch, by service."""
+    """Calls that wait for the event loop, a slot, a thread or a batch, and those that callers report, by service."""
     running_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """Incoming calls whose handlers run, by service."""
     slots: Mapping[str, int] = attrs.field(factory=dict, hash=False)

@@ -11,6 +11,7 @@ import attrs
 import trio
 
 from rpcnet._builtin.cluster_follower import ClusterFollower
+from rpcnet._clients.demand import UnseenDemand
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.registries import NodeRegistry
@@ -152,6 +153,7 @@ class ClientAssembly:
         supervision = SupervisionConfig()
         bus, self._hub = Bus(supervision.inbox_size), SubscriptionHub(supervision.subscription_size)
         self._registry = NodeRegistry(bus, self._hub)
+        self._demand = UnseenDemand()
         self.ports = follower = ClusterFollower(
             endpoints=endpoints,
             keeps_trying=None if is_required else addresses,
@@ -164,6 +166,7 @@ class ClientAssembly:
             rng=self._rng,
             bus=bus,
             hub=self._hub,
+            demand=self._demand,
         )
         self._hub.thread = follower.endpoint.pump.thread
         self.wait_following = follower.enter
@@ -172,7 +175,9 @@ class ClientAssembly:
 
     def _client_host(self) -> ClientHost:
         parts = self._registry, self._hub.listeners, self.ports.endpoint, self.config, child(self._rng)
-        return ClientHost(*parts, own_id=self._node[0], own_services=lambda: self._services, hooks=self._hooks)
+        return ClientHost(
+            *parts, own_id=self._node[0], own_services=lambda: self._services, hooks=self._hooks, demand=self._demand
+        )
 
     async def _open(
         self, addresses: Sequence[str], environment: Environment, *, follows_cluster: bool

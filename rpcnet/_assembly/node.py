@@ -18,6 +18,7 @@ from rpcnet._builtin.broadcaster import Broadcaster
 from rpcnet._builtin.cluster import ClusterService
 from rpcnet._builtin.followers import Followers
 from rpcnet._builtin.keys import ClusterKeys, KeyHost, KeysService
+from rpcnet._clients.demand import UnseenDemand
 from rpcnet._clients.middleware import ClientCall
 from rpcnet._core.balancing.failing import FAILING_TAG
 from rpcnet._core.balancing.load_estimator import NO_REPORTS, ReportedLoads
@@ -102,13 +103,14 @@ class NodeAssembly(ServerAssembly):
         self._node = node
         bus = Bus(config.supervision.inbox_size)
         self.hub = SubscriptionHub(config.supervision.subscription_size)
+        self._demand = UnseenDemand()
         self.followers = Followers(self.hub)
         self.registry = NodeRegistry(bus, self.hub)
         self.membership = ClusterMembership(bus)
         self._leave_requested = trio.Event()
         self._has_left = False
         builtin = [
-            ClusterService(self.followers, self.registry.nodes, self._reported_loads),
+            ClusterService(self.followers, self.registry.nodes, self._reported_loads, self._demand),
             KeysService(lambda: self.running.endpoint.keys.ring_sync),
             AdminService(self.followers, lambda: self.running.endpoint, self._leave_requested.set),
         ]
@@ -213,6 +215,7 @@ class NodeAssembly(ServerAssembly):
     def _before_start(self) -> None:
         self.bus.post(RegistrySnapshot())  # so that the calls of a service that is starting can wait for workers
         self._client = ClusterClient(self._node, middleware=self.client_middleware)
+        self._client._caller.waiting.is_exported = True  # noqa: SLF001 - a client and its node are one component
 
     @property
     def client(self) -> ClusterClient:
@@ -295,6 +298,7 @@ class NodeAssembly(ServerAssembly):
             self.local.id,
             lambda: self.table.service_names,
             self._host._client_hooks(),  # noqa: SLF001 - private only for users
+            demand=self._demand,
         )
 
     def _key_host(self) -> KeyHost:
@@ -453,7 +457,9 @@ class NodeAssembly(ServerAssembly):
         endpoint = self.running.endpoint
         detector = self.bus.latest(DetectorSnapshot)
         users = self.bus.latest(UserState)
-        client = self.client.statistics()
+        client, counters = self.client.statistics(), self.counters()
+        for service, count in self._demand.for_metrics(trio.current_time()).items():
+            counters["waiting_calls"][service] = counters["waiting_calls"].get(service, 0) + count
         return NodeStatistics(
             user=UserStatistics() if users is None else users.statistics,
             detector=DetectorStatistics() if detector is None else detector.statistics(trio.current_time()),
@@ -464,5 +470,5 @@ class NodeAssembly(ServerAssembly):
             membership=endpoint.membership.statistics(),
             membership_seconds=self.bus.membership_time.seconds,
             client=client if self._processes is None else self._processes.with_their_calls(client),
-            **self.counters(),
+            **counters,
         )

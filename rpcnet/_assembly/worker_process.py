@@ -222,6 +222,7 @@ class WorkerProcessAssembly:
         )
         seeds = check_seeds([about["local_address"]])
         async with assembly.connect_cluster(seeds, begins_after=self._node_runs) as node.client:
+            node.client._caller.waiting.is_exported = True  # noqa: SLF001 - a client and its node are one component
             yield assembly
 
     async def _join_node(self, client: ClientAssembly | None) -> None:

@@ -12,9 +12,11 @@ from collections.abc import AsyncIterator, Callable
 
 import trio
 
+from rpcnet._clients.demand import UnseenDemand
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.registry.following import ClusterReport, LoadEntry, NodeEntry, ReportKind, full_report, load_reports
 from rpcnet._core.signals import LoadReported
+from rpcnet.call import current_call
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeFailed, NodeInfo, NodeReaped, NodeSuspected
 from rpcnet.service import rpc, service
 
@@ -30,6 +32,11 @@ class Cluster:
         """Return everything that the node knows, then every change; ends when the node drains."""
         raise NotImplementedError
 
+    @rpc
+    async def report_demand(self, waiting: dict[str, int]) -> None:
+        """Count the calls that wait at this caller, by service, for five seconds or until its next report."""
+        raise NotImplementedError
+
 
 class ClusterService(Cluster):
     """The implementation of ``rpcnet.Cluster``.
@@ -38,14 +45,24 @@ class ClusterService(Cluster):
         followers: the followers of the node's events.
         nodes: returns every node in the registry's latest snapshot.
         loads: returns the loads that nodes report.
+        demand: takes the reports of followers.
     """
 
     def __init__(
-        self, followers: Followers, nodes: Callable[[], tuple[NodeInfo, ...]], loads: Callable[[], ReportedLoads]
+        self,
+        followers: Followers,
+        nodes: Callable[[], tuple[NodeInfo, ...]],
+        loads: Callable[[], ReportedLoads],
+        demand: UnseenDemand,
     ) -> None:
         self._followers = followers
         self._nodes = nodes
         self._loads = loads
+        self._demand = demand
+
+    @rpc
+    async def report_demand(self, waiting: dict[str, int]) -> None:
+        self._demand.take_report(current_call().peer.address, waiting, trio.current_time())
 
     @rpc(idempotent=True)
     async def watch(self) -> AsyncIterator[ClusterReport]:

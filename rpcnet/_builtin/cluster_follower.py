@@ -26,6 +26,7 @@ import attrs
 import trio
 from trio.lowlevel import enable_ki_protection
 
+from rpcnet._clients.demand import REPORT_INTERVAL, UnseenDemand
 from rpcnet._clients.one_peer import OnePeer, OnePeerCaller
 from rpcnet._clients.stubs import make_stub
 from rpcnet._clients.targets import Target
@@ -34,6 +35,7 @@ from rpcnet._core.balancing.redialling import DialKey, Redialling
 from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet._core.registry.following import ClusterReport, FollowedCluster, ReportKind
 from rpcnet._net.client_ports import ClientPorts, Route, first_to_answer
+from rpcnet._net.environment import clean_context
 from rpcnet._net.seeds.seeds import SeedBook
 from rpcnet._tasks.bus import Bus
 from rpcnet._tasks.channels.subscriptions import SubscriptionHub
@@ -75,6 +77,10 @@ class ClusterFollower(ClientPorts):
     rng: Random
     bus: Bus
     hub: SubscriptionHub
+    demand: UnseenDemand
+    _node: Cluster | None = None
+    """Calls the node that was last followed."""
+    _is_reporting: bool = False
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
     _rounds: Redialling = attrs.field(init=False)
     _has_result: trio.Event = attrs.field(factory=trio.Event)
@@ -92,6 +98,7 @@ class ClusterFollower(ClientPorts):
 
     def start_more(self, nursery: trio.Nursery) -> None:
         """Start following a node, and querying the sources of the seeds."""
+        self.demand.on_wait = functools.partial(self._start_reporting, nursery)
         nursery.start_soon(self._keep_following, name="rpcnet cluster link")
         if not self.book.is_static:
             nursery.start_soon(self._query_sources, name="rpcnet seeds of a client")
@@ -133,6 +140,26 @@ class ClusterFollower(ClientPorts):
         if not self.book.is_static:
             with trio.move_on_after(_ANSWER_TIMEOUT):
                 await self._has_seeds.wait()
+
+    # --- reporting the demand
+
+    def _start_reporting(self, nursery: trio.Nursery) -> None:
+        if not self._is_reporting:
+            self._is_reporting = True
+            with suppress(RuntimeError):  # the client has been closed
+                clean_context().run(nursery.start_soon, self._report_demand)
+
+    @enable_ki_protection
+    async def _report_demand(self) -> None:
+        """Report while any call waits, because the worker that counts it may go away."""
+        told: dict[str, int] = {}
+        while self._is_reporting:
+            await trio.sleep(REPORT_INTERVAL)
+            before, told = told, self.demand.total(trio.current_time())
+            if self._node is not None and (told or before):
+                with trio.move_on_after(2 * REPORT_INTERVAL), suppress(RpcNetError):  # an older node lacks the method
+                    await self._node.report_demand(told)
+            self._is_reporting = bool(told) or self.demand.has_waiting_calls
 
     # --- following
 
@@ -250,10 +277,12 @@ class ClusterFollower(ClientPorts):
 
     async def _listen(self, route: Route, has_state: trio.Event) -> None:
         self._followed.begin()
-        async with self._stub(route).watch() as watched:
+        stub = self._stub(route)
+        async with stub.watch() as watched:
             async for news in watched:
                 self._apply(news, route.name or route.address)
                 if news.kind is ReportKind.LAST_PIECE:
+                    self._node = stub
                     self._begin(route)
                     has_state.set()
 

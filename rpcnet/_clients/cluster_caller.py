@@ -48,6 +48,7 @@ from rpcnet.events import NodeInfo
 
 from .attempt import Attempt
 from .contracts import Incompatible, no_compatible_workers
+from .demand import UnseenDemand
 from .hedging import HedgingCaller
 from .middleware import ClientCall
 from .targets import Request, Target
@@ -90,6 +91,8 @@ class Host(Protocol):
     @property
     def own_id(self) -> str: ...
     @property
+    def demand(self) -> UnseenDemand: ...
+    @property
     def own_services(self) -> Callable[[], Collection[str]]: ...
 
 
@@ -126,6 +129,7 @@ class ClusterCaller(HedgingCaller):
             active=self._active,
             candidates=self._askable,
             unsent=self.unsent,
+            demand=host.demand,
         )
         self._with_slots, self._lane_limit = self.waiting.methods, host.endpoint.config.lane_limit_bytes
 

@@ -37,6 +37,7 @@ from rpcnet._util.context import call_maker, served_call
 from rpcnet.errors import ResourceExhausted
 from rpcnet.events import NodeInfo
 
+from .demand import UnseenDemand
 from .targets import Request, Target, next_order
 
 log = logging.getLogger("rpcnet.client")
@@ -119,6 +120,7 @@ class WaitingCalls:
         active: its attempts in flight, by node id.
         candidates: returns the workers for a call.
         unsent: functions that return how many calls a batch has yet to make.
+        demand: counts the calls that no worker does.
     """
 
     def __init__(
@@ -131,6 +133,7 @@ class WaitingCalls:
         active: Mapping[str, int],
         candidates: Candidates,
         unsent: Mapping[Callable[[], int], Target],
+        demand: UnseenDemand,
     ) -> None:
         self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
         self._active, self._candidates, self._unsent = active, candidates, unsent
@@ -143,6 +146,10 @@ class WaitingCalls:
         self._dials: dict[str, None] = {}
         self.shed = 0
         """How many calls were refused."""
+        self.is_exported = False
+        """Whether the metrics of a node have the statistics of this client."""
+        self._demand = demand
+        demand.sources.add(self)
 
     def by_service(self, *, reported: bool = False) -> dict[str, int]:
         """Return how many calls wait; with ``reported``, only those that a worker counts."""
@@ -151,6 +158,18 @@ class WaitingCalls:
             if not reported or group.backlog.reports_to is not None:
                 found[group.target.name[0]] += len(group.backlog)
         return dict(+found)
+
+    def unseen_calls(self) -> Mapping[str, int]:
+        """Return the calls that neither a worker nor the client's own metrics count; see ``UnseenDemand``."""
+        found, seen = Counter[str](), dict[tuple[str, str], bool]()
+        for group in self.groups.values():
+            name, is_reported = group.target.name, group.backlog.reports_to is not None
+            found[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
+            seen[name] = is_reported or seen.get(name, False)
+        for count, target in self._unsent.items():
+            if not seen.get(target.name, True):
+                found[target.name[0]] += count()
+        return found
 
     @property
     def for_room(self) -> int:
@@ -369,6 +388,7 @@ class WaitingCalls:
 
     def _open(self, key: Hashable, group: _Group) -> None:
         self.groups[key] = group
+        self._demand.on_wait()
         self._listeners[self.refresh] = self._endpoint.on_close[self.refresh] = None
         if group.method is not None:
             group.timer = self._endpoint.expiries.add(self._now() + REVIEW_INTERVAL, partial(self._review, group))

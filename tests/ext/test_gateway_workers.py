@@ -56,6 +56,24 @@ async def test_requests_wait_for_the_cluster_and_then_for_each_new_worker():
                 assert (waiting(), store.log) == (0, ["receiving", "complete"])
 
 
+@pytest.mark.slow
+@in_asyncio
+async def test_the_followed_node_counts_the_requests_unless_the_gateway_is_scraped():
+    gateway = Gateway(["Store"], wait_for_worker=3600, limits=GatewayLimits(timeout=3600))
+    async with (
+        node_of(Types()) as seed,
+        rpcnet.ext.asyncio.connect_cluster([seed.address]) as cluster,
+        gateway.serving(cluster),
+    ):
+        request = Connection(gateway, "/Store/wait")
+        await until(lambda: seed.statistics().waiting_calls.get("Store") == 1)
+        registry = CollectorRegistry()
+        registry.register(GatewayExporter(gateway))
+        assert registry.get_sample_value("rpcnet_client_calls_waiting", {"service": "Store"}) == 1
+        await until(lambda: seed.statistics().waiting_calls["Store"] == 0)
+        await request.disconnect()
+
+
 @pytest.mark.parametrize(("wait", "limit", "status"), [(0.05, 3600, 503), (3600, 0.05, 504)])
 @in_asyncio
 async def test_a_wait_ends_at_its_own_limit_or_that_of_the_request(wait, limit, status):

@@ -245,3 +245,61 @@ def test_waiting_calls_are_counted_by_service_on_both_sides() -> None:
             assert waiting() == {("rpcnet_server_calls_waiting", name): 0 for name in ("Model", "Scanner")}
 
     run(scenario)
+
+
+@pytest.mark.parametrize("caller", ["node", "second_client", "follower"])
+def test_the_autoscalers_query_counts_each_call_once_with_and_without_workers(caller: str) -> None:
+    class Busy(Till):
+        @rpcnet.rpc(concurrency=2)
+        async def pay(self, amount: int) -> int:
+            await trio.sleep_forever()
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        handles = list(await cluster.start(1))
+        seed = handles[0].node
+
+        async def demand() -> float:
+            await trio.sleep(3)
+            pages = [parsed(scraped(Exporter(each.node))) for each in handles]
+            keys = [(f"rpcnet_{side}_calls_waiting", "shop") for side in ("server", "client")]
+            return sum(page.get(key, 0) for page in pages for key in keys)
+
+        async with rpcnet.connect_cluster([seed.address], security=cluster.security) as follower:
+            client = {"node": seed.client, "second_client": rpcnet.ClusterClient(seed), "follower": follower}[caller]
+            with trio.CancelScope() as scope:
+                async with rpcnet.scatter(client.stub(Till, wait_for_worker=600).pay, range(50)):
+                    assert await demand() == 50
+                    handles += await cluster.start(1, services=lambda _: [Busy()])
+                    assert await demand() == 48
+                    worker = parsed(scraped(Exporter(handles[1].node)))
+                    assert worker["rpcnet_server_slots", "shop"] == worker["rpcnet_server_calls_running", "shop"] == 2
+                    scope.cancel()
+            assert await demand() == 0
+
+    run(scenario)
+
+
+def test_reports_of_demand_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rpcnet._clients.demand._MAX_CALLERS", 1)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        [node] = [each.node for each in await cluster.start(1)]
+        async with rpcnet.connect(node.address, security=cluster.security) as connection:
+            for wrong in (
+                {"a": -1},
+                {"a": 10**400},
+                {"a" * 129: 1},
+                {"a\n": 1},
+                dict.fromkeys(map(str, range(101)), 1),
+            ):
+                with pytest.raises(rpcnet.InvalidArgument):
+                    await connection.call("rpcnet.Cluster.report_demand", wrong)
+            await connection.call("rpcnet.Cluster.report_demand", {"a": 3})
+            async with rpcnet.connect(node.address, security=cluster.security) as other:
+                with pytest.raises(rpcnet.ResourceExhausted):
+                    await other.call("rpcnet.Cluster.report_demand", {"a": 3})
+        assert node.statistics().waiting_calls == {"a": 3}
+        await trio.sleep(5)
+        assert node.statistics().waiting_calls == {"a": 0}
+
+    run(scenario)

@@ -6,7 +6,7 @@ import signal
 import httpx
 import pytest
 import trio
-from _pools import PATIENCE, command, connected, needs_workers, until
+from _pools import PATIENCE, command, config, connected, needs_workers, until
 
 import rpcnet
 
@@ -71,7 +71,14 @@ async def test_client_metrics_are_the_same_with_and_without_worker_processes(wor
         url = output().partition("metrics at ")[2].split()[0]
         await connection.stub(Front).begin()
         totals = {"client_calls_begun_total": 5, "client_calls_failed_total": 2, "client_calls_total": 2}
-        await expect(url, client_calls_waiting=3, server_calls_in_flight=0, client_attempts_in_flight=0, **totals)
+        await expect(
+            url,
+            client_calls_waiting=3,
+            server_calls_waiting=0,
+            server_calls_in_flight=0,
+            client_attempts_in_flight=0,
+            **totals,
+        )
         if workers:
             process.send_signal(signal.SIGHUP)
             await until(lambda: "were reloaded" in output())
@@ -93,3 +100,28 @@ async def test_the_gateway_exports_its_client_calls(signs):
         gateway = re.search(r"http://[\d.:]+", output().replace(metrics, ""))[0]
         (await web.post(f"{gateway}/Front/begin", json={})).raise_for_status()
         assert 'client_calls_total{method="begin",service="Front",status="OK"} 1.0' in (await web.get(metrics)).text
+
+
+@pytest.mark.trio
+@pytest.mark.slow
+@needs_workers
+async def test_the_backlog_of_a_worker_process_is_counted_once(signs):
+    (signs / "app.py").write_text(APP)
+
+    @rpcnet.service
+    class Model:
+        @rpcnet.rpc(concurrency=1)
+        async def embed(self) -> None:
+            await trio.sleep_forever()
+
+    async with (
+        command("-m", "rpcnet", "run", "app:Front", "--metrics=127.0.0.1:0", "--workers=1", directory=signs) as started,
+        connected(*started) as connection,
+    ):
+        url, seed = (
+            re.search(rf"{before} ([^\s;]+)", started[1]())[1] for before in ("metrics at", "join with --seed")
+        )
+        async with rpcnet.Node("model", seeds=[seed], services=[Model()], config=config(drain_timeout=0)) as node:
+            await connection.stub(Front).begin()
+            await until(lambda: node.statistics().waiting_calls == {"Model": 2})
+            await expect(url, client_attempts_in_flight=1, client_calls_waiting=0, server_calls_waiting=0)

@@ -142,7 +142,7 @@ class Gateway:
             raise RuntimeError("the gateway is already serving")
         catalog = self._backend.catalog = Catalog(cluster, self._exposure, self._style)
         try:
-            async with self._backend.waiting.following(cluster, catalog):
+            async with self._backend.waiting.following(cluster, catalog, lambda: self.statistics().waiting):
                 yield
         finally:
             self._backend.catalog = None

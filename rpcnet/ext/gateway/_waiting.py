@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncGenerator
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Mapping
 
 import rpcnet
+from rpcnet._asyncio.views import passed
+from rpcnet._clients.demand import UnseenDemand
 
 from ._catalog import Catalog
 
 _RETRY_INTERVAL = 2.0
 """A worker that could not be reached or has not described itself may recover without an event."""
+_SCRAPED_FOR = 120.0
+"""Seconds after a scrape for which the gateway's own metrics are taken to show its demand."""
 
 
 class WaitingRoom:
@@ -31,23 +37,37 @@ class WaitingRoom:
         self.seconds = seconds
         self.arrival = asyncio.Event()
         """Set and replaced when a worker or the cluster appears. Take it before an attempt, so that none is missed."""
+        self.scraped_at = -math.inf
+        self._count: Callable[[], Mapping[str, int]] = dict
+        self._demand = UnseenDemand()
+
+    def unseen_calls(self) -> Mapping[str, int]:
+        """Return the requests that a node should count; see ``UnseenDemand``."""
+        waiting = +Counter(self._count())
+        return dict.fromkeys(waiting, 0) if time.monotonic() < self.scraped_at + _SCRAPED_FOR else waiting
 
     async def wait(self, arrival: asyncio.Event, seconds: float) -> None:
         """Wait until another attempt is worthwhile, but at most for so many seconds."""
+        self._demand.on_wait()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(seconds, _RETRY_INTERVAL)):
                 await arrival.wait()
 
     @contextlib.asynccontextmanager
-    async def following(self, cluster: rpcnet.ClusterClient, catalog: Catalog) -> AsyncGenerator[None, None]:
-        """Wake the requests whenever the cluster gets a worker, while the block runs."""
+    async def following(
+        self, cluster: rpcnet.ClusterClient, catalog: Catalog, count: Callable[[], Mapping[str, int]]
+    ) -> AsyncGenerator[None, None]:
+        """Wake the requests whenever the cluster gets a worker, and report their count, while the block runs."""
         if not self.seconds:
             yield
             return
+        self._count, self._demand = count, passed(cluster)._host.demand  # noqa: SLF001 - a part of the same package
+        self._demand.sources.add(self)
         task = asyncio.create_task(self._follow(cluster, catalog))
         try:
             yield
         finally:
+            self._demand.sources.discard(self)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
             self._wake()

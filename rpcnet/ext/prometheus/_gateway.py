@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
@@ -39,6 +40,7 @@ class GatewayExporter(Collector):
 
     def collect(self) -> Iterator[Family]:
         """Read the metrics."""
+        self._gateway._backend.waiting.scraped_at = time.monotonic()  # noqa: SLF001 - a part of the same package
         statistics = self._gateway.statistics()
         return (metric.family(statistics) for metric in GATEWAY)
 

@@ -234,7 +234,7 @@ COMMON: tuple[Metric[Statistics], ...] = (
     ),
     Metric(
         "rpcnet_server_calls_waiting",
-        "Calls that wait here for the event loop, a handler slot, a thread or a batch.",
+        "Calls that wait here for the event loop, a slot, a thread or a batch, and those that callers report here.",
         _each(lambda s: s.waiting_calls),
         ("service",),
     ),
@@ -408,7 +408,7 @@ NODE: tuple[Metric[NodeSeen], ...] = (
     ),
     Metric(
         "rpcnet_client_calls_waiting",
-        "Calls of the node and its worker processes that wait for a worker to appear or to have a free slot.",
+        "Calls of the node and its worker processes that wait for a worker or a slot, unless a worker counts them.",
         _each(lambda n: Counter(n.statistics.client.waiting_calls) - Counter(n.statistics.client.reported_calls)),
         ("service",),
     ),
