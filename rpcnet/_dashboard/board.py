@@ -118,7 +118,7 @@ class Board:
             return [None] * 7
         rates = self.calls.of_worker(member.id)
         phi = None if member.phi is None else round(min(member.phi, 99.0), 1)
-        load = max(member.load, sum(self.calls.running.get(member.id, {}).values()))  # a full node gossips no number
+        load = self.calls.load_of(member)
         return [phi, load, rounded(member.rtt), *([None] * 4 if rates is None else rates.row())]
 
     def knows(self, event: EventReport) -> bool:

@@ -16,7 +16,7 @@ from typing import Any, Self
 
 import attrs
 
-from rpcnet._builtin.admin_contract import MethodReport
+from rpcnet._builtin.admin_contract import MemberReport, MethodReport
 from rpcnet._core.calls.call_meter import DURATIONS
 from rpcnet._handlers.call_listing import CallReport
 from rpcnet.errors import Status
@@ -149,6 +149,10 @@ class CallBook:
         for _, errors in self._errors:
             found.update(errors)
         return found
+
+    def load_of(self, member: MemberReport) -> int:
+        """Return the calls on a member. Its gossiped load is rough, and has no number if it is full."""
+        return max(member.load, sum(self.running.get(member.id, {}).values()))
 
     def has_rates(self, node_id: str) -> bool:
         """Return whether the rates of a worker are known, which takes two readings."""

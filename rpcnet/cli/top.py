@@ -107,6 +107,7 @@ class _View:
         """Return the current view."""
         report, members = await self.admin.info(), await read_members(self.admin)
         last, self._last = self._last, report
+        members = [attrs.evolve(member, load=self._calls.load_of(member)) for member in members]
         members.sort(key=lambda one: (one.state is not rpcnet.NodeState.ALIVE, not one.is_full, -one.load, one.name))
         head = [_summary(report), _traffic(report, last), ""]
         known = {**self._calls.processes, report.id: report.statistics.get("processes")}

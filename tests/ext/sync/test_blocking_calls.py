@@ -642,9 +642,9 @@ def test_a_pickle_of_a_stub_never_holds_a_secret(address):
         (
             rpcnet.ClusterClient,
             sync.ClusterClient,
-            {"call_worker", "events", "keep_warm", "name", "open_nursery", "registry", "statistics"},
+            {"call_worker", "events", "keep_warm", "name", "open_nursery", "registry"},
         ),
-        (rpcnet.Connection, sync.Connection, {"address", "is_connected", "name", "server", "statistics"}),
+        (rpcnet.Connection, sync.Connection, {"address", "is_connected", "name", "server"}),
     ],
 )
 def test_a_public_method_of_an_async_client_is_blocking_too_or_listed_as_omitted(asynchronous, blocking, omitted):
