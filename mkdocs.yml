@@ -73,6 +73,7 @@ nav:
           - reference/connections.md
           - reference/testing.md
           - reference/balancing.md
+          - reference/scheduling.md
           - reference/resilience.md
           - reference/gateway.md
           - reference/gateway-json.md

@@ -255,7 +255,7 @@ class RpcConfig:
     max_calls_per_connection: int = attrs.field(default=1024, validator=_between(1, 1_000_000))
     """Calls that one peer may have in flight here. The peer knows this limit, and further calls wait there."""
     max_running_handlers: int = attrs.field(default=10_000, validator=_between(1, 1_000_000))
-    """Handlers that may run concurrently on this node. Further calls wait in the queue.
+    """Handlers that may run concurrently on this node. Further calls wait.
 
     Handlers that never suspend and those of built-in services do not count.
     """
@@ -271,10 +271,10 @@ class RpcConfig:
     max_waiting_calls: int = attrs.field(default=10_000, validator=_between(0, 10_000_000))
     """Calls that may wait for a handler. Others are refused with ``ResourceExhausted``, and retried elsewhere."""
     queue_timeout: float | None = attrs.field(default=None, validator=_is_queue_timeout)
-    """Seconds for which a call may wait for a handler, a thread, a batch or room for a loaded value.
+    """Seconds for which a call may wait for a slot, a handler, a thread, a batch or room for a loaded value.
 
-    Then it is refused. None means 30, but a call then waits for a batch and for room without a limit, and for a thread
-    while a unary handler has one.
+    Then it is refused. None means no limit, except for 30 seconds while no worker process runs, or while streams and
+    nested calls hold all threads.
     """
     refuse_late_calls: bool = attrs.field(default=True, validator=_is_bool)
     """Whether an overloaded node refuses calls that would miss their deadline, so that other nodes can take them."""

@@ -24,6 +24,7 @@ import cbor2
 
 from rpcnet._clients.attempt import Attempt
 from rpcnet._clients.targets import Peer
+from rpcnet._core.calls.calls import Returned
 from rpcnet._handlers.periodic_calls import is_own_call
 from rpcnet._net.rpc.expiries import Expiries, Expiry
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -123,6 +124,8 @@ class CallRecorder:
             if error is not None:  # among equal calls, this is the one that may be retried
                 calls.latest[exact] = call
             text = f"gets the result of {call.text}" if error is None else f"fails {call.text}: {described(error)}"
+            if isinstance(error, Returned):
+                call.attempts, text = call.attempts - 1, f"gets no slot for {call.text}"
             self._note(text, call.number)
             count_end(peer, error)
 
