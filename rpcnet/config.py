@@ -30,6 +30,11 @@ def _is_bool(instance: object, attribute: attrs.Attribute[Any], value: Any) -> N
         raise ConfigError(f"{type(instance).__name__}.{attribute.name} = {value!r}: must be True or False")
 
 
+def _is_zone(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if value is not None and not (isinstance(value, str) and value):
+        raise ConfigError(f"{type(instance).__name__}.{attribute.name} = {value!r}: must be the name of a zone")
+
+
 def _is_congestion_control(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
     if value not in ("cubic", "bbr"):
         raise ConfigError(f"{type(instance).__name__}.{attribute.name} = {value!r}: must be 'cubic' or 'bbr'")
@@ -350,6 +355,8 @@ class RpcConfig:
     """
     reconnect_max: float = attrs.field(default=10.0, validator=_between(0.001, 3600))
     """Upper limit of this time, which doubles with every failure. Must not be below ``reconnect_min``."""
+    prefer_zone: str | None = attrs.field(default=None, validator=_is_zone)
+    """Outgoing calls prefer the workers whose tag ``zone`` has this value, unless they have a key or a strategy."""
     congestion_control: Literal["cubic", "bbr"] = attrs.field(default="cubic", validator=_is_congestion_control)
     """How a sender finds the rate of a path. ``"bbr"`` keeps its rate on long paths that lose packets at random.
 

@@ -66,6 +66,8 @@ class NodeStatistics:
     """The batches of the methods with ``@batched``, by method."""
     loaded: Mapping[str, LoadedStatistics] = attrs.field(factory=dict, hash=False)
     """The values of the methods with ``@loaded``, by method."""
+    avoided: tuple[tuple[str, str], ...] = ()
+    """The methods for which callers have avoided this node in the last minute, each with the reason."""
     client: ClientStatistics
     """The node's default client, together with those of its worker processes."""
     processes: tuple[ProcessStatistics, ...] = ()

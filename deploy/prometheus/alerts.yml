@@ -48,6 +48,13 @@ groups:
         annotations:
           summary: "The event loop of {{ $labels.instance }} was blocked for {{ $value | humanizeDuration }}"
           description: The node's log names the handler.
+      - alert: RpcnetNodeAvoided
+        expr: max without (reason) (rpcnet_server_avoided) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Callers avoid {{ $labels.instance }} for {{ $labels.method }}"
+          description: Other nodes serve its calls. Its log has the errors, and `rpcnet calls` shows handlers that hang.
       - alert: RpcnetTaskRestarted
         expr: increase(rpcnet_task_restarts_total[15m]) > 0
         labels: {severity: warning}

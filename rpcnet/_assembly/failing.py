@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from rpcnet._core.balancing.failing import FAILING_TAG, FailingMethods
+from rpcnet._core.balancing.ejections import ALL_METHODS, Reason
+from rpcnet._core.balancing.failing import FAILING_TAG, FailingMethods, failing_in
 from rpcnet._handlers.handler_table import HandlerTable
 from rpcnet._net.endpoint import CallQueue
 from rpcnet._net.rpc.server_session import IncomingCall
@@ -15,16 +16,30 @@ from rpcnet.errors import Status
 
 log = logging.getLogger("rpcnet.rpc")
 _MAX_ANNOUNCED = 8
+_REPORT_LIFETIME = 60.0
 _MIN_INTERVAL = 0.05
 
 
 class FailureAnnouncer:
-    """Counts how the calls of a node end, and keeps its tag up to date."""
+    """Counts how the calls of a node end, keeps its tag up to date, and knows what its callers avoid."""
 
-    def __init__(self, table: HandlerTable) -> None:
+    def __init__(self, table: Callable[[], HandlerTable]) -> None:
         self._table, self._methods, self._changed = table, FailingMethods(), trio.Event()
         self.tags: dict[str, str] = {}
         """What the node adds to its tags."""
+        self._avoided_until: dict[tuple[str, str], float] = {}
+
+    def on_avoided(self, method: str, reason: str) -> None:
+        """Record the report of a caller. Unknown methods and reasons are ignored, so the records are bounded."""
+        table = self._table()
+        names = [each.definition.full_name for each in map(table.get, range(len(table))) if each is not None]
+        if method in (ALL_METHODS, *names) and reason in list(Reason):
+            self._avoided_until[method, reason] = trio.current_time() + _REPORT_LIFETIME
+
+    def avoided(self) -> tuple[tuple[str, str], ...]:
+        """Return the methods for which callers avoid the node, with the reasons."""
+        reported = [key for key, until in self._avoided_until.items() if trio.current_time() < until]
+        return tuple(sorted({*reported, *[(method, Reason.ANNOUNCED.value) for method in failing_in(self.tags)]}))
 
     async def run(self, calls: CallQueue, publish: Callable[[], Awaitable[None]]) -> None:
         """Call ``publish`` whenever ``tags`` has changed, until cancelled."""
@@ -34,7 +49,7 @@ class FailureAnnouncer:
             entries = [
                 f"{handler.definition.full_name}:{serial}"
                 for number, serial in list(self._methods.announced.items())[:_MAX_ANNOUNCED]
-                if (handler := self._table.get(number)) is not None
+                if (handler := self._table().get(number)) is not None
             ]
             if (tags := {FAILING_TAG: ",".join(entries)} if entries else {}) != self.tags:
                 self.tags = tags
@@ -47,11 +62,11 @@ class FailureAnnouncer:
         methods, number = self._methods, call.number
         if status in (Status.INTERNAL, Status.UNAVAILABLE):
             is_known = number in methods.announced
-            if not call.may_have_run or self._table.is_builtin(call):
+            if not call.may_have_run or self._table().is_builtin(call):
                 return
             if methods.failed(number, call.session.peer_name, trio.current_time()):
                 self._changed.set()
-                if not is_known and (handler := self._table.get(number)) is not None:
+                if not is_known and (handler := self._table().get(number)) is not None:
                     log.warning("%s fails for all callers, who now prefer other nodes", handler.definition.full_name)
         elif status == Status.OK and methods.succeeded(number):
             self._changed.set()

@@ -82,7 +82,6 @@ class NodeAssembly(ServerAssembly):
     _book: SeedBook
     """The configured seeds, and the nodes that this one knew before its restart."""
     _file: SnapshotFile | None = None
-    _failures: FailureAnnouncer | None = None
     _has_tasks = False
     _joins_until = -math.inf
     """Until when a node that knows no other one takes that for a join in progress."""
@@ -109,8 +108,11 @@ class NodeAssembly(ServerAssembly):
         self.membership = ClusterMembership(bus)
         self._leave_requested = trio.Event()
         self._has_left = False
+        self._failures = FailureAnnouncer(lambda: self.table)
         builtin = [
-            ClusterService(self.followers, self.registry.nodes, self._reported_loads, self._demand),
+            ClusterService(
+                self.followers, self.registry.nodes, self._reported_loads, self._demand, self._failures.on_avoided
+            ),
             KeysService(lambda: self.running.endpoint.keys.ring_sync),
             AdminService(self.followers, lambda: self.running.endpoint, self._leave_requested.set),
         ]
@@ -343,7 +345,6 @@ class NodeAssembly(ServerAssembly):
         if book:
             self._joins_until = trio.current_time() + self.config.join_timeout
         await nursery.start(self._follow_readiness)
-        self._failures = FailureAnnouncer(self.table)
         nursery.start_soon(self._failures.run, self.endpoint.calls, self._announce, name="rpcnet failing methods")
         if self._file is not None:
             writer = SnapshotWriter(bus=self.bus, file=self._file, local=self.local, is_killed=lambda: self.is_killed)
@@ -446,7 +447,7 @@ class NodeAssembly(ServerAssembly):
             log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
             tags = self.tags
         tags = {key: value for key, value in tags.items() if key != FAILING_TAG}  # a program may have copied it
-        if self._failures is not None and self._failures.tags:
+        if self._failures.tags:
             with contextlib.suppress(ConfigError):  # each client then finds out for itself
                 self._check_metadata(name, tags | self._failures.tags)
                 tags |= self._failures.tags
@@ -466,6 +467,7 @@ class NodeAssembly(ServerAssembly):
             gossip_queue=len(self.bus.latest(GossipQueue) or ()),
             dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
             restarts=dict(self.supervisor.restarts),
+            avoided=self._failures.avoided(),
             two_way=endpoint.two_way,
             membership=endpoint.membership.statistics(),
             membership_seconds=self.bus.membership_time.seconds,

@@ -37,6 +37,11 @@ class Cluster:
         """Count the calls that wait at this caller, by service, for five seconds or until its next report."""
         raise NotImplementedError
 
+    @rpc
+    async def report_avoided(self, method: str, reason: str) -> None:
+        """Show for a while that the caller avoids this node for a method, or ``*`` for all. No other caller reacts."""
+        raise NotImplementedError
+
 
 class ClusterService(Cluster):
     """The implementation of ``rpcnet.Cluster``.
@@ -46,6 +51,7 @@ class ClusterService(Cluster):
         nodes: returns every node in the registry's latest snapshot.
         loads: returns the loads that nodes report.
         demand: takes the reports of followers.
+        on_avoided: takes the method and the reason for which a caller avoids the node.
     """
 
     def __init__(
@@ -54,11 +60,17 @@ class ClusterService(Cluster):
         nodes: Callable[[], tuple[NodeInfo, ...]],
         loads: Callable[[], ReportedLoads],
         demand: UnseenDemand,
+        on_avoided: Callable[[str, str], None],
     ) -> None:
         self._followers = followers
         self._nodes = nodes
         self._loads = loads
         self._demand = demand
+        self._on_avoided = on_avoided
+
+    @rpc
+    async def report_avoided(self, method: str, reason: str) -> None:
+        self._on_avoided(method, reason)
 
     @rpc
     async def report_demand(self, waiting: dict[str, int]) -> None:

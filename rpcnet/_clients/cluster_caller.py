@@ -29,6 +29,7 @@ from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStra
 from rpcnet._core.balancing.breaker import CircuitBreaker
 from rpcnet._core.balancing.hedging import HedgePolicy
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
+from rpcnet._core.balancing.strategies import PreferZone
 from rpcnet._core.balancing.versions import Compatibility, count_arguments, explain
 from rpcnet._core.calls.bodies import MethodEntry, SlotKind
 from rpcnet._core.calls.calls import Returned
@@ -112,7 +113,8 @@ class ClusterCaller(HedgingCaller):
     ) -> None:
         super().__init__(host.endpoint, retry or RetryPolicy(), host.rng, middleware, hedge=hedge, breaker=breaker)
         self._host = host
-        self._balancing = balancing or LeastConnections()
+        zone = host.endpoint.config.prefer_zone
+        self._balancing = balancing or (LeastConnections() if zone is None else PreferZone(zone=zone))
         self._owners, self._spill_over = Owners(), threshold_in(balancing)
         self._has_strategy, self._strategy_uses_keys = balancing is not None, getattr(balancing, "uses_keys", False)
         self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys

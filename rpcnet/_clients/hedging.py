@@ -133,7 +133,8 @@ class HedgingCaller(Caller[NodeInfo]):
 
     def _begin_hedged(self, hedging: Hedging, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
         self.watch.begin(attempt, peer)
-        if attempt.request is None and self._can_race(attempt.target):
+        is_first = attempt.request is None or not (attempt.request.state.failures or attempt.request.state.hedges)
+        if is_first and self._can_race(attempt.target):
             delay, timer = hedging.begin(attempt.target.name), None
             if delay is not None:
                 attempt.hedge_delay, timer = delay, self._add_expiry(attempt.begun + delay, attempt.wake)

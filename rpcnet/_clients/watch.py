@@ -18,13 +18,17 @@ from math import inf
 from random import Random
 from typing import Protocol
 
+import cbor2
+
 from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, Verdict, verdict_on
 from rpcnet._core.balancing.capacity import Capacities
-from rpcnet._core.balancing.ejections import ALL_METHODS, Ejections, Nodes, Reason
+from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Nodes, Reason
 from rpcnet._core.balancing.failing import Announcements
 from rpcnet._core.balancing.outliers import Outliers
+from rpcnet._core.calls.framing import FrameKind
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.expiries import Expiry, withdraw
+from rpcnet._net.rpc.pending_call import PendingCall
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import DeadlineExceeded, Internal, ResourceExhausted, StatusError, Unavailable
 from rpcnet.events import NodeInfo
@@ -38,7 +42,7 @@ log = logging.getLogger("rpcnet.client")
 _STALL = 0.1
 """A timer that is late by so many seconds shows that this process has stalled."""
 _LARGE_BYTES = 1 << 20
-_LOG_INTERVAL = 60.0
+_LOG_INTERVAL = 45.0
 _BRIEF = 2.0
 """A node that is slow or silent for fewer seconds is not logged."""
 _MAX_METHODS, _MAX_SETS, _MAX_SCANNED = 1024, 32, 256
@@ -267,7 +271,7 @@ class Watch:
             attempt.wake()
 
     def _log(self, now: float) -> None:
-        """Name each avoided node once a minute."""
+        """Name each avoided node now and then, and tell it, so that its own statistics show the fault."""
         current = self.ejections.current
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, each in current.items():
@@ -276,3 +280,13 @@ class Watch:
                 what = "all methods" if each.method == ALL_METHODS else each.method
                 fields = {"peer": each.node.name, "method": each.method, "reason": each.reason.value}
                 log.warning("avoiding %s for %s: %s", each.node.name, what, _EXPLANATIONS[each.reason], extra=fields)
+                if each.reason not in (Reason.SILENT, Reason.ANNOUNCED):
+                    self._tell(each)
+
+    def _tell(self, ejection: Ejection) -> None:
+        """Call the node without waiting for its response; nodes of earlier versions lack the method."""
+        session = self._endpoint.session(ejection.node.address, ejection.node.name)
+        if session is not None and (entry := session.methods.get(("rpcnet.Cluster", "report_avoided"))) is not None:
+            body = cbor2.dumps([ejection.method, ejection.reason.value])
+            if session.can_send(body):
+                session.send_call(PendingCall(), FrameKind.CALL, entry.number, body, 0)

@@ -85,6 +85,8 @@ class CallBook:
     """The worker processes of each worker that answers."""
     oldest: dict[str, Sequence[CallReport]] = attrs.field(factory=dict, init=False)
     """The oldest calls of each worker that answers."""
+    avoided: dict[str, Sequence[tuple[str, ...]]] = attrs.field(factory=dict, init=False)
+    """The avoided nodes that each one knows of: their name, which is empty for itself, the method and the reason."""
     _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
     _last: dict[str, tuple[float, Mapping[str, MethodReport]]] = attrs.field(factory=dict, init=False)
     _rates: dict[str, dict[str, Rates]] = attrs.field(factory=dict, init=False)
@@ -125,10 +127,12 @@ class CallBook:
         self.waiting[node_id] = Counter[str](statistics.get("waiting_calls")) + unreported
         self.running[node_id], self.slots[node_id] = statistics.get("running_calls", {}), statistics.get("slots", {})
         self.processes[node_id] = statistics.get("processes", ())
+        own = [("", *each) for each in statistics.get("avoided", ())]
+        self.avoided[node_id] = [*own, *map(tuple, client.get("avoided", ()))]
 
     def miss(self, node_id: str) -> None:
         """Remove the figures of a worker that did not answer, but keep its counters for the next difference."""
-        for figures in (self._rates, self.waiting, self.running, self.slots, self.processes, self.oldest):
+        for figures in (self._rates, self.waiting, self.running, self.slots, self.processes, self.oldest, self.avoided):
             figures.pop(node_id, None)
 
     def forget_all_but(self, node_ids: Iterable[str]) -> None:

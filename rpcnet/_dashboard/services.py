@@ -16,6 +16,8 @@ from typing import Any
 import attrs
 
 from rpcnet._builtin.admin_contract import MemberReport
+from rpcnet._core.balancing.ejections import Reason
+from rpcnet._core.balancing.failing import failing_in
 from rpcnet._core.registry.readiness import is_ready
 from rpcnet.errors import error_for_status
 from rpcnet.events import NodeState
@@ -25,14 +27,14 @@ from .figures import CallBook, Rates, rounded
 MOST_ROWS = 100
 """The number of services, and of pools."""
 MOST_ERRORS = 8
-"""The number of kinds of errors, the most frequent first."""
+"""The number of avoided nodes, and of kinds of errors, the most frequent first."""
 MOST_CALLS = 10
 
 _Row = dict[str, Any]
 
 
 def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any]:
-    """Return the four tables, and the number of live workers and of those whose calls they include."""
+    """Return the tables, and the number of live workers and of those whose calls they include."""
     workers = [member for member in members if member.services and member.state is not NodeState.LEFT]
     alive = [worker for worker in workers if worker.state is NodeState.ALIVE]
     services = _services(workers, calls)
@@ -45,6 +47,7 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
             {"method": method, "error": type(error_for_status(status, "")).__name__, "calls": count}
             for (method, status), count in calls.recent_errors().most_common(MOST_ERRORS)
         ],
+        "avoided": _avoided(alive, calls),
         "pools": _pools([calls.processes[worker.id] for worker in alive if worker.id in calls.processes]),
         "oldest": _oldest(alive, calls),
         "workers": len(alive),
@@ -84,6 +87,15 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
 def _total(by_node: Mapping[str, Mapping[str, int]], nodes: Iterable[MemberReport], service: str) -> int | None:
     counts = [by_node[node.id][service] for node in nodes if service in by_node.get(node.id, ())]
     return sum(counts) if counts else None
+
+
+def _avoided(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
+    names = {worker.id: worker.name for worker in workers}
+    found = {(worker.name, method, Reason.ANNOUNCED.value) for worker in workers for method in failing_in(worker.tags)}
+    for node_id, known in calls.avoided.items():
+        found |= {(name or names.get(node_id, ""), method, reason) for name, method, reason in known}
+    shown = sorted(each for each in found if each[0] in names.values())[:MOST_ERRORS]
+    return [{"node": name, "method": method, "reason": reason} for name, method, reason in shown]
 
 
 def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:

@@ -45,10 +45,11 @@ class RequestOptions:
     propagate_metadata: tuple[str, ...] = attrs.field(converter=items_of)
     log_metadata: tuple[str, ...] = attrs.field(converter=items_of)
     access_log: bool | None
+    prefer_zone: str | None
 
     def rpc(self) -> dict[str, Any]:
         """Return those that are fields of ``RpcConfig``, and were given."""
-        names = ("propagate_metadata", "log_metadata", "access_log")
+        names = ("propagate_metadata", "log_metadata", "access_log", "prefer_zone")
         return {name: getattr(self, name) for name in names if getattr(self, name) not in (None, ())}
 
 
@@ -86,6 +87,15 @@ LogMetadataOption = Annotated[
         envvar="RPCNET_LOG_METADATA",
         metavar="KEY",
         help="A metadata key, such as x-request-id, to add to every log record of a call; repeatable.",
+    ),
+]
+PreferZoneOption = Annotated[
+    str | None,
+    typer.Option(
+        "--prefer-zone",
+        envvar="RPCNET_PREFER_ZONE",
+        metavar="ZONE",
+        help="Send calls to the workers with the tag zone=ZONE, unless they are full or lost.",
     ),
 ]
 AccessLogOption = Annotated[

@@ -42,6 +42,7 @@ from ._request_options import (
     AccessLogOption,
     ClientMiddlewareOption,
     LogMetadataOption,
+    PreferZoneOption,
     check_middleware_sources,
     items_of,
 )
@@ -93,6 +94,7 @@ class _Options:
     client_middleware: ClientMiddlewareOption = None
     log_metadata: LogMetadataOption = None
     access_log: AccessLogOption = None
+    prefer_zone: PreferZoneOption = None
     max_metadata_bytes: Annotated[
         int, _limit("--max-metadata-bytes", "N", "The size of the forwarded headers; nodes have this limit too.")
     ] = rpcnet.RpcConfig().max_metadata_bytes
@@ -177,7 +179,7 @@ def gateway(
     configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup
     seeds, config = (
         split_seeds(options.seeds) or (LOCAL,),
-        rpcnet.RpcConfig(max_metadata_bytes=options.max_metadata_bytes),
+        rpcnet.RpcConfig(max_metadata_bytes=options.max_metadata_bytes, prefer_zone=options.prefer_zone),
     )
     try:
         code = server.run(

@@ -55,6 +55,7 @@ from ._request_options import (
     ClientMiddlewareOption,
     LogMetadataOption,
     MiddlewareOption,
+    PreferZoneOption,
     PropagateMetadataOption,
     RequestOptions,
     check_middleware_sources,
@@ -84,6 +85,7 @@ def run(
     propagate_metadata: PropagateMetadataOption = None,
     log_metadata: LogMetadataOption = None,
     access_log: AccessLogOption = None,
+    prefer_zone: PreferZoneOption = None,
     workers: WorkersOption = None,
     kill_after: KillAfterOption = None,
     max_calls: MaxCallsOption = None,
@@ -116,12 +118,11 @@ def run(
         run_until_signal(partial(_run_and_reload, [word for word in sys.argv[1:] if word != "--reload"]))
     if ends_with is not None:
         _end_with(ends_with)
-
     source = ArgumentSource(options.file, words)
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
     limits["max_memory_bytes"] = max_memory
     check_middleware_sources(context)
-    requests = RequestOptions(middleware, client_middleware, propagate_metadata, log_metadata, access_log)
+    requests = RequestOptions(middleware, client_middleware, propagate_metadata, log_metadata, access_log, prefer_zone)
     in_table = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
     configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))

@@ -109,10 +109,12 @@ class _View:
         last, self._last = self._last, report
         members = [attrs.evolve(member, load=self._calls.load_of(member)) for member in members]
         members.sort(key=lambda one: (one.state is not rpcnet.NodeState.ALIVE, not one.is_full, -one.load, one.name))
-        head = [_summary(report), _traffic(report, last), ""]
+        tables = summarize(members, self._calls)
+        avoided = ["callers avoid {node} for {method}: {reason}".format_map(row) for row in tables["avoided"]]
+        head = [_summary(report), _traffic(report, last), *avoided, ""]
         known = {**self._calls.processes, report.id: report.statistics.get("processes")}
         shown = members_table(members, self._calls, {node_id: each for node_id, each in known.items() if each})
-        services = _services(summarize(members, self._calls)["rows"])
+        services = _services(tables["rows"])
         return Group(*map(text_of, head), *services, shown, *map(text_of, ["", *self._events]))
 
 

@@ -46,9 +46,6 @@ class Reason(enum.StrEnum):
     BREAKER = "breaker"
 
 
-_MAYBE_OVERLOAD = (Reason.TIMEOUTS, Reason.SLOW, Reason.BREAKER)
-
-
 @attrs.define(eq=False)
 class Ejection:
     """One node that is avoided for one method, or for ``ALL_METHODS``."""
@@ -106,9 +103,11 @@ class Ejections:
             if key[:2] in here and each.method in (method, ALL_METHODS) and not each.trials
         ]
         silent = {each.node.id for each in shut if each.reason is Reason.SILENT}
-        broken = {each.node.id for each in shut if each.reason not in _MAYBE_OVERLOAD}
-        slow = list(dict.fromkeys([each.node.id for each in shut if each.node.id not in broken]))
-        for skipped in (silent, broken, set(slow[: max(1, int((len(nodes) - len(broken)) * self._max_share))])):
+        broken = {each.node.id for each in shut if each.reason in (Reason.ERRORS, Reason.ANNOUNCED)}
+        useless = broken | silent
+        slow = list(dict.fromkeys([each.node.id for each in shut if each.node.id not in useless]))
+        # A silent node may only be computing, so it is better than a broken one, which would fail a whole backlog.
+        for skipped in (broken, silent, set(slow[: max(1, int((len(nodes) - len(useless)) * self._max_share))])):
             if skipped:
                 nodes = tuple([node for node in nodes if node.id not in skipped]) or nodes
         return nodes

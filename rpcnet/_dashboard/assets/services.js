@@ -19,7 +19,7 @@ function shareFailing({ name, figures }, samples) {
 
 /** Return the problems of the services as sentences, the worst first. */
 export function problemsOf(store) {
-  const { rows, pools } = store.services;
+  const { rows, pools, avoided } = store.services;
   const samples = store.samples.filter(({ time }) => time > store.now() - STEADY);
   const shares = rows.map((row) => ({ name: row.name, share: shareFailing(row, samples) })).sort((a, b) => b.share - a.share);
   const each = (list, has, say) => list.filter(has).map(say);
@@ -27,6 +27,7 @@ export function problemsOf(store) {
     ...each(rows, (row) => !row.alive, ({ name }) => `No node answers for ${name}.`),
     ...each(shares, ({ share }) => share >= NOTICEABLE, ({ name, share }) => `${percent(share)} of the calls to ${name} fail.`),
     ...each(rows, (row) => row.alive && !row.ready, ({ name }) => `No node is ready for ${name}.`),
+    ...avoided.map(({ node, method, reason }) => `Callers avoid ${node} for ${method}: ${reason}.`),
     ...each(pools, (pool) => pool.down || pool.stalled, (pool) => `Worker processes of ${pool.name}: ${notReady(pool)}.`),
   ];
 }
@@ -42,7 +43,7 @@ export class Services {
 
   update() {
     const { find, store } = this;
-    const { rows, errors, pools } = store.services;
+    const { rows, errors, pools, avoided } = store.services;
     if (rows.length && !rows.some(({ name }) => name === this.chosen)) this.chosen = EVERYTHING;
     const sumOf = (key) => (rows.some((row) => row[key] != null) ? rows.reduce((sum, row) => sum + row[key], 0) : null);
     const total = { name: EVERYTHING, figures: store.samples.at(-1)?.all, waiting: sumOf("waiting"), running: sumOf("running") };
@@ -54,6 +55,10 @@ export class Services {
       texts(row, [pool.name, [`${pool.ready} of ${pool.processes} ready`, notReady(pool)].filter(Boolean).join(", "), number(pool.restarts)]);
       row.children[1].classList.toggle("problem", Boolean(pool.down || pool.stalled));
     });
+    fill(find("avoided"), avoided, (each) => JSON.stringify(each), () => line(2), (row, { node, method, reason }) => {
+      texts(row, [node, method, reason]);
+    });
+    find("avoided-nodes").hidden = !avoided.length;
     find("errors").hidden = !errors.length;
     find("no-errors").hidden = errors.length > 0;
     setText(find("no-errors"), store.services.answered ? "None." : "–");

@@ -16,7 +16,7 @@ export class Store {
     this.events = [];
     this.samples = [];
     this.cluster = {};
-    this.services = { rows: [], count: 0, errors: [], pools: [], oldest: [], workers: 0, answered: 0 };
+    this.services = { rows: [], count: 0, errors: [], avoided: [], pools: [], oldest: [], workers: 0, answered: 0 };
     this.skew = 0;
   }
 

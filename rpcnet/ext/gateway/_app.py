@@ -171,6 +171,7 @@ class Gateway:
             waiting={service: waiting[service] for service in sorted(self._exposure.services)},
             shed=self._backend.shed,
             workers=self.workers(),
+            avoided=() if self._backend.catalog is None else self._backend.catalog.avoided(),
         )
 
     def cancel_requests(self) -> None:

@@ -171,6 +171,11 @@ class Catalog:
         }
         return [found[name] for name in sorted(found)]
 
+    def avoided(self) -> tuple[tuple[str, str, str], ...]:
+        """Return the workers that the client avoids, as in its statistics."""
+        client: rpcnet.ClusterClient = passed(self._cluster)
+        return client.statistics().avoided
+
     def workers(self) -> set[_Worker]:
         """Return each exposed service of each node that can receive calls."""
         return {

@@ -23,3 +23,5 @@ class GatewayStatistics:
     """How many requests were refused because of ``max_requests``, or because their clients would have given up."""
     workers: Mapping[str, int] = attrs.field(hash=False)
     """How many nodes offer each exposed service."""
+    avoided: tuple[tuple[str, str, str], ...] = ()
+    """The name of each node that its client avoids, the method and the reason."""

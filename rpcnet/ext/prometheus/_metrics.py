@@ -402,6 +402,18 @@ NODE: tuple[Metric[NodeSeen], ...] = (
         _one(lambda n: n.statistics.detector.loop_lag_total),
     ),
     Metric(
+        "rpcnet_server_avoided",
+        "1 for each method for which callers have avoided this node in the last minute.",
+        lambda n: [(each, 1) for each in n.statistics.avoided],
+        ("method", "reason"),
+    ),
+    Metric(
+        "rpcnet_client_avoided",
+        "1 for each node and method that the node's own client or one of its worker processes avoids.",
+        lambda n: [(each, 1) for each in dict.fromkeys(n.statistics.client.avoided)],
+        ("peer", "method", "reason"),
+    ),
+    Metric(
         "rpcnet_client_attempts_in_flight",
         "Attempts in flight from the node's own client and its worker processes.",
         _one(lambda n: sum(each.active for each in n.statistics.client.per_node.values())),
@@ -455,6 +467,12 @@ GATEWAY: tuple[Metric[GatewayStatistics], ...] = (
         "Requests that wait for a worker to appear.",
         _each(lambda s: s.waiting),
         ("service",),
+    ),
+    Metric(
+        "rpcnet_gateway_avoided",
+        "1 for each node and method that the gateway avoids.",
+        lambda s: [(each, 1) for each in dict.fromkeys(s.avoided)],
+        ("peer", "method", "reason"),
     ),
 )
 """The metrics of an HTTP gateway."""

@@ -1,0 +1,279 @@
+"""Without any setting, calls avoid a node that is broken, hangs or is silent, and return when it is repaired."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+import trio
+
+import rpcnet
+from rpcnet._dashboard.figures import CallBook
+from rpcnet._dashboard.services import summarize
+from rpcnet._dashboard.watcher import ask_workers
+from rpcnet.cli.members import read_members
+from rpcnet.testing import run
+
+pytestmark = pytest.mark.slow
+
+
+@rpcnet.service
+class Disk:
+    def __init__(self, name):
+        self.name, self.is_full, self.seconds, self.runs = name, False, 0.01, 0
+
+    async def _work(self, seconds):
+        self.runs += 1
+        if self.is_full or seconds < 0:
+            raise OSError("no space left on device")
+        await trio.sleep(seconds + self.seconds)
+        return self.name
+
+    @rpcnet.rpc(idempotent=True)
+    async def read(self, data: bytes = b"") -> str:
+        return await self._work(0)
+
+    @rpcnet.rpc
+    async def write(self, seconds: float = 0) -> str:
+        return await self._work(seconds)
+
+    @rpcnet.rpc(idempotent=True, concurrency=1)
+    async def job(self, seconds: float) -> str:
+        return await self._work(seconds)
+
+    @rpcnet.rpc(idempotent=True)
+    async def tier(self, depth: int) -> None:
+        if depth:
+            return await rpcnet.current_node().stub(Disk).tier(depth - 1)
+        self.runs += 1
+        raise rpcnet.Unavailable("the database is down")
+
+
+class Site:
+    """Workers, and clients outside the cluster that follow the first."""
+
+    async def connect(self, **options):
+        opened = rpcnet.connect_cluster([self.nodes[0].address], security=self.cluster.security, **options)
+        return await self.stack.enter_async_context(opened)
+
+    @property
+    def runs(self):
+        return sum(disk.runs for disk in self.disks.values())
+
+
+def play(scenario, workers=3, **options):
+    async def main(cluster):
+        site = Site()
+        site.cluster, site.disks = cluster, {f"n{number}": Disk(f"n{number}") for number in range(workers)}
+        site.nodes = await cluster.start(workers, services=lambda name: [site.disks[name]], **options)
+        await cluster.converged()
+        async with AsyncExitStack() as site.stack:
+            await scenario(site)
+
+    run(main, allow_errors=(OSError,))
+
+
+async def outcomes(call, times, pause=0.0):
+    found = Counter()
+    for _ in range(times):
+        try:
+            found[await call()] += 1
+        except rpcnet.StatusError:
+            found["failed"] += 1
+        await trio.sleep(pause)
+    return found
+
+
+@pytest.mark.parametrize("count", [1, 8])
+def test_a_broken_node_costs_few_calls_and_gets_its_share_back_within_a_minute(count):
+    async def scenario(site):
+        stubs = [(await site.connect(balancing=rpcnet.RoundRobin())).stub(Disk) for _ in range(count)]
+        turns = iter(stubs * 1000)
+        await outcomes(lambda: next(turns).write(), 24)
+        site.disks["n1"].is_full = True
+        assert (await outcomes(lambda: next(turns).write(), 120, 0.5))["failed"] <= 10
+        site.disks["n1"].is_full = False
+        await outcomes(lambda: next(turns).write(), 100, 0.5)
+        assert await outcomes(lambda: next(turns).write(), 24) == {"n0": 8, "n1": 8, "n2": 8}
+
+    play(scenario)
+
+
+def test_a_hidden_fault_is_named_until_it_is_repaired(caplog):
+    async def scenario(site):
+        async def shown():
+            await outcomes(client.stub(Disk, timeout=1).read, 50, 1)
+            await ask_workers(
+                lambda node: client.stub(rpcnet.Admin, node=node), [site.nodes[1].node.id], book := CallBook()
+            )
+            return summarize(await read_members(client.stub(rpcnet.Admin)), book)["avoided"]
+
+        client = await site.connect(balancing=rpcnet.RoundRobin())
+        await outcomes(client.stub(Disk).read, 9)
+        site.disks["n1"].seconds = math.inf
+        await client.call_worker("rpcnet.Cluster.report_avoided", "no such method", "slow", node="n1")
+        assert await shown() == [{"node": "n1", "method": "Disk.read", "reason": "slow"}]
+        assert "avoiding n1 for Disk.read: it is much slower than other nodes" in caplog.messages
+        assert client.statistics().failures == 0
+        site.disks["n1"].seconds = 0.01
+        await shown()
+        assert await shown() == []
+
+    play(scenario)
+
+
+def test_one_setting_makes_the_stubs_of_a_node_prefer_a_zone():
+    async def scenario(site):
+        node = site.nodes[0].node
+        assert await outcomes(node.stub(Disk).read, 10) == {"n1": 10}
+        assert len({await node.stub(Disk, key=str(key)).read() for key in range(20)}) == 3
+        await site.cluster.crash(site.nodes[1])
+        assert set(await outcomes(node.stub(Disk, timeout=1).read, 20)) == {"n0", "n2"}
+
+    play(scenario, tags=lambda name: {"zone": name}, config=rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(prefer_zone="n1")))
+
+
+def test_the_poison_calls_of_one_caller_take_no_node_from_the_others():
+    async def scenario(site):
+        bad, good = (await site.connect()).stub(Disk, node="n1"), await site.connect(balancing=rpcnet.RoundRobin())
+        await outcomes(lambda: bad.write(-1), 25, 0.1)
+        assert (await outcomes(good.stub(Disk).write, 9))["n1"] == 3
+
+    play(scenario)
+
+
+async def _by_name(client):
+    with trio.fail_after(2):
+        return await client.call_worker("Disk.read", b"")
+
+
+async def _scattered(client):
+    async with rpcnet.scatter(client.stub(Disk, timeout=2).read, [b""]) as results:
+        return await anext(results)
+
+
+CALLS = {
+    "stub": lambda client: client.stub(Disk, timeout=2).read(),
+    "large": lambda client: client.stub(Disk, timeout=2).read(bytes(rpcnet.RpcConfig().lane_limit_bytes + 1)),
+    "by name": _by_name,
+    "scatter": _scattered,
+}
+
+
+@pytest.mark.parametrize("fault", ["hangs", "silent"])
+@pytest.mark.parametrize("way", CALLS)
+def test_an_idempotent_call_finishes_on_another_node(way, fault):
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.RoundRobin())
+        await outcomes(lambda: CALLS[way](client), 9)
+        if fault == "hangs":
+            site.disks["n1"].seconds = math.inf
+        else:
+            await site.cluster.crash(site.nodes[1])
+        assert set(await outcomes(lambda: CALLS[way](client), 3)) == {"n0", "n2"}
+        statistics = client.statistics()
+        assert (statistics.hedges, statistics.hedges_won, statistics.retries) == (1, 1, 0)
+        assert not any(each.active for each in statistics.per_node.values())
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("why", ["not idempotent", "no deadline", "concurrency", "long", "one attempt"])
+def test_some_calls_never_run_beside_themselves(why):
+    async def scenario(site):
+        retry = rpcnet.RetryPolicy(max_attempts=1 if why == "one attempt" else 3)
+        client = await site.connect(balancing=rpcnet.RoundRobin(), retry=retry)
+        stub = client.stub(Disk, timeout=None if why == "no deadline" else 60)
+        call = {"not idempotent": stub.write, "concurrency": lambda: stub.job(0)}.get(why, stub.read)
+        for disk in site.disks.values() if why == "long" else ():
+            disk.seconds = 1.1
+        with trio.CancelScope(shield=True):  # the time limit of the simulation is a deadline too
+            await outcomes(call, 9)
+            site.disks["n1"].seconds = 5
+            assert (await outcomes(call, 3))["n1"] == 1
+        assert site.runs == 12
+
+    play(scenario)
+
+
+def test_a_call_that_waits_for_the_dial_of_a_dead_node_moves_even_if_it_is_not_idempotent():
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.RoundRobin())
+        await site.cluster.crash(site.nodes[1])
+        assert await outcomes(client.stub(Disk, timeout=1).write, 4) == {"n0": 4}
+        assert client.statistics().avoided == (("n1", "*", "silent"),)
+
+    play(scenario, workers=2)
+
+
+def test_a_stall_of_the_client_accuses_no_node():
+    async def scenario(site):
+        clients = []
+
+        async def program():
+            async with rpcnet.connect_cluster([site.nodes[0].address]) as client:
+                clients.append(client)
+                await outcomes(client.stub(Disk, timeout=0.5).read, 10_000)
+
+        host = await site.cluster.spawn(program, name="client")
+        for seconds in [0.3, 0.7] * 4:
+            await trio.sleep(0.203)
+            site.cluster.pause(host)
+            await trio.sleep(seconds)
+            site.cluster.resume(host)
+        assert clients[0].statistics().calls > 100
+        assert (clients[0].statistics().ejections, clients[0].statistics().hedges) == (0, 0)
+
+    play(scenario)
+
+
+def test_the_watch_has_no_timer_while_the_client_is_idle_or_in_a_long_poll():
+    async def scenario(site):
+        client = await site.connect()
+        await outcomes(client.stub(Disk).read, 20)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(client.stub(Disk).write, 5)
+            await trio.sleep(0.5)
+            assert client._caller.watch._timer is None
+
+    play(scenario)
+
+
+def test_retries_do_not_multiply_along_a_chain():
+    async def scenario(site):
+        await outcomes(lambda: site.nodes[0].node.stub(Disk).tier(4), 5)
+        assert site.runs <= 4 * 5
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_a_broken_node_does_not_swallow_the_backlog_of_a_farm(attempts):
+    async def scenario(site):
+        client = await site.connect(retry=rpcnet.RetryPolicy(max_attempts=attempts))
+        site.disks["n1"].is_full = True
+
+        async def job(seconds):
+            with suppress(rpcnet.Internal):
+                await client.stub(Disk, timeout=600).job(seconds)
+
+        async with trio.open_nursery() as nursery:
+            for seconds in [0.05, 0.2, 2] * 20:
+                nursery.start_soon(job, seconds)
+        assert site.disks["n1"].runs <= 10
+        assert client.statistics().failures == (site.disks["n1"].runs if attempts == 1 else 0)
+        assert client.statistics().hedges == 0
+
+    play(scenario)
+
+
+def test_a_client_leaves_the_minority_of_a_partition():
+    async def scenario(site):
+        client = await site.connect()
+        site.cluster.partition(site.nodes[:2], site.nodes[2:])
+        await trio.sleep(60)
+        assert {node.name for node in client.registry.alive()} == {"n2", "n3", "n4"}
+
+    play(scenario, workers=5)
