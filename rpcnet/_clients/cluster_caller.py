@@ -326,8 +326,12 @@ class ClusterCaller(HedgingCaller):
         nodes = nodes if self._limit is None else self.waiting.below_limit(nodes, self._limit)
         return self.choose_among(nodes) if nodes else None
 
-    def _askable(self, target: Target, body: bytes, avoided: tuple[str, ...]) -> tuple[NodeInfo, ...]:
-        nodes = self._candidates(target, body)
+    def _askable(
+        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False
+    ) -> tuple[NodeInfo, ...]:
+        nodes = self._registry.snapshot().ready_workers(target.name[0], target.where, degraded=True) if degraded else ()
+        nodes = nodes and self.compatible(target, count_arguments(body), nodes)
+        nodes = self.watch.usable(target, nodes) if nodes else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
             nodes = self._reachable(nodes)
         return (tuple([node for node in nodes if node.id not in avoided]) or nodes) if avoided else nodes

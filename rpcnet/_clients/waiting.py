@@ -60,7 +60,9 @@ class Need(enum.Enum):
 class Candidates(Protocol):
     """Returns the workers for a call, and only the avoided ones, given by id, if there is no other."""
 
-    def __call__(self, target: Target, body: bytes, avoided: tuple[str, ...]) -> tuple[NodeInfo, ...]: ...
+    def __call__(
+        self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool
+    ) -> tuple[NodeInfo, ...]: ...
 
 
 @attrs.define(eq=False)
@@ -340,7 +342,9 @@ class WaitingCalls:
         is_patient = request is not None and self._is_patient(deadline)
         key = (target.contracted, count_arguments(body), target.where, target.node, need, avoided, is_patient)
         if key not in self.groups:
-            self._open(key, _Group(self, target, need, partial(self._candidates, target, body, avoided)))
+            # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
+            usable = partial(self._candidates, target, body, avoided, degraded=need is Need.SLOT)
+            self._open(key, _Group(self, target, need, usable))
         group, woken, outcomes = self.groups[key], trio.Event(), list[Grant | float | None]()
         if len(group.backlog) >= MAX_WAITING:
             raise self._refusal(f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more")

@@ -50,7 +50,7 @@ class RegistrySnapshot:
         self._by_name: Mapping[str, NodeInfo] | None = None
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
         self._selected: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] = BoundedDict(_MAX_REMEMBERED)
-        self._ready: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] | None = None
+        self._ready: BoundedDict[tuple[str | None, Selector, bool], tuple[NodeInfo, ...]] | None = None
 
     def __repr__(self) -> str:
         states = ", ".join(f"{node.name}={node.state.value}" for node in self.nodes)
@@ -128,16 +128,20 @@ class RegistrySnapshot:
             found = self._selected[key] = self._select(service, where)
         return found
 
-    def ready_workers(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:
-        """Return the nodes that a balanced call may go to: as :meth:`workers`, but alive and ready ones come first."""
+    def ready_workers(self, service: str | None, where: Selector, *, degraded: bool = False) -> tuple[NodeInfo, ...]:
+        """Return the nodes that a balanced call may go to: as :meth:`workers`, but alive and ready ones come first.
+
+        With ``degraded``, degraded nodes count like the others.
+        """
         if self._ready is None:
             self._ready = BoundedDict(_MAX_REMEMBERED)
-        key = (service, where)
+        key = (service, where, degraded)
         found = self._ready.get(key)
         if found is None:
             nodes = self.all_workers(service, where)
             alive = tuple([node for node in nodes if node.state is NodeState.ALIVE])
-            found = self._ready[key] = best_of(ready_first(alive or nodes, service))
+            ready = ready_first(alive or nodes, service)
+            found = self._ready[key] = ready if degraded else best_of(ready)
         return found
 
     def _select(self, service: str | None, where: Selector) -> tuple[NodeInfo, ...]:
