@@ -195,5 +195,37 @@ MUTATIONS: tuple[Mutation, ...] = (
         why="events of one sender are reordered and repeated",
         workload="messages",
     ),
+    Mutation(
+        name="voters never expire",
+        file="rpcnet/_core/partition/generations.py",
+        text="            live = live[1:]\n",
+        replacement="            break\n",
+        why="hosts that were replaced long ago cost the quorum",
+        workload="quorum",
+    ),
+    Mutation(
+        name="newcomers get no vote",
+        file="rpcnet/_core/partition/renewal.py",
+        text="voters.generations.followed_by(boots, now)",
+        replacement="voters.generations",
+        why="old and new nodes count different voters",
+        workload="quorum",
+    ),
+    Mutation(
+        name="halted nodes are not followed",
+        file="rpcnet/_core/partition/partition.py",
+        text="return self._config.strategy is not None and not isinstance(self._config.strategy, StaticQuorum)",
+        replacement="return False",
+        why="a node that starts on a halted side makes it writable",
+        workload="quorum",
+    ),
+    Mutation(
+        name="voters are never adopted",
+        file="rpcnet/_core/partition/renewal.py",
+        text="if vouches else Standing(*fields)",
+        replacement="if False else Standing(*fields)",
+        why="nodes stay halted next to writable ones",
+        workload="quorum",
+    ),
 )
 """Every deliberate bug."""

@@ -335,6 +335,8 @@ def test_a_late_confirmed_death_restores_the_quorum() -> None:
     node.loses("a")
     node.settle()
     assert (node.take(), node.writable) == (["isolated b | a"], False)
+    node.hear(DeathConfirmed("z", at=node.now))
+    assert not node.writable
     node.hear(DeathConfirmed("a", at=node.now))
     assert (node.take(), node.writable) == (["healed "], True)
 

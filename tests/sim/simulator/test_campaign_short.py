@@ -13,6 +13,7 @@ import trio.testing
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
+from campaign import quorum
 from campaign import run as campaign_run
 from campaign.disturbances import Disturbances
 from campaign.faults import KINDS
@@ -106,6 +107,12 @@ def test_a_run_without_violations_exits_with_zero(capsys: pytest.CaptureFixture[
     assert "no violations" in capsys.readouterr().out
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 8, 10, 29])
+def test_the_quorum_follows_a_pool_that_never_settles(seed: int) -> None:
+    quorum.play(seed)
+
+
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_every_deliberate_bug_can_be_inserted(mutation: Mutation, tmp_path: Path) -> None:
     before, copy = ROOT / mutation.file, tmp_path / mutation.file
@@ -114,7 +121,7 @@ def test_every_deliberate_bug_can_be_inserted(mutation: Mutation, tmp_path: Path
     apply(mutation, tmp_path)
     assert copy.read_text() != before.read_text()
     ast.parse(copy.read_text())
-    assert mutation.workload in WORKLOADS
+    assert mutation.workload in (*WORKLOADS, "quorum")
 
 
 def test_a_deliberate_bug_whose_code_has_changed_is_an_error(tmp_path: Path) -> None:
