@@ -28,14 +28,10 @@ class Part:
 class Primes:
     """Counts primes."""
 
-    def __init__(self) -> None:
-        self._turns = trio.CapacityLimiter(1)
-
-    @rpcnet.rpc(idempotent=True)
-    async def count(self, start: int, stop: int) -> Part:
+    @rpcnet.rpc(idempotent=True, concurrency=1)
+    def count(self, start: int, stop: int) -> Part:
         """Count the primes from ``start`` to ``stop``, exclusive, in a thread, so that the node stays responsive."""
-        found = await trio.to_thread.run_sync(count_primes, start, stop, limiter=self._turns)
-        return Part(found, rpcnet.current_call().node.name)
+        return Part(count_primes(start, stop), rpcnet.current_call().node.name)
 
 
 def count_primes(start: int, stop: int) -> int:

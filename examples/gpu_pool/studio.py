@@ -45,8 +45,6 @@ async def main() -> None:
     parser.add_argument("--pause", type=float, default=0.5, help="seconds to look at a picture (%(default)s)")
     options = parser.parse_args()
     numbers = itertools.count(1)
-    # One job at a time per device: the others wait here for the first free device, not in the queue of a busy one.
-    limit = rpcnet.LoadLimit(max_in_flight=1, max_wait=600)
 
     async def keep_ordering() -> None:
         rng = random.Random()
@@ -55,7 +53,7 @@ async def main() -> None:
             await trio.sleep(options.pause)
 
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-        async with rpcnet.connect_cluster([options.seed], limit=limit) as client, trio.open_nursery() as nursery:
+        async with rpcnet.connect_cluster([options.seed]) as client, trio.open_nursery() as nursery:
             for _ in range(options.orders):
                 nursery.start_soon(keep_ordering)
             await anext(signals)

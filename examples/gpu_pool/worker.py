@@ -29,28 +29,24 @@ class Row:
 
 @rpcnet.service
 class Device:
-    """Renders pictures, one at a time; other jobs wait for their turn, in order."""
+    """Renders pictures, one at a time; other jobs wait at their callers for the first free device."""
 
-    def __init__(self) -> None:
-        self._turn = trio.Lock()
-
-    @rpcnet.rpc
+    @rpcnet.rpc(concurrency=1)
     async def render(self, picture: Picture, first: int = 0) -> AsyncIterator[Row]:
         """Render a picture, beginning at a given row, and send each row when it is done.
 
-        If the caller disappears or cancels, this function is cancelled too. It then releases the lock, so the device is
-        free as soon as the current row is done.
+        If the caller disappears or cancels, this function is cancelled too. The device is free as soon as the
+        current row is done.
         """
         call = rpcnet.current_call()
-        async with self._turn:
-            done = first
-            try:
-                for done in range(first, picture.rows):
-                    # In a thread, so that the node stays responsive. A real worker would run its model here.
-                    text = await trio.to_thread.run_sync(render_row, picture, done)
-                    yield Row(done, text, call.node.name)
-            finally:
-                print(f"{call.node.name} is free, after rows {first} to {done} for {call.peer.name}", flush=True)
+        done = first
+        try:
+            for done in range(first, picture.rows):
+                # In a thread, so that the node stays responsive. A real worker would run its model here.
+                text = await trio.to_thread.run_sync(render_row, picture, done)
+                yield Row(done, text, call.node.name)
+        finally:
+            print(f"{call.node.name} is free, after rows {first} to {done} for {call.peer.name}", flush=True)
 
 
 async def main() -> None:

@@ -16,19 +16,19 @@ from .worker import Photo, Preview, Previews
 
 
 def read(photos: Iterable[Path]) -> Iterator[Photo]:
-    """Read photos, each when it is about to be sent, so that few are in memory."""
+    """Read photos, each when ``scatter`` has room for it, so that memory is bounded."""
     for photo in photos:
         yield Photo(photo.name, photo.read_bytes())
 
 
-async def make_previews(seed: str, photos: list[Path], folder: Path, at_once: int = 4) -> int:
+async def make_previews(seed: str, photos: list[Path], folder: Path, at_once: int | None = None) -> int:
     """Make a preview of each photo; return how many photos have none.
 
     Args:
         seed: the address of any worker.
         photos: the files to read.
         folder: where to save the previews.
-        at_once: how many photos are in progress at any time, on whichever workers there are.
+        at_once: how many photos may be in memory; by default, enough to fill all workers.
     """
     async with rpcnet.ext.asyncio.connect_cluster([seed]) as cluster:
         make = cluster.stub(Previews, wait_for_worker=60).make
@@ -60,7 +60,7 @@ async def save(
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", default="127.0.0.1:7946", help="the address of any worker (%(default)s)")
-    parser.add_argument("--at-once", type=int, default=4, help="how many photos are in progress (%(default)s)")
+    parser.add_argument("--at-once", type=int, help="how many photos may be in memory (enough for all workers)")
     parser.add_argument("photos", type=Path, help="the folder with the photos")
     parser.add_argument("previews", type=Path, help="the folder for the previews")
     options = parser.parse_args()

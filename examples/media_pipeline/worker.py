@@ -32,7 +32,7 @@ class Preview:
 class Previews:
     """The first release."""
 
-    @rpcnet.rpc(idempotent=True)
+    @rpcnet.rpc(idempotent=True, concurrency=2)
     def make(self, photo: Photo) -> Preview:
         """Make a preview.
 
@@ -46,7 +46,7 @@ class Previews:
 class NewPreviews:
     """The next release: callers may choose the width. In your project, this is the next commit of the class above."""
 
-    @rpcnet.rpc(idempotent=True)
+    @rpcnet.rpc(idempotent=True, concurrency=2)
     def make(self, photo: Photo, width: int = 1280) -> Preview:
         """Make a preview. Old callers do not know ``width``, and need not."""
         if not 16 <= width <= 4096:

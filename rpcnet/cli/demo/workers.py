@@ -62,11 +62,10 @@ class Analyser:
 
     def __init__(self, root: Path) -> None:
         self._root = root.resolve()
-        # One at a time: two threads in one interpreter would only slow down each other and the node's event loop.
-        self._turns = trio.CapacityLimiter(1)
 
-    @rpcnet.rpc(idempotent=True)
-    async def analyse(self, path: str) -> FileReport:
+    # Two threads in one interpreter would only slow down each other and the node's event loop.
+    @rpcnet.rpc(idempotent=True, concurrency=1)
+    def analyse(self, path: str) -> FileReport:
         """Report on one file. The analysis runs in a thread, so that the node keeps answering probes.
 
         Args:
@@ -77,7 +76,7 @@ class Analyser:
         """
         if not (self._root / path).resolve().is_relative_to(self._root):
             raise rpcnet.InvalidArgument(f"path = {path!r}: must lie below the directory of the demo")
-        return await trio.to_thread.run_sync(analyse, self._root, path, limiter=self._turns)
+        return analyse(self._root, path)
 
 
 class Workers:
