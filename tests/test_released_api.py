@@ -35,6 +35,8 @@ DELIBERATE = {
 }
 """Accepted incompatible changes since a release, each with the reason."""
 COMPATIBLE = {
+    # It is still 64, unless the method declares `concurrency`, which no release could.
+    "- `scatter(concurrency)`: *Parameter default was changed*: `64` -> `None`",
     # It now also spills over when calls queue in the zone, where they used to fail.
     "- `PreferZone.__init__(spill_over)`: *Parameter default was changed*: `math.inf` -> `None`",
     "- `rpc(asyncio)`: *Parameter default was changed*: `False` -> `None`",

@@ -91,6 +91,16 @@ class View:
         return await bridge.call(values.__anext__)
 
 
+class _SizedView(View):
+    """The view of an iterator that knows its length, which progress bars ask for."""
+
+    def __len__(self) -> int:
+        return len(_original(self))
+
+    def __bool__(self) -> bool:
+        return True
+
+
 async def next_values(stream: AsyncIterator[Any]) -> Iterable[Any] | None:
     """Wait for a value of a stream, and return all that have arrived, to be decoded one by one; None after the last."""
     values = _original(stream)
@@ -126,7 +136,9 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 def shown(value: Any, bridge: AsyncioBridge) -> Any:
     """Convert a Trio object for asyncio."""
-    return View(value, bridge) if _is_live(type(value)) else value
+    if not _is_live(kind := type(value)):
+        return value
+    return (_SizedView if hasattr(kind, "__anext__") and hasattr(kind, "__len__") else View)(value, bridge)
 
 
 def call(bridge: AsyncioBridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -3,6 +3,8 @@
 The rules of this file:
 
 * Items with a running call and items with an unread result are at most ``concurrency`` together.
+* Without ``concurrency``, that limit follows the slots of a farm. Results that only wait for an earlier item then count
+  towards ``MAX_AHEAD_BYTES`` instead. Once the next result is ready, all count again, so a slow reader stops new calls.
 * The reader decodes a result when it takes it.
 * The first error ends everything: no result follows it. With ``return_errors``, an :class:`RpcNetError` is a result.
 """
@@ -10,18 +12,27 @@ The rules of this file:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sized
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 import attrs
 
+from rpcnet._util.sizes import estimated_bytes
 from rpcnet._util.tracebacks import as_result
 from rpcnet.errors import RpcNetError
 
 from .captured import CallInTask
+from .nursery import check_concurrency
+from .scatter_farm import Farm
 from .targets import Peer, Target
 
 _T = TypeVar("_T")
+MIN_WINDOW, MAX_WINDOW = 64, 65_536
+"""The range of the default window, which is twice the slots: a call is already waiting whenever a slot becomes free."""
+MAX_AHEAD_BYTES = 64 << 20
+"""The memory for finished items that wait for an earlier one."""
+_SLOT_BYTES = 1024
 
 
 @attrs.define(eq=False)
@@ -44,6 +55,10 @@ class Slot:
     """Turns ``result`` into the value for the reader, if it is not that yet."""
     peer: Peer | None = None
     """The peer that returned the result."""
+    position: int = 0
+    """The number of items before it."""
+    size: int = 0
+    """What it counts towards ``MAX_AHEAD_BYTES``."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
         """Note the peer if an attempt on it succeeds; see ``Target.on_attempt``."""
@@ -56,21 +71,30 @@ class Slot:
 
 
 class ScatterWindow:
-    """Counts the items in progress, and decides what the reader gets next.
+    """The items between their call and the reader.
 
     Args:
-        concurrency: the maximum number of items in progress.
-        ordered: whether results are read in the order of the items, or as they arrive.
-        return_errors: whether an :class:`RpcNetError` of a call is its result.
+        items: all items; only their length is used.
+        concurrency: how many may be in progress; None to follow the farm.
+        ordered: whether results are read in the order of the items.
+        return_errors: whether the :class:`RpcNetError` of a call is its result.
+
+    Raises:
+        ConfigError: ``concurrency`` is invalid.
     """
 
-    def __init__(self, concurrency: int, *, ordered: bool, return_errors: bool) -> None:
+    def __init__(self, items: object, concurrency: int | None, *, ordered: bool, return_errors: bool) -> None:
+        if concurrency is not None:
+            check_concurrency(concurrency)
+        self.sized: Sized | None = items if isinstance(items, Sized) else None
+        self.farm: Farm = Farm()
+        self._limit, self._follows_farm = concurrency or MIN_WINDOW, concurrency is None
+        self.max_limit: int = concurrency or MAX_WINDOW
+        self._held = self._ahead = self._ahead_bytes = 0
         self._is_ordered = ordered
-        self.returns_errors: bool = return_errors
+        self._returns_errors = return_errors
         self._slots: deque[Slot] = deque()  # the next to be read comes first; unless ordered, only finished ones
         self._error: Exception | None = None
-        self.room: int = concurrency
-        """How many more items may be added."""
         self.has_failed: bool = False
         """Whether an error has ended everything."""
         self.latest: Slot | None = None
@@ -81,35 +105,58 @@ class ScatterWindow:
         """Whether the result that is read next has arrived."""
         return bool(self._slots) and self._slots[0].is_done
 
+    @property
+    def room(self) -> int:
+        """How many more items may be added."""
+        if not (self.farm.slots and self._follows_farm):
+            return self._limit - self._held
+        runs_ahead = self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready
+        limit = min(max(self._limit, 2 * self.farm.slots), self.max_limit)
+        return limit - self._held + (self._ahead if runs_ahead else 0)
+
+    def count_items(self) -> None:
+        """Tell the farm how many items there are. Call it where they are iterated, because a length may block too."""
+        if self.sized is not None:
+            with suppress(TypeError, OverflowError, NotImplementedError):  # a wrapper of a generator, or a huge range
+                self.farm.total = len(self.sized)
+
     def add(self, slot: Slot) -> None:
         """Add an item whose call begins; there must be room."""
-        self.room -= 1
+        slot.position = self.farm.taken
+        self.farm.taken += 1
+        self._held += 1
         if self._is_ordered and not self.has_failed:
             self._slots.append(slot)
 
     def finish(self, slot: Slot, result: object, decode: Callable[[Any], Any] | None = None) -> bool:
-        """Store the result of an item, and return whether it is the next to be read."""
+        """Store the result of an item, and return whether it is the next to be read, or has made room."""
         if self.has_failed or slot.is_done:
             return False
         slot.result, slot.decode, slot.is_done = result, decode, True
         if not self._is_ordered:
             self._slots.append(slot)
+        elif self.farm.slots and self._follows_farm and self._slots[0] is not slot:
+            slot.size = _SLOT_BYTES + 2 * estimated_bytes(slot.item) + estimated_bytes(result)  # with its request
+            self._ahead += 1
+            self._ahead_bytes += slot.size
+            return True
         return self._slots[0] is slot
 
     def fail(self, slot: Slot, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
         slot.error = None
-        if self._is_result(error):
+        if self.is_result(error):
             slot.peer = None
             self.finish(slot, as_result(error))
         else:
-            self.abort(error)
+            self.abort(_with_position(error, slot))
 
     def abort(self, error: Exception | None = None) -> None:
         """Drop all results; the reader gets the error, unless there was an earlier one."""
         if not self.has_failed:
             self.has_failed, self._error = True, error
             self._slots.clear()
+            self.farm.close()
 
     def take(self) -> Slot | None:
         """Return the next item if it has a result, and make room for another one. Decoding may end everything."""
@@ -117,13 +164,16 @@ class ScatterWindow:
         if not slots or not slots[0].is_done:
             return None
         slot = slots.popleft()
-        self.room += 1
+        self._held -= 1
+        if slot.size:
+            self._ahead -= 1
+            self._ahead_bytes -= slot.size
         if slot.decode is not None:
             try:
                 slot.result = slot.decode(slot.result)
             except Exception as error:  # noqa: BLE001 - the reader gets it
-                if not self._is_result(error):
-                    self.abort(error)
+                if not self.is_result(error):
+                    self.abort(_with_position(error, slot))
                     return None
                 slot.result, slot.peer = as_result(error), None
         self.latest = slot
@@ -141,14 +191,34 @@ class ScatterWindow:
         """Drop an error that nobody is going to read; the frames behind it refer to this window."""
         self._error = None
 
-    def _is_result(self, error: Exception) -> bool:
-        return self.returns_errors and isinstance(error, RpcNetError)
+    def is_result(self, error: BaseException) -> bool:
+        """Return whether the reader gets the error of an item in place of its result."""
+        return self._returns_errors and isinstance(error, RpcNetError)
+
+
+def _with_position(error: Exception, slot: Slot) -> Exception:
+    if isinstance(error, (StopIteration, StopAsyncIteration)):  # it would pass for the end of the results
+        cause, error = error, RuntimeError(f"the job raised {type(error).__name__}")
+        error.__cause__ = cause
+    with suppress(AttributeError):  # its class may be frozen
+        error.add_note(f"raised for the item at index {slot.position} of scatter")
+    return error
 
 
 class LatestResult(Generic[_T]):
-    """What the results of a ``scatter`` say about the one that was read last."""
+    """What the results of a ``scatter`` say about their number, and about the one that was read last."""
 
     _window: ScatterWindow
+
+    def __len__(self) -> int:
+        """Return the number of items, for progress bars. Raises ``TypeError`` if they have no length."""
+        if self._window.sized is None:
+            raise TypeError("the items of this scatter have no len()")
+        return self._window.farm.total or len(self._window.sized)
+
+    def __bool__(self) -> bool:
+        """Return True, like other iterators."""
+        return True
 
     @property
     def item(self) -> _T:
@@ -162,7 +232,7 @@ class LatestResult(Generic[_T]):
 
     @property
     def worker(self) -> str:
-        """The name of the node that returned the latest result, or its address; empty if the result is an error.
+        """The name of the node that returned the latest result, or its address; empty for an error or a function.
 
         Raises:
             RuntimeError: no result has been read yet.

@@ -3,11 +3,38 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
+import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from random import Random
+from types import FunctionType, ModuleType
 from typing import Any
 
 _CHARS_PER_PART = 64
+_SAMPLE, _MAX_DEPTH = 200, 12
+_SHARED = type, ModuleType, FunctionType
+
+
+def estimated_bytes(value: object) -> int:
+    """Estimate the memory that a value keeps alive, from a sample of the objects at each depth."""
+    level, weight, total, seen = [value], 1.0, 0.0, set[int]()
+    for _ in range(_MAX_DEPTH):
+        if len(level) > _SAMPLE:
+            level, weight = Random(0).sample(level, _SAMPLE), weight * len(level) / _SAMPLE
+        new = {id(part): part for part in level if id(part) not in seen and not issubclass(type(part), _SHARED)}
+        seen.update(new)
+        total += weight * sum(map(_own_bytes, new.values()))
+        if not (level := gc.get_referents(*new.values())):
+            break
+    return int(total)
+
+
+def _own_bytes(value: Any) -> int:
+    with suppress(Exception):  # both may run code of the application
+        return int(value.nbytes) if hasattr(type(value), "nbytes") else sys.getsizeof(value)
+    return 0
 
 
 def has_more_parts(value: object, limit: int) -> bool:

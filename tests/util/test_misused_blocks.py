@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+import trio
 
 import rpcnet
 
@@ -82,8 +83,10 @@ async def test_the_methods_of_a_stub_have_names_for_decorators_and_logs() -> Non
             assert (stub.news.__name__, stub.news.__qualname__) == ("news", "Feed.news")
 
 
-async def test_scatter_refuses_a_wrapper_that_it_would_skip() -> None:
+async def test_a_nursery_refuses_a_wrapper_that_it_would_skip_and_scatter_runs_it() -> None:
     async with rpcnet.Node("a", services=[Feed()], security=SECURITY) as node:
-        wrapper = functools.wraps(node.stub(Feed).latest)(lambda: None)
-        with pytest.raises(rpcnet.ConfigError, match=r"a wrapper around Feed\.latest would not run"):
-            rpcnet.scatter(wrapper, [])
+        wrapper = functools.wraps(node.stub(Feed).latest)(lambda item: trio.to_thread.run_sync(str, item))
+        async with rpcnet.scatter(wrapper, [1]) as results, node.open_nursery() as nursery:
+            assert await anext(results) == "1"
+            with pytest.raises(rpcnet.ConfigError, match=r"a wrapper around Feed\.latest would not run"):
+                nursery.start_soon(wrapper)

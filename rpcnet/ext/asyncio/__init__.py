@@ -26,10 +26,14 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 import rpcnet
 from rpcnet._asyncio.bridge import running_loop
 from rpcnet._asyncio.guest import bridge_here
+from rpcnet._asyncio.host import run_in_host
 from rpcnet._asyncio.managers import BridgedBlock
 from rpcnet._asyncio.middleware import middleware
 from rpcnet._asyncio.timeouts import timeout
-from rpcnet._asyncio.views import call, shown
+from rpcnet._asyncio.views import call, passed, shown
+from rpcnet._clients.scatter import awaitable_of
+from rpcnet._clients.scatter_function import is_function, name_of
+from rpcnet._util.threads import in_asyncio_task
 
 __all__ = [
     "ClusterClient",
@@ -71,6 +75,22 @@ def _function(function: F) -> F:
     return cast("F", call_function)
 
 
+def _with_asyncio_jobs(scatter: F) -> F:
+    """Let ``scatter`` run a function of the application in asyncio tasks."""
+
+    @functools.wraps(scatter, updated=())
+    def scatter_here(method: Any, *args: Any, **kwargs: Any) -> Any:
+        bridge = bridge_here()
+
+        async def job(item: object) -> object:
+            return await run_in_host(bridge, functools.partial(awaitable_of, method, item))
+
+        job.__qualname__ = name_of(method)
+        return scatter(job if in_asyncio_task() and is_function(passed(method)) else method, *args, **kwargs)
+
+    return cast("F", scatter_here)
+
+
 Node: Final = _block(rpcnet.Node)
 """A member of a cluster: :class:`rpcnet.Node`, for asyncio."""
 Server: Final = _block(rpcnet.Server)
@@ -87,5 +107,5 @@ current_node: Final = rpcnet.current_node
 """The node that serves the current service: :func:`rpcnet.current_node`."""
 save_file: Final = _function(rpcnet.save_file)
 """Save a stream of bytes as a file: :func:`rpcnet.save_file`."""
-scatter: Final = _function(rpcnet.scatter)
-"""Call a method for each of many items: :func:`rpcnet.scatter`."""
+scatter: Final = _with_asyncio_jobs(_function(rpcnet.scatter))
+"""Call a method or an asyncio function for each of many items: :func:`rpcnet.scatter`."""

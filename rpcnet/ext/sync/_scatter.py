@@ -10,6 +10,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
@@ -18,9 +19,10 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import attrs
 
 from rpcnet._clients.captured import prepare_call
-from rpcnet._clients.nursery import check_concurrency
+from rpcnet._clients.scatter_function import ScatteredFunction, check_no_retry, is_function
 from rpcnet._clients.scatter_window import LatestResult, ScatterWindow, Slot
 from rpcnet._clients.stubs import RemoteMethod
+from rpcnet._core.balancing.resilience import RetryPolicy
 from rpcnet.errors import ConfigError, RpcNetError
 from rpcnet.selectors import Selector
 from rpcnet.service import Shape
@@ -28,10 +30,13 @@ from rpcnet.service import Shape
 from ._calls import UnaryCall
 from ._clients import Method
 from ._jobs import BridgedTask, Job, Mailbox, ThreadBridge, new_mailbox
+from ._scatter_threads import FunctionCall, FunctionThreads
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _END = object()
+_MAX_THREADS = 1024
+"""The largest default window for a function."""
 
 
 class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
@@ -39,25 +44,28 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def __init__(
         self,
-        method: Method,
+        method: Method | ScatteredFunction,
         fixed: partial[Any],
-        items: Iterator[_T],
-        concurrency: int,
+        items: Iterable[_T],
+        concurrency: int | None,
         *,
         ordered: bool,
         return_errors: bool,
     ) -> None:
-        self._method = method
+        self._window = window = ScatterWindow(items, concurrency, ordered=ordered, return_errors=return_errors)
+        if not isinstance(method, Method):
+            window.max_limit = concurrency or _MAX_THREADS
+        self._called = method if isinstance(method, Method) else FunctionThreads(method, window.farm, window.max_limit)
         self._args, self._kwargs = fixed.args, fixed.keywords
-        self._items: Iterator[_T] | None = items
-        self._window = ScatterWindow(concurrency, ordered=ordered, return_errors=return_errors)
-        self._is_ordered = ordered
+        self._items: Iterator[_T] | None = iter(items)
         self._mailbox: Mailbox = new_mailbox()
         self._jobs: dict[Slot, Job] = {}  # those whose outcome the window does not have yet, the oldest first
 
     def __repr__(self) -> str:
-        """Return the name of the method."""
-        return f"<rpcnet results of {self._method.definition.full_name}>"
+        """Return the name of the method or function."""
+        called = self._called
+        name = called.definition.full_name if isinstance(called, Method) else called.function.name
+        return f"<rpcnet results of {name}>"
 
     def __next__(self) -> _R:
         """Start as many calls as there is room for, and return the next result.
@@ -68,7 +76,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         try:
             self._start_calls()
             while self._jobs and not self._window.is_ready:
-                self._collect(*self._wait())
+                self._wait()
+                self._start_calls()
             slot = self._window.take()
             self._window.raise_error()
         except Exception:
@@ -79,54 +88,78 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         result: _R = slot.result
         return result
 
+    def _open(self) -> None:
+        self._window.farm.on_change = partial(self._mailbox.put, None)
+        self._window.count_items()
+        self._start_calls()
+
     def _start_calls(self) -> None:
         while self._items is not None and self._window.room > 0:
             item = next(self._items, _END)
             if item is _END:
                 self._items = None
-                return
-            slot = Slot(item)
-            bound = self._method.bind()  # if connecting fails, it would fail for every item
-            try:
-                self._jobs[slot] = job = self._job_for(slot, *bound)
-            except RpcNetError as error:
-                self._window.add(slot)
-                self._window.fail(slot, error)
-                self._window.raise_error()
+            elif isinstance(self._called, Method):
+                self._call_method(self._called, Slot(item))
             else:
-                self._window.add(slot)
-                job.bridge.submit(job)
+                self._submit(Slot(item), FunctionCall(self._called, item, self._mailbox))
+
+    def _call_method(self, method: Method, slot: Slot) -> None:
+        bridge, remote, until = method.bind()  # if connecting fails, it would fail for every item
+        if not self._window.farm.taken:
+            bridge.run_soon(partial(self._window.farm.note, remote.caller, remote.target, math.inf))
+        try:
+            self._submit(slot, self._job_for(slot, bridge, remote, until))
+        except RpcNetError as error:
+            self._window.add(slot)
+            self._window.fail(slot, error)
+            self._window.raise_error()
+
+    def _submit(self, slot: Slot, job: Job) -> None:
+        self._jobs[slot] = job
+        self._window.add(slot)
+        job.bridge.submit(job)
 
     def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
         if callable(request := prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)):
             return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
         return UnaryCall(bridge, remote, request, until, self._mailbox)
 
-    def _wait(self) -> tuple[Slot, Job]:
-        """Wait for a call that the reader needs. An error that ends everything does not wait for its turn."""
-        first = next(iter(self._jobs.values()))
-        while True:
-            while not self._mailbox.empty():
-                self._mailbox.get_nowait()
-            for slot, job in self._jobs.items():
-                if job.is_over and (job is first or not self._is_ordered or self._ends_all(job)):
-                    return slot, job
+    def _wait(self) -> None:
+        """Collect the calls that have ended, or wait for news. An error that ends everything skips its turn."""
+        while not self._mailbox.empty():
+            self._mailbox.get_nowait()
+        ended = [(slot, job) for slot, job in self._jobs.items() if job.is_over]
+        for slot, job in ended:
+            if job.error is None or self._window.is_result(job.error):
+                self._collect(slot, job)
+            elif self._window.is_ready:
+                return
+            else:
+                self._raise(slot, job)
+        if not ended and (self._items is None or self._window.room <= 0):
+            first = next(iter(self._jobs.values()))
             first.bridge.check()
             first.wait()  # the mailbox is shared, and this job has the earliest deadline
 
-    def _ends_all(self, job: Job) -> bool:
-        return job.error is not None and not self._window.returns_errors
-
     def _collect(self, slot: Slot, job: Job) -> None:
-        """Pass the outcome of a call to the window, or raise the error that ends everything."""
-        if self._ends_all(job):
-            del self._jobs[slot]
-            self._close()  # also for an error that is not an Exception: a job raises it once, and then returns None
-            job.result()
         if isinstance(job, UnaryCall):
             slot.peer = job.peer
-        self._window.finish(slot, job, type(job).result)
+        self._window.finish(slot, job.value, lambda _: job.result())
         del self._jobs[slot]  # last, so that Ctrl-C loses no result
+
+    def _raise(self, slot: Slot, job: Job) -> None:
+        try:
+            job.result()
+        except Exception as error:  # noqa: BLE001 - raised below
+            self._window.fail(slot, error)
+        finally:
+            self._close()  # also for an error that is not an Exception: a job raises it once, and then returns None
+        self._window.raise_error()
+
+    def _leave(self) -> None:
+        self._close()
+        if isinstance(self._called, FunctionThreads):
+            self._called.join()
 
     def _close(self) -> None:
         self._items = None
@@ -146,14 +179,14 @@ class _Scatter(Generic[_T, _R]):
 
     def __enter__(self) -> ScatterResults[_T, _R]:
         try:
-            self._results._start_calls()  # noqa: SLF001 - private only for users
+            self._results._open()  # noqa: SLF001 - private only for users
         except BaseException:
             self.__exit__()
             raise
         return self._results
 
     def __exit__(self, *error: object) -> None:
-        self._results._close()  # noqa: SLF001 - as above
+        self._results._leave()  # noqa: SLF001 - as above
 
 
 @overload
@@ -162,9 +195,10 @@ def scatter(
     items: Iterable[_T],
     *,
     where: str | Selector = "",
-    concurrency: int = 64,
+    concurrency: int | None = None,
     ordered: bool = True,
     return_errors: Literal[False] = False,
+    retry: RetryPolicy | None = None,
 ) -> AbstractContextManager[ScatterResults[_T, _R], None]: ...
 @overload
 def scatter(
@@ -172,46 +206,53 @@ def scatter(
     items: Iterable[_T],
     *,
     where: str | Selector = "",
-    concurrency: int = 64,
+    concurrency: int | None = None,
     ordered: bool = True,
     return_errors: Literal[True],
+    retry: RetryPolicy | None = None,
 ) -> AbstractContextManager[ScatterResults[_T, _R | RpcNetError], None]: ...
 def scatter(
     method: Callable[[_T], _R],
     items: Iterable[_T],
     *,
     where: str | Selector = "",
-    concurrency: int = 64,
+    concurrency: int | None = None,
     ordered: bool = True,
     return_errors: bool = False,
+    retry: RetryPolicy | None = None,
 ) -> AbstractContextManager[ScatterResults[_T, Any], None]:
-    """Call a method for each of many items, on many workers, and iterate over the results.
+    """Call a method or a function for each of many items, on many workers, and iterate over the results.
 
     ``with rpcnet.ext.sync.scatter(hashing.digest, chunks) as digests: for digest in digests: ...``. Items are taken as
     results are read, in the reading thread. ``digests.item`` is the item of the latest result, and ``digests.worker``
     the node that returned it. Each call has the timeout of the stub. Leaving the block cancels running calls.
 
     Args:
-        method: a method of a blocking stub that takes one argument. ``functools.partial`` sets others.
-        items: the arguments, one per call; there may be any number. Each is sent as it was when it was yielded.
+        method: a method of a blocking stub that takes one argument. ``functools.partial`` sets others. Or a
+            plain function that takes an item and makes any calls. It runs in threads, for which the block waits.
+        items: the arguments, one per call; there may be any number. A method gets each as it was when it was yielded.
         where: a selector over the tags of the workers, in addition to that of the stub.
-        concurrency: the maximum number of items with a running call or an unread result.
+        concurrency: the maximum number of items with a running call or an unread result. By default 64, or enough to
+            fill all workers if their method declares ``concurrency``; one slow item then does not stop the others.
         ordered: whether results come in the order of the items; otherwise, they come as calls end.
         return_errors: whether the :class:`RpcNetError` of a call is returned as its result; otherwise, the first error
             cancels the rest and is raised.
+        retry: repeats the whole function after a transient error, such as :class:`Unavailable`. By default, it runs
+            once. The calls of a method follow the policy of their client instead.
 
     Raises:
         ConfigError: an argument is wrong; raised by the call itself, before ``with``.
     """
     fixed = partial(method)  # merges nested partial functions
-    remote: object = fixed.func
-    if not isinstance(remote, Method):
-        raise ConfigError(f"method = {method!r:.100}: must be a method of a stub of rpcnet.ext.sync")
-    if remote.definition.shape is not Shape.UNARY:
-        name, shape = remote.definition.full_name, remote.definition.shape.value
-        raise ConfigError(f"{name} is {shape}: this requires a method without streams")
-    check_concurrency(concurrency)
-    narrowed = remote.narrowed(Selector.parse(where))
-    return _Scatter(
-        ScatterResults(narrowed, fixed, iter(items), concurrency, ordered=ordered, return_errors=return_errors)
-    )
+    called: object = fixed.func
+    if isinstance(called, Method):
+        if called.definition.shape is not Shape.UNARY:
+            name, shape = called.definition.full_name, called.definition.shape.value
+            raise ConfigError(f"{name} is {shape}: this requires a method without streams")
+        check_no_retry(retry)
+        job: Method | ScatteredFunction = called.narrowed(Selector.parse(where))
+    elif is_function(method):
+        job = ScatteredFunction(method, where, retry)
+    else:
+        raise ConfigError(f"method = {method!r:.100}: must be a function, or a method of a stub of rpcnet.ext.sync")
+    return _Scatter(ScatterResults(job, fixed, items, concurrency, ordered=ordered, return_errors=return_errors))

@@ -1,0 +1,69 @@
+"""A function of the application as the job of a ``scatter``: its checks and its retries. Nothing here waits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, may_retry
+from rpcnet.errors import ConfigError, NoWorkers
+from rpcnet.selectors import Selector
+from rpcnet.service import is_rpc_method
+
+from .stubs import RemoteMethod
+
+
+def without_arguments(job: object) -> Any:
+    """Return the function inside a ``functools.partial``; anything else is returned unchanged."""
+    return job.func if isinstance(job, partial) and not isinstance(job, RemoteMethod) else job
+
+
+def is_function(job: object) -> bool:
+    """Return whether a job is the application's own function, and not a method of an async stub or of a service."""
+    inner = without_arguments(job)
+    return callable(inner) and not isinstance(inner, RemoteMethod) and not is_rpc_method(inner)
+
+
+def name_of(job: object) -> str:
+    """Return the name of a function, without the arguments that its repr may show."""
+    inner = without_arguments(job)
+    return getattr(inner, "__qualname__", type(inner).__name__)
+
+
+def check_no_retry(retry: object) -> None:
+    """Raise ``ConfigError`` if the ``scatter`` of a method has got a policy."""
+    if retry is not None:
+        raise ConfigError("retry= repeats a function; the calls of a stub's method follow the retry= of their client")
+
+
+class ScatteredFunction:
+    """A function with its retry policy. All items share one budget.
+
+    Raises:
+        ConfigError: an argument of ``scatter`` is invalid for a function.
+    """
+
+    def __init__(self, function: Callable[[Any], Any], where: str | Selector, retry: object) -> None:
+        self.call: Callable[[Any], Any] = function
+        self.name: str = name_of(function)
+        if Selector.parse(where).terms:
+            raise ConfigError(f"where = {str(where)!r}: {self.name} is a function; pass the selector to its stubs")
+        if not (retry is None or isinstance(retry, RetryPolicy)):
+            raise ConfigError(f"retry = {retry!r:.100}: must be a RetryPolicy or None")
+        self._policy = retry or RetryPolicy(max_attempts=1)
+        self.budget: RetryBudget = RetryBudget(self._policy)
+        self._rng = Random(0)
+
+    def backoff(self, error: Exception, failures: int) -> float | None:
+        """Return the seconds before an item is repeated; None to report the error."""
+        if failures < self._policy.max_attempts and _is_transient(error) and self.budget.withdraw():
+            return self._rng.random() * self._policy.backoff(failures)
+        return None
+
+
+def _is_transient(error: Exception) -> bool:
+    if isinstance(error, ExceptionGroup):  # the function makes its calls in a task group
+        return all(map(_is_transient, error.exceptions))
+    return isinstance(error, NoWorkers) or may_retry(error, idempotent=True)

@@ -1,0 +1,108 @@
+"""The threads in which a blocking ``scatter`` runs a function of the application.
+
+The rules of this file:
+
+* Each running item has a thread, with the context variables of the reader.
+* A thread cannot be interrupted. Cancelling raises in its current or next blocking call, and the block waits for it.
+* In a simulation, the threads take turns like that of the reader.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from functools import partial
+from itertools import count
+from queue import Empty
+
+from rpcnet._clients.scatter_farm import Farm, current_farm
+from rpcnet._clients.scatter_function import ScatteredFunction
+from rpcnet._util.context import while_calling
+from rpcnet._util.threads import current_turn, run_with_portal
+
+from ._jobs import NEVER, Job, Mailbox, ThreadBridge, before_waiting, new_mailbox
+
+
+class ScatterCancelled(BaseException):
+    """Ends a function whose ``scatter`` has ended. Like ``trio.Cancelled``, it passes ``except Exception``."""
+
+
+class FunctionThreads(ThreadBridge):
+    """Starts jobs in threads, in place of a run."""
+
+    def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
+        self.function, self.farm = function, farm
+        self._thread, self._pid = 0, os.getpid()
+        self._executor = ThreadPoolExecutor(max_threads, f"rpcnet scatter {function.name}")
+        self._simulated, self._ended = 0, new_mailbox()
+
+    def submit(self, job: Job) -> None:
+        self.function.budget.deposit()
+        if (turn := current_turn()) is None or turn.task.parent_nursery is None:
+            self._executor.submit(job.start)
+        else:
+            self._simulated += 1
+            turn.run_soon(partial(turn.task.parent_nursery.start_soon, self._simulate, job))
+
+    async def _simulate(self, job: Job) -> None:
+        try:
+            await run_with_portal(lambda _: job.start())
+        finally:
+            self._simulated -= 1
+            self._ended.put(None)
+
+    def join(self) -> None:
+        """Wait until all functions have ended."""
+        self._executor.shutdown()
+        while self._simulated:
+            self._ended.get(timeout=NEVER)
+
+
+class FunctionCall(Job):
+    """The function for one item, with its retries."""
+
+    def __init__(self, threads: FunctionThreads, item: object, mailbox: Mailbox) -> None:
+        super().__init__(threads, threads.function.name, NEVER, mailbox)
+        self._function, self._farm, self._item = threads.function, threads.farm, item
+        self._awaited: Mailbox | None = None
+
+    def cancel(self) -> None:
+        self.is_over = True
+        if self._awaited is not None:
+            self._awaited.put(None)
+
+    # --- in its thread
+
+    def start(self) -> None:
+        try:
+            self.succeed(self._context.copy().run(self._with_retries))  # a copy, since it will refer to this job
+        except BaseException as error:  # noqa: BLE001 - the reader gets it
+            self.fail(error)
+
+    def _with_retries(self) -> object:
+        current_farm.set(self._farm)
+        before_waiting.set(self._check)
+        while_calling.set(nullcontext)  # only the reader has a place among the threads of a node
+        for attempt in count(1):
+            self._check(None)
+            try:
+                result = self._function.call(self._item)
+                break
+            except Exception as error:
+                if (delay := self._function.backoff(error, attempt)) is None:
+                    raise
+            self._check(mailbox := new_mailbox())
+            with suppress(Empty):
+                mailbox.get(timeout=delay)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise TypeError(f"{self.name} is async: use rpcnet.scatter or rpcnet.ext.asyncio.scatter")
+        return result
+
+    def _check(self, awaited: Mailbox | None) -> None:
+        if awaited is not None:
+            self._awaited = awaited  # first, so that no cancellation is missed
+        if self.is_over:
+            raise ScatterCancelled
