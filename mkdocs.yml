@@ -40,6 +40,7 @@ nav:
       - balancing.md
       - resilience.md
       - nursery.md
+      - job-farm.md
       - without-a-cluster.md
   - Run a cluster:
       - production.md

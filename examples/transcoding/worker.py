@@ -1,0 +1,59 @@
+"""A worker: ``rpcnet run examples.transcoding.worker:Transcoder --workers auto --tag scale --tag encode``."""
+
+import os
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from tempfile import TemporaryFile
+from typing import Literal
+
+import trio
+
+import rpcnet
+
+Stage = Literal["scale", "encode"]
+OPTIONS = {
+    "scale": "-vf scale=-2:360 -c:v libx264 -preset ultrafast -crf 10 -c:a flac -sn -f matroska",
+    "encode": "-c:v libx264 -pix_fmt yuv420p -c:a aac -f mp4",
+}
+FORMATS = "mov,matroska,avi,mpeg,mpegts,flv,ogg,asf,gif"  # no playlists, which could name the worker's own files
+TIMEOUT = float(os.environ.get("TRANSCODE_TIMEOUT", "3600"))
+
+
+class BadClip(rpcnet.ApplicationError):
+    """ffmpeg has rejected the clip."""
+
+    message: str
+
+
+@rpcnet.service
+class Transcoder:
+    """Runs one ffmpeg in each worker process."""
+
+    def __init__(self) -> None:
+        require_ffmpeg()
+
+    @rpcnet.rpc(idempotent=True, concurrency=1, timeout=TIMEOUT, raises=[BadClip])
+    async def transcode(self, stage: Stage, clip: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Receive a clip, run one stage, and send the result."""
+        command = f"ffmpeg -nostdin -v error -xerror -format_whitelist {FORMATS} -threads 1 -i /dev/stdin"
+        command += f" -threads 1 {OPTIONS[stage]} -y /dev/stdout"
+        # ffmpeg needs to seek. These files have no names, so not even SIGKILL leaves them behind.
+        with TemporaryFile() as source, TemporaryFile() as result:  # glue
+            async for block in clip:  # glue
+                await trio.to_thread.run_sync(source.write, block)  # glue
+            source.seek(0)  # glue
+            # Trio ends the subprocess if the call is cancelled or times out.
+            ran = await trio.run_process(command.split(), stdin=source, stdout=result, capture_stderr=True, check=False)
+            if ran.returncode:
+                reason = ran.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+                raise BadClip(f"ffmpeg exited with {ran.returncode}: {reason}")
+            result.seek(0)  # glue
+            while block := await trio.to_thread.run_sync(result.read, 1 << 19):  # glue
+                yield block  # glue
+
+
+def require_ffmpeg() -> None:
+    """Exit with advice if ffmpeg is missing."""
+    if not shutil.which("ffmpeg"):
+        sys.exit("ffmpeg is not on the PATH: install it with `sudo apt-get install ffmpeg` or `brew install ffmpeg`")
