@@ -11,16 +11,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Protocol
 
 import attrs
 
-if TYPE_CHECKING:
-    from .caller import Caller
-    from .targets import Target
+from .targets import Target
 
 _FIRST_INTERVAL, _LONGEST_INTERVAL = 0.01, 0.25
 _MAX_STAGES = 16
+
+
+class _Caller(Protocol):
+    unsent: dict[Callable[[], int], Target]
+
+    def slots(self, target: Target) -> int: ...
+    def call_later(self, seconds: float, function: Callable[[], None]) -> None: ...
 
 
 @attrs.define(eq=False)
@@ -37,7 +42,7 @@ class Farm:
     """The number of items that have been taken."""
     stages: dict[object, _Stage] = attrs.field(factory=dict)
 
-    def note(self, caller: Caller[Any], target: Target, calls: float = 1) -> None:
+    def note(self, caller: _Caller, target: Target, calls: float = 1) -> None:
         """Count calls for the items; infinitely many if every item makes one."""
         key = caller, target.name, target.where, target.node
         if (stage := self.stages.get(key)) is not None:
@@ -55,7 +60,7 @@ class Farm:
 @attrs.define(eq=False)
 class _Stage:
     farm: Farm
-    caller: Caller[Any]
+    caller: _Caller
     target: Target
     calls: float
     slots: int = 0

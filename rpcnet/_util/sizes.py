@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-import gc
 import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import chain
 from random import Random
-from types import FunctionType, ModuleType
+from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 _CHARS_PER_PART = 64
-_SAMPLE, _MAX_DEPTH = 200, 12
+_SAMPLE, _MAX_DEPTH = 200, 16
 _SHARED = type, ModuleType, FunctionType
 
 
@@ -26,9 +26,25 @@ def estimated_bytes(value: object) -> int:
         new = {id(part): part for part in level if id(part) not in seen and not issubclass(type(part), _SHARED)}
         seen.update(new)
         total += weight * sum(map(_own_bytes, new.values()))
-        if not (level := gc.get_referents(*new.values())):
+        if not (level := list(chain.from_iterable(map(_contents, new.values())))):
             break
     return int(total)
+
+
+def _contents(value: Any) -> Iterable[object]:
+    """Return the elements or the stored attributes of a value, without running its properties."""
+    kind = type(value)
+    with suppress(Exception):  # a subclass may do anything, and another thread may change it
+        if issubclass(kind, (list, tuple, set, frozenset, deque)):
+            return list(value)
+        if issubclass(kind, dict):
+            return [*value, *value.values()]
+        if kind.__module__ != "builtins":
+            members = [
+                each for cls in kind.__mro__ for each in vars(cls).values() if type(each) is MemberDescriptorType
+            ]
+            return [_field(value, "__dict__"), *(_field(value, member.__name__) for member in members)]
+    return ()
 
 
 def _own_bytes(value: Any) -> int:

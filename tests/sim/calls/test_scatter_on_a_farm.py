@@ -1,6 +1,7 @@
 """The default window of ``scatter`` follows the slots of the workers, and runs ahead of a slow item."""
 
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -121,6 +122,8 @@ async def test_an_explicit_concurrency_is_exact(simulated_cluster, batch):
 
 
 class Box:
+    __slots__ = ("content", "itself")
+
     def __init__(self, content):
         self.content, self.itself = content, self
 
@@ -128,7 +131,7 @@ class Box:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: Box({"a": [bytes(10**7)]}),
+        lambda: Box(SimpleNamespace(a=[bytes(10**7)])),
         lambda: [(n, bytes(10**4)) for n in range(1000)],
         lambda: Box(np.frombuffer(bytes(10**7))),
     ],
