@@ -168,6 +168,23 @@ def over_limit(scene):
     scene.finish(others)
 
 
+def no_free_slot(scene):
+    """Calls wait for a slot of `concurrency`, which a handler keeps although its call has ended."""
+    stubborn, other = scene.hold(is_stubborn=True, interrupted_by="caller"), scene.hold()
+    scene.interrupt(stubborn)
+    scene.expect(stubborn, "GAVE_UP")
+    leaving, waiting = scene.start(stops_at=0, interrupted_by="caller"), scene.start()
+    scene.wait_for("the node counts both", lambda: scene.stage.report().waiting == 2, 0.02)
+    scene.interrupt(leaving)
+    scene.expect(leaving, "GAVE_UP")
+    scene.wait_for("the node counts one", lambda: scene.stage.report().waiting == 1, 0.02)
+    assert not scene.ledger.find("start", waiting.group)
+    scene.release(stubborn)
+    scene.expect(waiting, "OK")
+    scene.finish(other)
+    assert not scene.ledger.find("start", leaving.group)
+
+
 def queue_timeout(scene):
     """A call waits too long for a batch, for a thread, or for a handler to end."""
     scene.wait_until_idle()
@@ -258,6 +275,7 @@ ENDINGS = {
         Ending(deadline),
         Ending(method_timeout, {"timeout": 0.1}),
         Ending(over_limit, {"workers": 2}),  # a single worker process would keep the limit itself
+        Ending(no_free_slot, {"concurrency": 2}),
         Ending(queue_timeout, {"has_short_queues": True}),
         Ending(drain),
         Ending(periodic_run, {"is_periodic": True}),

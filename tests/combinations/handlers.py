@@ -278,7 +278,7 @@ def service_name(handler_name, value_name):
 
 
 @functools.cache
-def service_class(name, allow=None, key=None, *, holds_values=False, timeout=None):
+def service_class(name, allow=None, key=None, *, holds_values=False, **limits):
     """Return a service. The options apply to all methods but the probe."""
     handler_name, value_name = name.split("_with_")
     handler, kind = HANDLERS[handler_name], VALUES[value_name]
@@ -288,8 +288,7 @@ def service_class(name, allow=None, key=None, *, holds_values=False, timeout=Non
     wrap = holding if holds_values else lambda method: method
     methods = [batched_method(runtime, kind, declared, wrap)] if handler.is_batched else map(wrap, methods)
     members = {
-        method.__name__: rpcnet.rpc(raises=[declared], allow=allow, key=key, timeout=timeout)(method)
-        for method in methods
+        method.__name__: rpcnet.rpc(raises=[declared], allow=allow, key=key, **limits)(method) for method in methods
     }
     members["probe"] = rpcnet.rpc(idempotent=True)(probe)
     if holds_values:

@@ -55,6 +55,10 @@ ATTEMPTS = {
         declare_a_batched_stream,
         r"Iterator\[int\] is not a list of values, one for each",
     ),
+    "a batched method has no concurrency": (
+        lambda handler, **_: service_class(service_name(handler, "number"), concurrency=2),
+        "concurrency cannot be combined with @batched",
+    ),
     "scatter has no streams": (scatter_over_a_stream, "requires a method without streams"),
 }
 """For each entry of the table: a function that tries it, and what the error must say."""

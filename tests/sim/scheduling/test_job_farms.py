@@ -297,16 +297,6 @@ def test_an_invalid_concurrency_is_an_error_at_the_declaration(value):
         rpcnet.rpc(concurrency=value)(lambda _: None)
 
 
-def test_a_batched_method_has_no_concurrency():
-    class Model:
-        @rpcnet.rpc(concurrency=2)
-        @rpcnet.batched(max_size=4)
-        def double(self, number: list[int]) -> list[int]: ...
-
-    with pytest.raises(rpcnet.ConfigError, match=r"Model\.double: concurrency cannot be combined with @batched"):
-        rpcnet.service(Model)
-
-
 @pytest.mark.slow
 @pytest.mark.untraced
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FARM_SEEDS", "12"))))

@@ -1,0 +1,137 @@
+"""Slots with real worker processes, also beside a released node."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+
+import pytest
+import trio
+from _pools import PATIENCE, config, needs_workers, serving, sign, until
+from _worker_apps import folder
+
+import rpcnet
+from test_released_api import unpack_release
+
+pytestmark = [needs_workers, pytest.mark.slow]
+
+
+def run_job(name):
+    with (folder() / name).open("a") as starts:
+        print(os.getpid(), file=starts)
+    if name == "poison":
+        os.kill(os.getpid(), signal.SIGKILL)
+    while not (folder() / "go").exists():
+        time.sleep(0.01)
+    return "current"
+
+
+@rpcnet.service
+class Farm:
+    @rpcnet.rpc(idempotent=True, concurrency=1)
+    def job(self, name: str) -> str:
+        return run_job(name)
+
+    @rpcnet.rpc(idempotent=True)
+    def plain(self, name: str) -> str:
+        return run_job(name)
+
+
+def pool(workers):
+    return rpcnet.ProcessPool(f"{__name__}:Farm", workers=workers)
+
+
+def starts(name):
+    return len((folder() / name).read_text().split())
+
+
+@pytest.mark.parametrize(("method", "limits"), [("job", {}), ("plain", {"max_running_handlers": 2})])
+async def test_the_retry_of_a_crashing_job_spares_the_job_of_another_process(method, limits):
+    async with serving(pool(2), config=config(**limits)) as (node, _), trio.open_nursery() as nursery:
+        work = getattr(rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=2)).stub(Farm), method)
+        nursery.start_soon(work, "healthy")
+        await sign("healthy")
+        with pytest.raises(rpcnet.Unavailable):
+            await work("poison")
+        (folder() / "go").touch()
+    assert (starts("healthy"), starts("poison")) == (1, 2)
+
+
+async def test_a_drain_hands_back_a_call_that_waits_inside_a_worker_process():
+    async with (
+        serving(pool(1), config=config(max_threads=1)) as (node, _),
+        rpcnet.connect(node.address, retry=rpcnet.RetryPolicy(max_attempts=1)) as connection,
+        trio.open_nursery() as nursery,
+    ):
+
+        async def drain_when_it_waits():
+            await until(lambda: node.statistics().waiting_calls["Farm"])
+            await node.drain()
+
+        nursery.start_soon(connection.stub(Farm).plain, "running")
+        await sign("running")
+        nursery.start_soon(drain_when_it_waits)
+        with pytest.raises(rpcnet.Unavailable) as caught:
+            await connection.stub(Farm).plain("waiting")
+        (folder() / "go").touch()
+    assert caught.value.never_ran
+    assert not (folder() / "waiting").exists()
+
+
+RELEASED = """
+import pathlib, sys, time
+import rpcnet, trio
+
+seed, folder = sys.argv[1], pathlib.Path(sys.argv[2])
+assert pathlib.Path(rpcnet.__file__).is_relative_to(pathlib.Path.cwd())
+
+@rpcnet.service
+class Farm:
+    @rpcnet.rpc(idempotent=True)
+    def job(self, name: str) -> str:
+        with (folder / name).open("a") as starts:
+            print("released", file=starts)
+        while not (folder / "go").exists():
+            time.sleep(0.01)
+        return "released"
+
+async def main():
+    config = rpcnet.NodeConfig(join_timeout=60, rpc=rpcnet.RpcConfig(max_threads=1))
+    async with rpcnet.Node("released", bind="127.0.0.1:0", seeds=[seed], services=[Farm()], config=config) as node:
+        await node.registry.wait_for(2)
+        async with rpcnet.scatter(node.stub(Farm, node="front").job, [f"old{n}" for n in range(10)]) as results:
+            assert [each async for each in results] == ["current"] * 10
+        (folder / "done").touch()
+        await trio.sleep_forever()
+
+trio.run(main)
+"""
+
+
+async def test_a_released_node_and_its_client_share_a_busy_farm(tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("RPCNET_SECRET", "a secret for one test only, long enough")
+    unpack_release("567a3fd3", release := tmp_path_factory.mktemp("release"))
+    served_by = []
+
+    async def call(name):
+        served_by.append(await node.stub(Farm, timeout=2 * PATIENCE).job(name))
+
+    async with serving(pool(1)) as (node, _), trio.open_nursery() as processes:
+        command, env = (
+            [sys.executable, "-c", RELEASED, node.address, folder()],
+            {**os.environ, "RPCNET_ENGINE": "aioquic"},
+        )
+        processes.start_soon(partial(trio.run_process, command, cwd=release, env=env, stdin=subprocess.DEVNULL))
+        await until(lambda: node.statistics().waiting_calls["Farm"] == 9)
+        async with trio.open_nursery() as calls:
+            for number in range(20):
+                calls.start_soon(call, f"new{number}")
+            await until(lambda: node.statistics().waiting_calls["Farm"] > 9 and any(folder().glob("new*")))
+            (folder() / "go").touch()
+        await sign("done")
+        processes.cancel_scope.cancel()
+        assert node.client.statistics().retries == 0
+    assert "released" in served_by
+    assert [starts(path.name) for path in (*folder().glob("old*"), *folder().glob("new*"))] == [1] * 30
