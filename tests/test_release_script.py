@@ -1,4 +1,4 @@
-"""``.ci/release`` remembers the steps that have passed on a commit, and no others."""
+"""``.ci/release`` remembers the steps that have passed with the same files, and no others."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ COMMIT = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "c
 def run(tmp_path):
     """Run commands in a repository with the real scripts and short targets, where nothing can be installed."""
     shutil.copytree(Path(__file__).parents[1] / ".ci", tmp_path / ".ci")
-    (tmp_path / "Makefile").write_text("test-aioquic test-torch:\n\ttest -z '$(FAIL)' # $@\n")
+    (tmp_path / "Makefile").write_text("test-aioquic test-torch test-uncapped:\n\ttest -z '$(FAIL)' # $@\n")
     (tmp_path / "bin").mkdir()
     for name in PROGRAMS:
         (tmp_path / "bin" / name).symlink_to(shutil.which(name))
@@ -39,8 +39,33 @@ def test_a_second_run_leaves_out_what_has_passed(run):
     assert passed(run) == ["aioquic"]
     again = run(".ci/release")
     assert (again.returncode, "# test-aioquic" in again.stdout) == (1, False)
+
+
+@pytest.mark.parametrize(
+    ("changed", "kept"),
+    [
+        ("docs/index.md", ["aioquic", "large"]),
+        ("tests/net/test_quic.py", ["large"]),
+        ("tests/large/test_streams.py", []),
+        ("tests/conftest.py", []),
+        ("rpcnet/node.py", []),
+    ],
+)
+@pytest.mark.release
+def test_a_commit_opens_the_steps_that_use_its_files(run, tmp_path, changed, kept):
+    (tmp_path / "Makefile").write_text("test-aioquic test-all:\n")
+    run(*COMMIT, "--all")
+    run(".ci/release", "aioquic", "large").check_returncode()
+    (tmp_path / changed).parent.mkdir(parents=True)
+    (tmp_path / changed).touch()
+    run("git", "add", ".")
     run(*COMMIT)
-    assert passed(run) == []
+    assert passed(run) == kept
+
+
+def test_a_failure_beyond_the_upper_bounds_is_only_reported(run):
+    done = run(".ci/release", "uncapped", FAIL="yes")
+    assert (done.returncode, "do not pass" in done.stdout, passed(run)) == (0, True, [])
 
 
 def test_a_step_that_fails_later_is_open_again(run):
