@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable, Mapping
 import attrs
 
 from rpcnet.events import NodeInfo
-from rpcnet.quorum import QuorumStrategy
+from rpcnet.quorum import KeepMajority, QuorumStrategy
 
 from .sides import Side, decide
 
@@ -40,8 +40,10 @@ class Generation:
     since: float
     """Trio time."""
 
-    def has_quorum(self, strategy: QuorumStrategy | None, missing: Iterable[str]) -> bool:
-        lost = {node_id: None for node_id in missing if node_id in self.boots}
+    def has_quorum(self, strategy: QuorumStrategy | None, missing: Collection[str]) -> bool:
+        if isinstance(strategy, KeepMajority) and 2 * len(missing) < len(self.boots):
+            return True  # a fast path: during a partition, each of many events asks each of many generations
+        lost = self.boots.keys() & missing
         return not lost or bool(decide(strategy, Side(self.boots, lost)))
 
 
@@ -67,8 +69,8 @@ class Generations:
 
     def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str], nodes: Mapping[str, NodeInfo]) -> bool:
         """Return whether a side may continue without the ``lost`` ones of ``nodes``."""
-        missing = [node_id for node_id in lost if self.has_vote(node_id)]
-        if not missing:
+        missing = list(lost)
+        if not any(map(self.has_vote, missing)):
             return True
         missing += [each for each, boot in self.away.items() if each not in nodes or nodes[each].boot_id != boot]
         return all(generation.has_quorum(strategy, missing) for generation in self.live)
