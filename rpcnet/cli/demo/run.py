@@ -35,8 +35,6 @@ JOIN_SECONDS = 60.0
 """Seconds that the first workers may take to join."""
 NEWS_SECONDS = 30.0
 """Seconds to wait, after all work is done, until the cluster has noticed the changes."""
-REPLACE_SECONDS = 1.0
-"""Seconds between killing a worker and starting its replacement."""
 REFRESH_SECONDS = 0.2
 """Seconds between two updates of the live view."""
 _FREQUENT_SHOWN = 5
@@ -265,7 +263,6 @@ class _Demo:
         self._killed, self._killed_at = busiest.name, trio.current_time()
         self._processes.kill(busiest.name)
         self._say(f"{busiest.name} killed with SIGKILL, {busiest.running} calls were running on it")
-        await trio.sleep(REPLACE_SECONDS)
         self._start(self._replacement)
 
     async def _keep_showing(self) -> None:
