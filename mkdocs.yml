@@ -49,6 +49,7 @@ nav:
       - failures.md
       - operations.md
       - autoscaling.md
+      - pools.md
       - observability.md
       - troubleshooting.md
   - Reference:
