@@ -74,15 +74,15 @@ _MOST_FAULTS = 1000
 _SPREAD = 1.5
 """The sum of the longest gaps, as a multiple of the available seconds."""
 _PROBABILITIES = (1.0, 0.5, 0.3, 0.1)
-_LATENCIES = (1.0, 3.0, 8.0, 0.1)
-"""Some exceed usual timeouts, so that a request arrives after its caller has given up."""
+_LATENCIES = (3.0, 8.0, 4.0, 0.3)
+"""Most exceed usual timeouts, so that a request arrives after its caller has given up."""
 _LAGS = (1.0, 0.3, 0.1, 0.03)
 _RATES = (0.1, -0.1, 0.01, -0.01)
 _TURNS = ((1.5, 0.5), (0.3, 0.1), (0.1, 0.1), (0.05, 0.01))
 _LATE_BY = (0.05, 0.01, 0.1, 0.3)
 _AMOUNTS = 4
 _MAX_SHUFFLED = 30
-_WEIGHTS: dict[type[ClusterFault], int] = {Pause: 6, Bounce: 8, Partition: 8, SlowLink: 8}
+_WEIGHTS: dict[type[ClusterFault], int] = {Pause: 8, Bounce: 9, Partition: 9, SlowLink: 12}
 """Among all kinds, these are drawn more often, because most bugs of applications need one of them."""
 _ROUNDEST_FIRST = sorted(
     range(1000), key=lambda thousandths: (thousandths % 100 != 0, thousandths % 10 != 0, thousandths)
