@@ -10,13 +10,14 @@ The rules of this file:
   up at a deadline sees that it has passed.
 * Nodes may send each other timestamps, which the receiver must treat with caution, as between machines. Deadlines must
   not cross clocks: a task outside the node that works on the node's objects reads true time.
-* Trio is not patched unless a clock drifts.
+* Trio's deadlines are not replaced unless a clock drifts.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import attrs
@@ -64,7 +65,9 @@ class NodeClocks:
     def __init__(self) -> None:
         clock = trio.lowlevel.current_clock()
         self._true: Callable[[], float] = clock.current_time
-        self._clock: Any = clock
+        self._read: Any = partial(self._true)
+        """The method of the clock. It is changed in place, because nodes keep it from before the first drift."""
+        vars(clock)["current_time"] = self._read
         self._clocks: dict[Task, NodeClock] = {}
         self._deadlines: ConvertedDeadlines | None = None
 
@@ -92,7 +95,7 @@ class NodeClocks:
     def _adjust(self) -> None:
         if self._deadlines is None:
             self._deadlines = ConvertedDeadlines(self._true_deadline)
-            self._clock.current_time = self._current_time
+            self._read.__setstate__((self._current_time, (), None, None))
         self._deadlines.map_again()
 
     def _current_time(self) -> float:

@@ -395,3 +395,17 @@ async def test_the_replaced_deadline_methods_match_those_of_trio(autojump_clock:
         await trio.sleep_forever()
     assert waiting.cancelled_caught
     assert clocks.true_time() - begun == 2.5
+
+
+def test_a_clock_that_was_looked_up_before_the_first_drift_follows_it() -> None:
+    async def main() -> None:
+        now = trio.lowlevel.current_clock().current_time
+        await trio.sleep(10)
+        assert now() == trio.current_time()
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        host = await cluster.spawn(main)
+        cluster.set_clock_skew(host, drift=0.1)
+        await host.ended.wait()
+
+    run(scenario)
