@@ -52,7 +52,7 @@ class Slot:
     result: Any = None
     """The result or the error."""
     decode: Callable[[Any], Any] | None = None
-    """Turns ``result`` into the value for the reader, if it is not that yet."""
+    """Turns ``result`` into the value for the reader, if it is not that yet. It may refer to this slot."""
     peer: Peer | None = None
     """The peer that returned the result."""
     position: int = 0
@@ -155,7 +155,8 @@ class ScatterWindow:
         """Drop all results; the reader gets the error, unless there was an earlier one."""
         if not self.has_failed:
             self.has_failed, self._error = True, error
-            self._slots.clear()
+            while self._slots:
+                self._slots.pop().decode = None
             self.farm.close()
 
     def take(self) -> Slot | None:
@@ -176,6 +177,8 @@ class ScatterWindow:
                     self.abort(_with_position(error, slot))
                     return None
                 slot.result, slot.peer = as_result(error), None
+            finally:
+                slot.decode = None
         self.latest = slot
         return slot
 

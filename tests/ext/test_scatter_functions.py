@@ -1,7 +1,9 @@
 """``scatter`` of the application's own function behaves alike in Trio, asyncio and blocking code."""
 
 import contextvars
+import gc
 import io
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -164,6 +166,30 @@ def test_an_error_names_its_item_and_the_block_waits_for_the_cancelled_jobs(play
         await api.call("wait", "cancelled")
 
     play(scenario)
+
+
+def test_finished_and_failed_items_are_freed_without_the_collector(play):
+    class Item:
+        def __init__(self, number):
+            self.number = number
+            alive.add(self)
+
+    async def scenario(api):
+        async def job(item):
+            await api.call("add", [item.number])
+            if item.number % 2:
+                raise rpcnet.Unavailable
+            return item
+
+        await api.scatter(job, map(Item, range(12)), concurrency=1, retry=RETRY, return_errors=True)
+        assert {item.number for item in alive} <= {11}  # results.item
+
+    alive = weakref.WeakSet()
+    gc.disable()
+    try:
+        play(scenario)
+    finally:
+        gc.enable()
 
 
 def test_mistakes_are_explained(play):

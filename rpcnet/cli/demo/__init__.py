@@ -47,7 +47,7 @@ def demo(
 
     One coordinator and several workers, each in a process of its own, find each other by gossip. The workers count the
     lines and words of files and hash them. After a third of the work, one worker is killed with SIGKILL; a new one
-    joins a second later. The result is compared with the same job done serially: the exit code is 0 if they are equal,
+    takes its place. The result is compared with the same job done serially: the exit code is 0 if they are equal,
     and 1 otherwise.
     """
     files = standard_library() if input_path is None else snapshot(input_path)
