@@ -25,7 +25,7 @@ from rpcnet.testing.strategies import fault_schedules
 pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
 SCHEDULES = fault_schedules(nodes=3, seconds=30)
-SLOW_RING = [SlowLink(at, node, (node + 1) % 3, 3, 4) for at in (3, 12) for node in range(3)]
+SLOW_RING = [SlowLink(14 * turn, turn % 3, (turn + 1) % 3, 3, 13) for turn in range(4)]
 BUGS = {
     DoubleCharge: ("charged twice", [Bounce(0.5, 0), Bounce(0.5, 1)]),
     StaleLock: ("never released", [Bounce(0.5, node) for node in range(3)]),
