@@ -33,6 +33,8 @@ from rpcnet._core.calls.bodies import (
     Hello,
     MethodEntry,
     ServiceEntry,
+    SlotKind,
+    SlotRule,
     decode_error,
     decode_hello,
     decode_metadata,
@@ -42,7 +44,7 @@ from rpcnet._core.calls.bodies import (
     join_metadata,
     split_metadata,
 )
-from rpcnet._core.calls.framing import HEADER_BYTES, FrameKind, FrameReader, encode_frame
+from rpcnet._core.calls.framing import HEADER_BYTES, Frame, FrameKind, FrameReader, encode_frame
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method
 from rpcnet._core.membership.antientropy import BucketHashes
 from rpcnet._core.membership.exchanges import AskerExchange, answer, decode_bodies, encode_fetch
@@ -71,6 +73,7 @@ from rpcnet._core.membership.messages import (
 from rpcnet._core.membership.metadata import digest_of
 from rpcnet._core.membership.swim import Emit, SendDatagram, SwimMachine
 from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing
+from rpcnet._core.scheduling.messages import decode_demand, decode_offer
 from rpcnet._services.keys import KeyRule
 from rpcnet.config import GossipConfig
 from rpcnet.errors import Hop, Internal, InvalidArgument, ProtocolError, ResourceExhausted
@@ -184,6 +187,7 @@ _STRINGS = (
     encode_missing(Missing(_IDENTITY, "cd" * 16, 3)),
 )
 _KEYED = MethodEntry("k", 1, idempotent=False, key=KeyRule(0, ("a", "b"), (None, "c"), 8), takes_key=True)
+_JOB = MethodEntry("j", 2, idempotent=False, slots=SlotRule(SlotKind.CONCURRENCY, 4, 30.0))
 _HELLO = Hello(
     protocol_min=1,
     protocol_max=1,
@@ -192,7 +196,7 @@ _HELLO = Hello(
     boot_id=7,
     max_calls=5,
     max_message_bytes=1 << 20,
-    services=(ServiceEntry("s", 1, (MethodEntry("m", 0, idempotent=True, schema="abc"), _KEYED)),),
+    services=(ServiceEntry("s", 1, (MethodEntry("m", 0, idempotent=True, schema="abc"), _KEYED, _JOB)),),
 )
 _ERROR = rpcnet.NotFound("gone", call_id="1", hops=(Hop("n", "s.m", "2"), Hop("m", "s.k")), remote_traceback="tb")
 _ERROR.wire_fields = ("Lost", b"\xa0")
@@ -233,6 +237,12 @@ def _outcome(data: bytes, size: int) -> list[object]:
     except ProtocolError as error:
         return [str(error)]
     return [*seen, reader.is_between_frames, reader.buffered_bytes]
+
+
+def _slots(data: bytes) -> None:
+    calls, body = int.from_bytes(data[:2]), data[2:]
+    decode_demand(Frame(FrameKind.DEMAND, 0, 0, calls, body))
+    decode_offer(Frame(FrameKind.OFFER, 0, 0, calls, body))
 
 
 def _call(data: bytes) -> None:
@@ -373,6 +383,7 @@ DECODERS: Mapping[str, Decoder] = {
         ),
         (),
     ),
+    "slots": Decoder(_slots, (bytes(range(14)),), (ProtocolError,)),
     "hello": Decoder(decode_hello, (encode_hello(_HELLO),), (ProtocolError,)),
     "error": Decoder(
         _error, (b"\x05" + encode_error(_ERROR), b"\x05" + encode_error(rpcnet.Aborted("x"))), (ProtocolError,)

@@ -45,7 +45,7 @@ class Toys:
     async def add(self, one: int, other: int = 1) -> int:
         return one + other
 
-    @rpcnet.rpc
+    @rpcnet.rpc(concurrency=1)
     async def blob(self, data: bytes, size: int) -> bytes:
         await trio.sleep(0.5)
         return bytes(size % 8192)
@@ -63,7 +63,7 @@ class Toys:
         for number in range(min(upto, 500)):
             yield number
 
-    @rpcnet.rpc
+    @rpcnet.rpc(concurrency=1)
     async def total(self, numbers: AsyncIterator[int]) -> int:
         result = 0
         async for number in numbers:

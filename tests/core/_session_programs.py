@@ -18,6 +18,7 @@ from _session_bench import CODECS, NUMBERS, SMALL, Choices, Link, Pump, as_pump,
 import rpcnet
 from rpcnet._core.calls.bodies import Hello, encode_error, encode_hello, encode_metadata, join_key, join_metadata
 from rpcnet._core.calls.framing import Frame, FrameKind, FrameReader, StreamKind, encode_frame
+from rpcnet._core.scheduling.messages import MAX_OFFERS, Demand, Offer, encode_demand, encode_offer
 from rpcnet._handlers.dispatch import Dispatcher
 from rpcnet._handlers.loop_watch import LoopWatch
 from rpcnet._net.endpoint import CallQueue
@@ -64,8 +65,10 @@ BODIES = (
     cbor2.dumps(["m", None, {"hops": [1], "app": [2], "tb": 3}]),
     GREETING[15:],
     bytes(5000),
+    b"\xff" * 12,
 )
-NAMES = ("wait", *CODECS)
+WITH_SLOTS = ("blob", "total")
+NAMES = ("wait", "blob", *CODECS)
 
 
 @attrs.define(eq=False)
@@ -117,7 +120,7 @@ class Driver:
         choices = self.choices
         body = BODIES[choices.below(len(BODIES))]
         a, b = choices.below(8), WILD[choices.below(len(WILD))]
-        return encode_frame(choices.below(11), choices.below(8), a, b, body)
+        return encode_frame(choices.below(max(FrameKind) + 2), choices.below(8), a, b, body)
 
     def any_call_on_a_lane(self) -> int:
         """Return the number of a call that waits for its answer, mostly of one that went out on a lane."""
@@ -132,8 +135,10 @@ class Driver:
         name = NAMES[choices.below(len(NAMES))]
         arguments = ARGUMENTS[name]
         body = CODECS[name].encode_arguments(arguments[choices.below(len(arguments))], {})
-        kind = FrameKind.CALL
+        kind = FrameKind.CALL if choices.below(3) else FrameKind.LOOSE_CALL
         match choices.below(64):
+            case 55 | 56:
+                kind, body = FrameKind.LOOSE_CALL_WITH_METADATA, join_metadata(encode_metadata({"k": "v"}, 100), body)
             case 57 | 58:
                 metadata = encode_metadata({"k": "v"}, 100) * choices.below(2)
                 kind, body = FrameKind.CALL_WITH_KEY, join_key(257 * choices.below(256), 0, metadata, body)
@@ -144,6 +149,15 @@ class Driver:
             case 63:
                 kind = FrameKind.CALL_WITH_METADATA
         return encode_frame(kind, choices.below(256), NUMBERS[name], (0, 0, 0, 1, 2000)[choices.below(5)], body)
+
+    def about_slots(self) -> bytes:
+        """Return a well-formed demand or offer, with any numbers."""
+        below = self.choices.below
+        method, calls = NUMBERS[WITH_SLOTS[below(2)]], (0, 1, 2, MAX_OFFERS)[below(4)]
+        rest = [WILD[below(len(WILD))] for _ in range(3)]
+        if self.link.is_client:
+            return encode_offer(method, Offer(calls, *rest))
+        return encode_demand(method, Demand(calls, *rest))
 
     def pick(self) -> int | None:
         """Return a stream to write on, usually not a control stream."""
@@ -219,7 +233,7 @@ class Driver:
         if stream.kind is StreamKind.LANE:
             running = list(self.running) or [1]
             cancel = encode_frame(FrameKind.CANCEL, running[self.choices.below(len(running))])
-            return self.any_call(), self.any_call(), cancel
+            return self.any_call(), self.any_call(), cancel, self.about_slots()
         if stream.kind is StreamKind.STATE and stream.call_id is None:
             return (encode_frame(FrameKind.STATE, 1, body=b"state"),)
         return (self.any_call(),) if stream.kind is StreamKind.CALL and stream.call_id is None else ()
@@ -234,6 +248,9 @@ class Driver:
         if stream.kind is StreamKind.STATE:
             return encode_frame(FrameKind.STATE, number, body=b"state"), error
         result = encode_frame(FrameKind.RESULT, number, body=cbor2.dumps(5))
+        if stream.kind is StreamKind.LANE:
+            returned = encode_frame(FrameKind.ERROR, number, rpcnet.Status.RESOURCE_EXHAUSTED, 2, BODIES[7])
+            return result, error, returned, self.about_slots()
         return (result, error) if stream.call_stream is None else (*self.values(number), result, error)
 
     def values(self, number: int) -> tuple[bytes, ...]:
@@ -302,10 +319,11 @@ def frames_of(link: Link, stream_id: int) -> list[Frame]:
 async def against_a_server(program: bytes) -> None:
     """Play a client against a server session that really runs handlers."""
     pump, queue, link = Pump(), CallQueue(), Link(is_client=False)
+    served = table()  # its slots remember earlier calls
     states: list[StateRequest] = []
     async with trio.open_nursery() as nursery:
         settings = {"config": RpcConfig(max_running_handlers=100), "rng": Random(0), "watch": LoopWatch(limit=1.0)}
-        dispatcher = Dispatcher(nursery, pump=pump, queue=queue, table=TABLE, gate=lambda *_: None, **settings)
+        dispatcher = Dispatcher(nursery, pump=pump, queue=queue, table=served, gate=lambda *_: None, **settings)
         session = ServerSession(as_pump(pump), SMALL, HELLO, calls=queue, states=states.append, on_end=lambda _: None)
         session.attach(link)  # type: ignore[arg-type]
         link.attach(session)
@@ -331,6 +349,9 @@ async def against_a_server(program: bytes) -> None:
         link.take_close()
         await driver.settle(after)
         assert queue.active == 0
+        await trio.sleep(2)
+        assert not dispatcher.calls.keeper.contended
+        assert not any(served.get(NUMBERS[name]).slots.running for name in WITH_SLOTS)
         for stream_id in link.sent:
             frames_of(link, stream_id)
         nursery.cancel_scope.cancel()
@@ -432,6 +453,8 @@ async def against_a_client(program: bytes) -> None:
         if choices.below(16):
             link.take(0, encode_frame(FrameKind.HELLO, 0, body=encode_hello(HELLO)))
         await driver.settle(_nothing)
+        for method in session.methods.values():
+            session.slots_of(method)
         await driver.run(_nothing)
         await _end_of_callers(driver)
         assert len(done) == 6
