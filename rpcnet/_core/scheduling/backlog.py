@@ -10,7 +10,8 @@ The rules of this file:
 * Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue and ask nobody.
 * A worker of an earlier version does not say when it is full. It gets an equal share of the calls, as it used to.
 * Each backlog is reported to one node, so that the sum over all nodes counts a call once.
-* Calls that would miss their deadline are refused by the policy of a node's own queues.
+* Calls that would miss their deadline are refused by the policy of a node's own queues. It gets the best recent
+  pace: one long job, or a moment in which other callers have the slots, says little about a long wait.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ import enum
 import heapq
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import attrs
 
 from rpcnet._core.calls.bodies import SlotRule
-from rpcnet._core.calls.queue_policy import QueuePolicy
+from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet.events import NodeInfo
 
 from .messages import MAX_OFFERS, REFRESH_INTERVAL, Demand, Offer
@@ -88,6 +89,27 @@ class QueuedCall:
     def __lt__(self, other: QueuedCall) -> bool:
         """Return whether it is older."""
         return self.order < other.order
+
+
+class _Pace(NamedTuple):
+    calls_per_second: float
+    servers: int
+    cost: float
+
+
+class _BestPace:
+    """The fastest pace of the current period and the one before."""
+
+    def __init__(self) -> None:
+        self.period = 0.0
+        self._begun = -math.inf
+        self._before = self._current = _Pace(0.0, 0, 0.0)
+
+    def including(self, pace: _Pace, now: float) -> _Pace:
+        if now >= self._begun + self.period:
+            self._before, self._current, self._begun = self._current, pace, now
+        self._current = max(self._current, pace)
+        return max(self._before, self._current)
 
 
 class RemoteSlots:
@@ -173,6 +195,7 @@ class Backlog:
         """The considered workers that take calls without offers."""
         self._with_deadline = self._quick_width = 0
         self._repeated_at = math.inf
+        self._best_pace = _BestPace()
         self.wanted: int = 0
         """The number of calls, rounded up so that it seldom changes."""
         self.reported: int = 0
@@ -198,7 +221,9 @@ class Backlog:
         """Queue a call, with the worker to ask first."""
         self._calls[call] = None
         heapq.heappush(self._heap, call)
-        self._with_deadline += call.deadline != math.inf
+        if call.deadline != math.inf:
+            self._with_deadline += 1
+            self._best_pace.period = GRACE * (call.deadline - (call.waits_since or 0.0))
         if not self.wanted:
             self._nodes = self.workers.usable()
         if preferred is not None and not any(node is preferred for node in self._nodes):
@@ -352,6 +377,7 @@ class Backlog:
         # Callers take turns, so this one can count on the slots that it has now.
         servers = sum([min(slots.in_flight, slots.slots) for slots in self._asked])
         servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
+        _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
         policy.assume(servers, cost, now)
         late = policy.review(sorted(self._calls), [(0, now - cost * (n + 1) / servers) for n in range(servers)], now)
         for call, wait in late.items():
