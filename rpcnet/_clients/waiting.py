@@ -6,7 +6,8 @@
 * Every other *job*, which is a call of a method with ``concurrency``, waits here. A call that only needs a thread or a
   handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
-* If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached.
+* If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
+  a handler whose own node serves them do not: that node drains then, and takes them without offers.
 """
 
 from __future__ import annotations
@@ -72,6 +73,8 @@ class _Method:
     policy: QueuePolicy = attrs.field(factory=lambda: QueuePolicy(1))
     reached_at: float = -inf
     """When it was last known to be at work."""
+    is_local: bool = False
+    """Whether the client's own node has been among its workers."""
     has_warned: bool = False
 
 
@@ -85,7 +88,7 @@ class _Group:
         self.method = queue.methods.get(target.name) if need is Need.SLOT else None
         self.backlog = Backlog(self, queue.rng, None if self.method is None else self.method.policy)
         self.timer: Expiry | None = None
-        self.is_patient = False
+        self.is_patient = self.is_nested = False
 
     def close(self) -> None:
         """Free the arguments of the first call without the garbage collector."""
@@ -97,6 +100,7 @@ class _Group:
     def reach(self, node: NodeInfo) -> RemoteSlots | Reach:
         if self.method is None:
             return Reach.UNLIMITED
+        self.method.is_local |= node.name == self._queue.own_name
         reach = self._queue.reach(self.target, node)
         if reach is Reach.DIALLING and not self._queue.dial(node):
             return Reach.UNREACHABLE
@@ -139,6 +143,7 @@ class WaitingCalls:
     ) -> None:
         self._endpoint, self._listeners, self.rng, self.limit = endpoint, listeners, rng, limit
         self._active, self._candidates, self._unsent = active, candidates, unsent
+        self.own_name = endpoint.name
         self._now = endpoint.pump.clock.current_time
         self.methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
         """The methods for which a worker has announced slots."""
@@ -276,9 +281,13 @@ class WaitingCalls:
 
     def survives_outage(self, target: Target, deadline: float) -> bool:
         """Return whether a call would wait now, even if no worker can be reached."""
-        if self._endpoint.is_closed or not (self.is_job(target) and self._is_patient(deadline)):
+        return self._is_patient(deadline) and self._expects_workers(target, is_nested=served_call.get() is not None)
+
+    def _expects_workers(self, target: Target, *, is_nested: bool) -> bool:
+        if self._endpoint.is_closed or not self.is_job(target):
             return False
-        return self._now() < self.methods[target.name].reached_at + OUTAGE_TIMEOUT
+        method = self.methods[target.name]
+        return self._now() < method.reached_at + OUTAGE_TIMEOUT and not (is_nested and method.is_local)
 
     def has_backlog(self, target: Target) -> bool:
         """Return whether older calls wait for the same slots."""
@@ -320,8 +329,10 @@ class WaitingCalls:
         why = f"no worker for {target.full_name} has a free slot"
         timeout, setting = self.methods[target.name].rule.queue_timeout, "queue_timeout"
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
-            await trio.lowlevel.checkpoint()
-            raise self._refusal(f"{why}, and {self.for_room} calls wait already; see LoadLimit")
+            if self.for_room >= limit.max_waiting + self._unused_room(request, limit):
+                await trio.lowlevel.checkpoint()
+                raise self._refusal(f"{why}, and {self.for_room} calls wait already; see LoadLimit")
+            timeout, setting = _TIME_TO_ASK, "LoadLimit"
         if limit is not None and limit.max_wait < timeout:
             timeout, setting = limit.max_wait, "LoadLimit"
         with trio.move_on_at(min(trio.current_time() + max(timeout, _TIME_TO_ASK), request.deadline)):
@@ -329,6 +340,14 @@ class WaitingCalls:
         if trio.current_time() >= request.deadline:
             return None
         raise self._refusal(f"{why} after {timeout:g} s ({setting})")
+
+    def _unused_room(self, request: Request, limit: LoadLimit) -> int:
+        """Return how many calls may only be waiting for an offer to arrive, as those with large arguments do."""
+        return sum(
+            max(min(slots.room, limit.max_in_flight) - slots.in_flight, 0)
+            for node in self._candidates(request.target, request.body, (), degraded=True)
+            if isinstance(slots := self.reach(request.target, node), RemoteSlots)
+        )
 
     def _refusal(self, message: str) -> ResourceExhausted:
         self.shed += 1
@@ -340,7 +359,17 @@ class WaitingCalls:
         order, deadline = (next_order(), inf) if request is None else (request.order, request.deadline)
         avoided = () if request is None else request.state.avoided
         is_patient = request is not None and self._is_patient(deadline)
-        key = (target.contracted, count_arguments(body), target.where, target.node, need, avoided, is_patient)
+        is_nested = request is not None and served_call.get() is not None
+        key = (
+            target.contracted,
+            count_arguments(body),
+            target.where,
+            target.node,
+            need,
+            avoided,
+            is_patient,
+            is_nested,
+        )
         if key not in self.groups:
             # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
             usable = partial(self._candidates, target, body, avoided, degraded=need is Need.SLOT)
@@ -355,7 +384,8 @@ class WaitingCalls:
             outcomes.append(outcome)
             woken.set()
 
-        call, group.is_patient = QueuedCall(order, deadline, self._now(), wake), is_patient
+        call = QueuedCall(order, deadline, self._now(), wake)
+        group.is_patient, group.is_nested = is_patient, is_nested
         try:
             group.backlog.add(call, preferred)
             group.backlog.refuse_late(self._now())
@@ -422,7 +452,9 @@ class WaitingCalls:
             backlog.release_all()
         elif backlog.reports_to is not None:
             self.note_work(group.target)
-        elif group.need is Need.WORKER or (group.is_patient and self.survives_outage(group.target, inf)):
+        elif group.need is Need.WORKER or (
+            group.is_patient and self._expects_workers(group.target, is_nested=group.is_nested)
+        ):
             return
         elif backlog.is_stranded:
             backlog.release_all()

@@ -358,3 +358,50 @@ async def disturb(cluster, farm, callers, rng):
             cluster.repair()
         case _ if len(callers) == 3:
             await cluster.crash(callers.pop())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause", [0, 1])
+@simulated
+async def test_a_handler_finishes_its_jobs_while_the_only_worker_drains(cluster, pause):
+    @rpcnet.service
+    class Whole:
+        @rpcnet.rpc
+        async def split(self) -> float:
+            part = rpcnet.current_node().stub(Whole).part
+            await batch(part, [0.1] * 2)
+            await trio.sleep(pause)
+            return await batch(part, [1.0] * 4)
+
+        @rpcnet.rpc(concurrency=1)
+        async def part(self, job: int, seconds: float) -> None:
+            await trio.sleep(seconds)
+
+    (caller,), (worker,) = await cluster.start(1), await cluster.start(1, services=lambda _: [Whole()])
+    await cluster.converged()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(after, 0.5, worker.node.drain)
+        assert await caller.node.stub(Whole).split() < 5
+
+
+@pytest.mark.slow
+@simulated
+async def test_one_long_job_does_not_fail_a_batch_that_has_twice_the_time(cluster):
+    work = (await Farm.make(cluster, 4)).client.stub(Jobs).work
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(work, -1, 23.3)
+        await trio.sleep(1)
+        with trio.fail_after(100):
+            assert await batch(work, [1.0] * 170) < 50
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["concurrency", "method_limits"])
+@simulated
+async def test_a_load_limit_without_a_queue_lets_large_arguments_use_the_free_slots(cluster, limit):
+    farm = await Farm.make(cluster, 4, limit=limit)
+    once = rpcnet.ClusterClient(farm.callers[0].node, limit=rpcnet.LoadLimit(max_waiting=0)).stub(Jobs).once
+    await once(0, 0)
+    assert await batch(once, [1.0] * 4, data=bytes(100_000)) < 1.2
+    with trio.fail_after(0.1), pytest.RaisesGroup(rpcnet.ResourceExhausted):
+        await batch(once, [1.0] * 5, data=bytes(100_000))
