@@ -164,7 +164,7 @@ class Driver:
         link = self.link
         streams = [stream_id for stream_id, half in link.theirs.items() if not half.is_over]
         if len(streams) > 1 and self.choices.below(16):
-            streams.remove(0)
+            streams = [stream_id for stream_id in streams if stream_id]
         return streams[self.choices.below(len(streams))] if streams else None
 
     def pick_to_end(self) -> int | None:
