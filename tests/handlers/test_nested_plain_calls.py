@@ -49,8 +49,12 @@ class Tree:
             yield time.sleep(1)
 
     @rpcnet.rpc
-    async def pause(self) -> None:
-        await trio.sleep(1)
+    async def pause(self, seconds: float = 1) -> None:
+        await trio.sleep(seconds)
+
+    @rpcnet.rpc
+    def slow_call(self) -> None:
+        rpcnet.ext.sync.current_node().call(Tree.pause, 70)
 
     @rpcnet.rpc
     def work_after_a_call(self) -> None:
@@ -116,6 +120,22 @@ def test_recursion_beyond_the_limit_fails_with_its_cause(max_threads, most, monk
         assert trio.current_time() - begun < 35
 
     simulate(max_threads, scenario)
+
+
+@pytest.mark.slow
+def test_calls_of_other_nodes_wait_behind_a_slow_call_of_the_only_thread():
+    async def main(cluster):
+        await cluster.start(services=lambda _: [Tree()], config=threads(1))
+        [caller] = await cluster.start()
+        await trio.sleep(5)
+        stub, begun = caller.node.stub(Tree), trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stub.slow_call)
+            await trio.sleep(1)
+            assert await stub.depth("call", 0) == 0
+            assert trio.current_time() - begun >= 70
+
+    run(main)
 
 
 def test_a_nested_call_gets_a_thread_beside_streams():

@@ -10,6 +10,8 @@ The rules of this file:
   they may hold a lock. With ``@loaded(interleave=True)``, all step aside.
 * A unary handler ends at some time, but a stream may hold its thread forever, and so may a handler whose own call is in
   the queue. So without a ``queue_timeout``, a call only gives up while these two kinds hold all threads.
+* The only thread of ``max_threads=1`` never steps aside, and its call may just be slow. So only the node's own calls
+  give up behind it.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from rpcnet._handlers.capture import Captured
 from rpcnet._handlers.handlers import Pending
 from rpcnet._handlers.shedding import DEFAULT_QUEUE_TIMEOUT, DRAINING, no_thread, overloaded, too_late, too_slow
 from rpcnet._net.rpc.server_session import IncomingCall
-from rpcnet._util.context import serving_run, while_calling
+from rpcnet._util.context import own_node, serving_run, while_calling
 from rpcnet._util.threads import check_thread, run_from_thread, run_in_thread, uses_trio_threads
 from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted
@@ -64,6 +66,10 @@ class ThreadUse:
     lot: ParkingLot | None = None
     open_waits: int = 0
     """How many threads of its handler wait in a blocking client."""
+
+
+def _is_from_own_node(call: IncomingCall) -> bool:
+    return bool(call.session.peer_id) and call.session.peer_id == getattr(own_node.get(), "id", None)
 
 
 class _InThread:
@@ -165,7 +171,7 @@ class ThreadLimiter:
             self._note_free(now)
         else:
             try:
-                await self._wait(use, now)
+                await self._wait(use, now, may_be_nested=self._config.max_threads > 1 or _is_from_own_node(call))
             except BaseException:
                 self.release(use)
                 raise
@@ -383,7 +389,7 @@ class ThreadLimiter:
             limit.running += 1
         self._running[use] = now
 
-    async def _wait(self, use: ThreadUse, since: float) -> None:
+    async def _wait(self, use: ThreadUse, since: float, *, may_be_nested: bool) -> None:
         use.lot = lot = ParkingLot()
         self._waiting[use] = None
         self._with_deadline += use.deadline != math.inf
@@ -393,7 +399,7 @@ class ThreadLimiter:
             is_reviewed = self._review(now) or is_reviewed
             if use not in self._waiting:
                 return
-            timeout_at = self._check_timeout(use, since, now)
+            timeout_at = self._check_timeout(use, since, now, may_be_nested=may_be_nested)
             # Nothing else may happen before its deadline, so the call asks for reviews itself.
             review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
             if use.deadline != math.inf and self._config.refuse_late_calls:
@@ -407,13 +413,17 @@ class ThreadLimiter:
                     await lot.park()
             now, is_reviewed = trio.current_time(), True
 
-    def _check_timeout(self, use: ThreadUse, since: float, now: float) -> float:
+    def _check_timeout(self, use: ThreadUse, since: float, now: float, *, may_be_nested: bool) -> float:
         """Refuse a call that has waited too long; return when to check again."""
         timeout = self._config.queue_timeout
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
-            since = max(self._calling.values(), default=since)  # so that a retry does not wait again in a deadlock
-            since = max(since, self._released_at) if self._may_be_stuck() else now
+            if self._streams >= self._config.max_threads:
+                since = max(since, self._released_at)
+            elif may_be_nested and self._may_be_stuck():  # a retry does not wait again in a deadlock
+                since = max(self._released_at, *self._calling.values())
+            else:
+                since = now
         if now >= since + timeout:
             use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
             self._leave_queue(use, now)
