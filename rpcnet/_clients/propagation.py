@@ -11,7 +11,7 @@ The rules of this file:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 from rpcnet._util.hooks import Hook
 from rpcnet.service import BUILTIN_PREFIX
@@ -23,13 +23,13 @@ class Propagation(Hook):
     """Adds metadata to outgoing calls.
 
     Args:
-        inherited: yields the keys and values that the current task may pass on.
+        inherited: yields the keys and values that the current task may pass on, given the call's own.
     """
 
-    def __init__(self, inherited: Callable[[], Iterator[tuple[str, str]]]) -> None:
+    def __init__(self, inherited: Callable[[Mapping[str, str]], Iterator[tuple[str, str]]]) -> None:
         self._inherited = inherited
 
     def _around(self, call: ClientCall) -> None:
         if not call.method.startswith(BUILTIN_PREFIX):
-            for key, value in self._inherited():
+            for key, value in self._inherited(call.metadata):
                 call.metadata.setdefault(key, value)

@@ -88,6 +88,13 @@ async def test_a_key_that_is_spelled_like_a_header_matches_what_the_gateway_forw
     assert [record.Other for record in caplog.records if record.msg == "low credit"] == ["x"]
 
 
+async def test_a_stub_overrides_a_key_in_its_listed_spelling():
+    config = rpcnet.RpcConfig(propagate_metadata=["Token"], connect_timeout=60)
+    async with shop(rpcnet.NodeConfig(rpc=config)) as (_, _, inside):
+        own = {"Token": "service"}
+        assert await inside(lambda: rpcnet.current_node().stub(Echo, metadata=own).seen()) == own
+
+
 async def test_the_listed_keys_follow_through_every_client_of_the_node():
     async def passing(call, proceed):
         return await proceed()
