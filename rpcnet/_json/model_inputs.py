@@ -7,6 +7,7 @@ The rules of this file:
 
 * A field whose input code of the application can see becomes JSON data again, and pydantic validates all of it at once.
 * A value that pydantic would not read back from JSON, such as bytes or an array, is given as an object.
+* A validator outside pydantic's classes gets objects from stubs, and may rely on that. So it runs on both forms.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
 """
 
@@ -22,21 +23,47 @@ from typing import Any
 from rpcnet._core.codec.conversion import Conversions, members_by_wire
 from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Conversion, Mismatch
-from rpcnet._types.annotations import Annotation, Form, describe, extra_of, fields_of, strip, union_tags
+from rpcnet._types.annotations import (
+    Annotation,
+    Form,
+    describe,
+    extra_of,
+    fields_of,
+    parts,
+    strip,
+    union_members,
+    union_tags,
+)
+from rpcnet._types.constraints import for_pydantic, has_input_validator
 from rpcnet._types.core_schemas import CoreSchema, gets_input
 from rpcnet._types.delegation import check_lengths
 from rpcnet._types.fields import UNSET_KEY
+from rpcnet._types.input_keys import copied_data
 from rpcnet._types.pydantic_classes import class_parts, encoders_of, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
 
-from .libraries import adapter_of, is_beyond_pydantic_class, needs_objects, written_fields
+from .libraries import adapter_of, is_beyond_pydantic_class, needs_objects, pydantic, written_fields
 from .readers import PydanticReader
+from .validator_runs import checked_result
 
 _Convert = Callable[[Any], Any]
 
 
-def fields_seen_as_input(described: Annotation) -> frozenset[str]:
+def is_seen_as_input(annotation: Any) -> bool:
+    """Return whether a validator could tell that a part of a value has been converted."""
+    found = list(parts(annotation))
+    fields = [one.annotation for part in found if part.form is Form.CLASS for one in fields_of(part).values()]
+    inner = [one for part in found for one in part.arguments]
+    inner += [one for part in found if part.form is Form.UNION for one in union_members(part.type)]
+    return any(map(_fields_seen_as_input, found)) or any(map(_is_checked_as_data, (annotation, *fields, *inner)))
+
+
+def _is_checked_as_data(annotation: Any) -> bool:
+    return has_input_validator(annotation) and any(part.form in (Form.CLASS, Form.ENUM) for part in parts(annotation))
+
+
+def _fields_seen_as_input(described: Annotation) -> frozenset[str]:
     """Return the fields of a pydantic class whose input code of the application can see; none for other types."""
     cls = described.type
     if described.form is not Form.CLASS or not has_validator(cls) or is_row_class(cls) or not validates_by_name():
@@ -47,15 +74,15 @@ def fields_seen_as_input(described: Annotation) -> frozenset[str]:
     return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))
 
 
-class InputConversions(Conversions):
-    """Unpacks the arguments of JSON calls."""
+class _ModelConversions(Conversions):
+    """Lets pydantic create its classes from JSON data."""
 
     def __init__(self, max_depth: int, max_bytes: int) -> None:
         super().__init__(max_depth, max_bytes)
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
-        self._seen = functools.cache(fields_seen_as_input)
+        self._seen = functools.cache(_fields_seen_as_input)
 
     def _make(self, described: Annotation) -> Conversion:
         usual = super()._make(described)
@@ -149,6 +176,50 @@ class InputConversions(Conversions):
             return functools.partial(self._data if is_data else self._value, annotation)
 
         return {name: converter(name, one.annotation) for name, one in fields_of(described).items() if one.argument}
+
+
+class InputConversions(_ModelConversions):
+    """Unpacks the arguments of JSON calls."""
+
+    def __init__(self, max_depth: int, max_bytes: int) -> None:
+        super().__init__(max_depth, max_bytes)
+        # With these conversions, each level of a recursive class could double the work.
+        self._as_data = _ModelConversions(max_depth, max_bytes)._data  # noqa: SLF001 - of this file
+        self._checking_reader = functools.cache(_checking_reader)
+
+    def of(self, annotation: Any) -> Conversion:
+        """Return a conversion that also gives JSON data to the validators in the annotation itself."""
+        usual = super().of(annotation)
+        if not _is_checked_as_data(annotation) or (reader := self._checking_reader(annotation)) is None:
+            return usual
+
+        def unpack(packed: Any, _: Any) -> Any:
+            made = usual.unpack(copied_data(packed), None)
+            if packed == []:  # the same in both forms, and perhaps a default that need not be valid
+                return made
+            data = self._as_data(annotation, packed)
+            try:
+                return checked_result(reader.read(copied_data(data)), made, data)
+            except Mismatch as mismatch:
+                if not _needs_object(mismatch.__cause__):
+                    raise
+                return made
+
+        return Conversion(usual.exact, usual.pack, unpack)
+
+
+def _checking_reader(annotation: Any) -> PydanticReader | None:
+    with contextlib.suppress(pydantic().PydanticUserError):  # such as typing.TypedDict before Python 3.12
+        if validates_by_name():
+            return PydanticReader(annotation, adapter_of(for_pydantic(annotation)), is_converted=True)
+    return None
+
+
+def _needs_object(error: BaseException | None) -> bool:
+    """Return whether a validator has asked for an attribute that JSON data never has."""
+    if not isinstance(error, AttributeError) or type(error.obj) not in (dict, str, int):
+        return False
+    return not any(hasattr(kind, str(error.name)) for kind in (dict, list, str))
 
 
 def _is_object(packed: Any, described: Annotation) -> bool:

@@ -28,7 +28,7 @@ from rpcnet._core.codec.native import Engine, NativeCodecs
 from rpcnet._core.codec.scalars import Mismatch
 from rpcnet._core.codec.typed_arrays import Parts
 from rpcnet._core.schemas.schema import describe_type
-from rpcnet._types.annotations import Forwarded, class_fields, describe, parts
+from rpcnet._types.annotations import Forwarded, class_fields, describe
 from rpcnet.errors import ApplicationError, InvalidArgument, ResourceExhausted
 from rpcnet.service import MethodDefinition, Parameter
 
@@ -36,7 +36,7 @@ from .bodies import DATA, HEAD_BYTES, embed, embedded, read_head
 from .codecs import VariantCodec
 from .layouts import hidden_fields, may_hide
 from .libraries import serializer_of, unknown_value, whole_adapter
-from .model_inputs import InputConversions, fields_seen_as_input
+from .model_inputs import InputConversions, is_seen_as_input
 from .readers import PydanticReader
 from .styles import Style
 from .text import json_text, json_text_with_vectors
@@ -92,7 +92,7 @@ class NodeCodec(VariantCodec):
     def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
         """Return the codec for what a gateway has converted; None if no validator would see a difference."""
         annotations = [method.requests, *(one.annotation for one in method.parameters)]
-        if not any(fields_seen_as_input(part) for annotation in annotations for part in parts(annotation)):
+        if not any(map(is_seen_as_input, annotations)):
             return None
         conversions = InputConversions(self._depth, self._limit)
         native, method = NativeCodecs(None, conversions, self._depth), attrs.evolve(method, result=None, raises=())

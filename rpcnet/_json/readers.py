@@ -32,7 +32,7 @@ from rpcnet._types.annotations import (
     union_tags,
 )
 from rpcnet._types.core_schemas import CoreSchema, containers_in, schema_parts
-from rpcnet._types.input_keys import has_ambiguous_keys, input_keys
+from rpcnet._types.input_keys import LOOKUP_ERRORS, InputKeys, copied_data, has_ambiguous_keys, input_keys
 from rpcnet._types.iterables import with_lists
 from rpcnet._types.models import explain, is_typed_dict
 from rpcnet._types.pydantic_kinds import is_root_model
@@ -41,6 +41,7 @@ from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limi
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .styles import Style
+from .validator_runs import checked_result, differing_paths
 
 
 class _Create(enum.Enum):
@@ -104,28 +105,35 @@ class PydanticReader:
             raise
         except RecursionError:
             raise Mismatch("nests too deep") from None
-        except Exception as error:  # noqa: BLE001 - validators are code of the application
+        except Exception as error:
             place, problem = explain(error)
-            raise Mismatch(problem, place) from None
+            raise Mismatch(problem, place) from error
 
     def _made(self, data: Any) -> Any:
         try:
             has_names = self._names and any(map(self._is_named, containers_in(data)))
-            return self._validator(self._without_names(data) if has_names else data)
+            return self._with_named_members(data) if has_names else self._validator(data)
         except Mismatch as mismatch:
-            if TOO_DEEP not in mismatch.problem or self._seen_as_input & {"union", "tagged-union"}:
+            if TOO_DEEP not in mismatch.problem or self._seen_as_input & _UNIONS:
                 raise
         return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
 
-    def _without_names(self, data: Any) -> Any:
+    def _with_named_members(self, data: Any) -> Any:
         if not self._seen_as_input:
-            return self._with_members(data, self._described, _Create.NAMED)
+            return self._validator(self._with_members(data, self._described, _Create.NAMED))
         bare, exact = (
             self._with_members(copied(data, {}), self._described, one) for one in (_Create.NONE, _Create.MISTAKEN)
         )
-        if difference(exact, bare) is not None:
-            self._validator(bare)
-        return exact
+        if difference(exact, bare) is None:
+            return self._validator(exact)
+        checked, made = self._validator(copied_data(bare)), self._validator(exact)
+        missed = differing_paths(checked, made) if self._seen_as_input & _UNIONS else None
+        # Values such as timestamps differ in every run.
+        if missed and not missed <= differing_paths(checked, self._validator(bare)):
+            raise Mismatch(
+                "validators give another result without the name of a member; give its union a discriminator"
+            )
+        return made
 
     def _check_hashes(self, data: Any) -> None:
         """Check every long container: validators and aliases may move it to any place."""
@@ -241,6 +249,7 @@ class PydanticReader:
         )
 
 
+_UNIONS = {"union", "tagged-union"}
 _HOLDING: dict[type, tuple[Form, ...]] = {
     dict: (Form.CLASS, Form.DICT),
     list: (Form.LIST, Form.SET, Form.RUN, Form.TUPLE),
@@ -278,29 +287,32 @@ class _Validator:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
-            return self._in_each_spelling(functools.partial(self._keys.renamed, data, is_by_name=self._is_converted))
+            return self._in_each_spelling(self._keys, data)
         except ValueError as error:
             place, problem = explain(error)
             raise Mismatch(problem, place) from None
 
-    def _in_each_spelling(self, renamed: Callable[..., Any]) -> Any:
-        aliased, named = renamed(keeps_names=False), renamed(keeps_names=True)
-        if aliased == named:
-            return self._validate(aliased)
-        # The class takes both, so its checks may look for either. A converted request has lost its own spelling.
-        preferred, other = (aliased, named) if self._is_converted else (named, aliased)
+    def _in_each_spelling(self, keys: InputKeys, data: Any) -> Any:
+        """Validate with aliases, and with names if the class takes those too or a validator needs them."""
+
+        def excuse(error: Exception, *, by_alias: bool) -> None:
+            validate = functools.partial(self._validate, by_alias=by_alias, by_name=not by_alias)
+            keys.excuse(error, validate, data, is_by_name=self._is_converted)
+
+        aliased, named = (keys.renamed(data, is_by_name=self._is_converted, keeps_names=one) for one in (False, True))
+        takes_names = aliased != named
         try:
-            made = self._validate(copied(other, {}))
-        except _MISSED_KEY:
-            return self._validate(preferred)
+            made = self._validate(copied_data(aliased))
+        except Exception as error:
+            if not takes_names and (not isinstance(error, LOOKUP_ERRORS) or aliased == data):
+                raise
+            excuse(error, by_alias=True)
+            return self._validate(named) if takes_names else self._validate(data, by_alias=self._by_alias, by_name=True)
         try:
-            return self._validate(preferred)
-        except _MISSED_KEY:
+            return checked_result(made, self._validate(copied_data(named)), data) if takes_names else made
+        except Exception as error:  # noqa: BLE001 - validators are code of the application
+            excuse(error, by_alias=False)
             return made
-
-
-_MISSED_KEY = (KeyError, TypeError, AttributeError)
-"""What a validator raises that only knows the other spelling. Unlike a ``ValueError``, it is no verdict."""
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

@@ -758,12 +758,23 @@ def _constrained(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
         is_checked = has_validator(cls) or hasattr(cls, "__struct_fields__")
         hints = written_hints(cls)
         _CONSTRAINED[cls] = {
-            name: with_constraints(hint, f"{cls.__name__}.{name}", converts=False, default=fields[name].default)
+            name: _constraint_changes(hint, f"{cls.__name__}.{name}", fields[name].default)
             for name, hint in hints.items()
             if name in fields and not is_checked
         }
     found = _CONSTRAINED[cls]
-    return {name: attrs.evolve(one, annotation=found[name]) if found.get(name) else one for name, one in fields.items()}
+    return {name: attrs.evolve(one, **found[name]) if found.get(name) else one for name, one in fields.items()}
+
+
+def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
+    """Return the attributes of a field that its constraints change."""
+    rewrite = functools.partial(with_constraints, hint, where, converts=False, default=default)
+    changes: dict[str, Any]
+    try:
+        changes = {"annotation": rewrite(beside_any=True)}
+    except Unsupported:  # inside a model, the class keeps its released encoding
+        changes = {"annotation": rewrite(), "is_partial": True}
+    return {name: value for name, value in changes.items() if value}
 
 
 def class_fields(cls: type) -> Mapping[str, Field]:

@@ -14,7 +14,9 @@ The rules of this file:
 from __future__ import annotations
 
 import collections.abc
+import contextlib
 import dataclasses
+import enum
 import functools
 import importlib
 import inspect
@@ -64,9 +66,37 @@ class Constraint:
         return ", ".join(map(repr, self.metadata))
 
 
+class _Skip(enum.Enum):
+    """Which constraints are left out, so that an alias that contains itself has none."""
+
+    NONE = enum.auto()
+    WITH_MODE = enum.auto()
+    """Those on the members of a union with a ``union_mode``, with a warning. Released programs rely on that."""
+    BESIDE_ANY = enum.auto()
+    """Those in a union with ``Any``, which accepts what the other members refuse."""
+
+
 def constraints_of(annotation: Any) -> list[Constraint]:
     """Return the constraints on the outermost level of an annotation."""
     return [one for one in getattr(annotation, "__metadata__", ()) if isinstance(one, Constraint)]
+
+
+def has_input_validator(annotation: Any) -> bool:
+    """Return whether the outermost level of an annotation has a validator that pydantic would give its input."""
+    checks = (check for one in constraints_of(annotation) for check in one.metadata)
+    return any(type(check).__name__ in (*_PARSERS, "WrapValidator") for check in checks)
+
+
+def for_pydantic(annotation: Any) -> Any:
+    """Return an annotation in which each :class:`Constraint` is metadata for pydantic again."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is Annotated:
+        checks = (_for_parsed_values(check) for one in constraints_of(annotation) for check in one.metadata)
+        return Annotated[for_pydantic(arguments[0]), None, *checks]
+    if origin in (typing.Union, types.UnionType):
+        return _union(map(for_pydantic, arguments))
+    generic: Any = origin
+    return generic[tuple(map(for_pydantic, arguments))] if arguments and isinstance(origin, type) else annotation
 
 
 def is_field_info(value: object) -> bool:
@@ -83,7 +113,9 @@ def _class_names(value: object, *libraries: str) -> frozenset[str]:
     return frozenset(cls.__name__ for cls in type(value).__mro__ if cls.__module__.partition(".")[0] in libraries)
 
 
-def with_constraints(annotation: Any, where: str, *, converts: bool, default: Any) -> Any | None:
+def with_constraints(
+    annotation: Any, where: str, *, converts: bool, default: Any, beside_any: bool = False
+) -> Any | None:
     """Return an annotation with its constraints ready for use; None if it has none.
 
     Args:
@@ -91,12 +123,20 @@ def with_constraints(annotation: Any, where: str, *, converts: bool, default: An
         where: the place, for the log.
         converts: whether a value is replaced by what its validators return.
         default: the default, which need not satisfy the constraints; senders cannot always leave it out.
+        beside_any: whether constraints in a union with ``Any`` also count for the error.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
     """
-    found = _Rewriter(where, converts=converts).rewrite(annotation, (), ())
-    return None if found is None else _union(_or_default(member, default) for member in _members(found))
+
+    def rewritten(skip: _Skip) -> Any | None:
+        found = _Rewriter(where, skip, converts=converts).rewrite(annotation, (), ())
+        return None if found is None else _union(_or_default(member, default) for member in _members(found))
+
+    for skip in (_Skip.NONE,) if beside_any else (_Skip.NONE, _Skip.BESIDE_ANY):
+        with contextlib.suppress(Unsupported):
+            return rewritten(skip)
+    return rewritten(_Skip.WITH_MODE)
 
 
 def _members(annotation: Any) -> Sequence[Any]:
@@ -125,14 +165,16 @@ def _plain(annotation: Any) -> Any:
     return typing.get_type_hints(types.SimpleNamespace(__annotations__={"it": annotation}))["it"]
 
 
-def _checks(metadata: Iterable[Any]) -> Iterator[Any]:
+def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
     """Yield the metadata that restricts values. ``Strict`` does not, because values are never coerced."""
     for one in metadata:
         names = _class_names(one, "pydantic", "annotated_types")
         if is_field_info(one):
-            yield from _checks(one.metadata)
+            yield from _checks(one.metadata, skip)
         elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(one):  # the sender chooses the member
-            if others := {name: value for name, value in vars(one).items() if name != "union_mode"}:
+            if skip is _Skip.WITH_MODE:
+                yield one  # pydantic cannot apply it to a member
+            elif others := {name: value for name, value in vars(one).items() if name != "union_mode"}:
                 yield from importlib.import_module("pydantic").Field(**others).metadata
         elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(one):
             yield one
@@ -143,7 +185,8 @@ def _is_meta(value: object) -> bool:
 
 
 class _Rewriter:
-    def __init__(self, where: str, *, converts: bool) -> None:
+    def __init__(self, where: str, skip: _Skip, *, converts: bool) -> None:
+        self._skip = skip
         self._where = where
         self._converts = converts
         self._recursive: list[Any] = []
@@ -152,7 +195,7 @@ class _Rewriter:
         """Rewrite one level, given the constraints from the ``Annotated`` around it and the aliases that it is in."""
         origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
         if origin is Annotated:
-            return self.rewrite(arguments[0], (*_checks(arguments[1:]), *checks), aliases)
+            return self.rewrite(arguments[0], (*_checks(arguments[1:], self._skip), *checks), aliases)
         if getattr(origin, "_name", None) in QUALIFIERS:
             return self.rewrite(arguments[0], checks, aliases)
         if isinstance(annotation, typing.NewType):
@@ -179,7 +222,7 @@ class _Rewriter:
         return self.rewrite(value, checks, (*aliases, alias)) if checks else found
 
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
-        if Any in members and not checks:  # it accepts what the other members refuse
+        if self._skip is _Skip.BESIDE_ANY and Any in members and not checks:
             return None
         found = [self.rewrite(member, checks, aliases) for member in members]
         if not any(found):

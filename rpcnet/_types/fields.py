@@ -83,7 +83,7 @@ class Field:
     """The annotation in the class, if the field is sent with another one; see ``delegation.py``."""
     delegate: Delegate | None = None
     is_partial: bool = False
-    """Whether its union has lost members that pydantic may know, so that a model leaves the class to pydantic."""
+    """Whether its union has lost members or constraints, so that a model leaves the class to pydantic."""
 
     @property
     def is_optional(self) -> bool:

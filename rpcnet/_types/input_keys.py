@@ -13,7 +13,7 @@ The rules of this file:
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rpcnet._util.introspection import signature_of
@@ -30,6 +30,11 @@ from .core_schemas import (
     schema_parts,
     wrapped_schema,
 )
+
+LOOKUP_ERRORS = (KeyError, TypeError, AttributeError)
+"""What a validator may raise if it only knows the other spelling of a key."""
+_KEY_ERRORS = {"missing", "extra_forbidden", "unexpected_keyword_argument"}
+"""The errors of pydantic that are about keys rather than values."""
 
 
 def input_keys(schema: CoreSchema) -> InputKeys | None:
@@ -57,13 +62,24 @@ class InputKeys:
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
         self._shapes: dict[int, list[_Shape]] = {}
 
-    def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool) -> Any:
+    def excuse(self, error: Exception, validate: Callable[[Any], Any], data: Any, *, is_by_name: bool) -> None:
+        """Raise an error, unless a validator has only missed the other spelling: it accepts data with both."""
+        if not isinstance(error, LOOKUP_ERRORS) and not _error_types(error) <= {"value_error", "assertion_error"}:
+            raise error
+        try:
+            validate(self.renamed(copied_data(data), is_by_name=is_by_name, keeps_names=False, repeats=True))
+        except Exception as again:
+            if not _error_types(again) <= _KEY_ERRORS:
+                raise
+
+    def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool, repeats: bool = False) -> Any:
         """Return data that pydantic reads with the settings of its classes.
 
         Args:
             data: may have objects, which stay as they are.
             is_by_name: whether the name of a field means that field, even if it is the alias of another one.
             keeps_names: whether a name stays if its class accepts it.
+            repeats: whether the old keys stay beside the new ones.
 
         Raises:
             ValueError: two values would get the same key.
@@ -83,7 +99,8 @@ class InputKeys:
                     for key, one in value.items()
                     if type(one) in kinds
                 }
-                return shapes[0].rename(value | inner, is_by_name=is_by_name, keeps_names=keeps_names)
+                moved = shapes[0].rename(value | inner, is_by_name=is_by_name, keeps_names=keeps_names)
+                return value | moved if repeats else moved
             if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
                 rows = [shape.items for shape in shapes if shape.items]
                 return kind([visit(one, [row[min(at, len(row) - 1)] for row in rows]) for at, one in enumerate(value)])
@@ -169,6 +186,21 @@ class _Shape:
             first, *rest = self._targets[key]
             data[first] = _with_value(data.get(first, _gap()), rest, value) if rest or first in data else value
         return data
+
+
+def copied_data(data: Any) -> Any:
+    """Return data with new dicts and lists, because validators may modify those."""
+    if type(data) is dict:
+        return {key: copied_data(inner) for key, inner in data.items()}
+    if type(data) is list:
+        return data.copy() if {dict, list}.isdisjoint(map(type, data)) else list(map(copied_data, data))
+    return data
+
+
+def _error_types(error: Any) -> set[str]:
+    if isinstance(error, importlib.import_module("pydantic_core").ValidationError):
+        return {one["type"] for one in error.errors(include_url=False, include_input=False)}
+    return {type(error).__name__}
 
 
 def _around(field: Schema, path: Sequence[Any]) -> Schema:

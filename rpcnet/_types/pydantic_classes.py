@@ -19,6 +19,7 @@ import functools
 import importlib
 import logging
 import sys
+import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
@@ -31,9 +32,9 @@ from rpcnet._util.introspection import own_annotations
 
 from .core_schemas import CoreSchema, gets_input, is_foreign_validator, schema_parts
 from .fields import EXTRA_KEY, UNSET_KEY, Field, Model, Unsupported, empty_object, is_default
-from .input_keys import InputKeys, has_ambiguous_keys, input_keys
+from .input_keys import LOOKUP_ERRORS, InputKeys, has_ambiguous_keys, input_keys
 from .iterables import with_limited_lists, with_lists
-from .pydantic_kinds import has_validator
+from .pydantic_kinds import config_of, has_validator
 from .union_work import with_work_limit
 
 logger = logging.getLogger("rpcnet.rpc")
@@ -57,6 +58,7 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
     if not cls.__pydantic_complete__ and not cls.model_rebuild(raise_errors=False):
         raise Unsupported(f"{cls.__name__} names something that is not defined at module level")
     _reject_imports(cls)
+    _warn_of_checks_by_name(cls)
     models = _Models(cls, as_json)
     schema = cls.__pydantic_core_schema__
     if not as_json and _version() < (2, 13) and has_iterators(cls) and CoreSchema(schema).may_hide(schema):
@@ -120,6 +122,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
     _reject_imports(cls)
+    _warn_of_checks_by_name(cls)
     arguments, new = importlib.import_module("pydantic_core").ArgsKwargs, empty_object(cls)
     infos, fields = cls.__pydantic_fields__, plain.fields
     encoders = encoders_of(cls, as_json)
@@ -314,10 +317,12 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
         )
         try:
             return validate(accepted, by_name=by_name, **options)
-        except KeyError as error:  # the class may take names too, although its validator only knows the aliases
-            if not any(key in error.args for key in aliases_of(cls.__pydantic_fields__.values())):
-                raise
-            return validate(keys.renamed(given, is_by_name=True, keeps_names=False), by_name=by_name, **options)
+        except LOOKUP_ERRORS as error:  # the validator may only know the other spelling
+            keys.excuse(error, functools.partial(validate, by_name=by_name), given, is_by_name=True)
+        aliased = keys.renamed(given, is_by_name=True, keeps_names=False)
+        if aliased == keys.renamed(given, is_by_name=True, keeps_names=True):
+            return validate(given, by_name=True, by_alias=by_alias, **options)
+        return validate(aliased, by_name=by_name, **options)
 
     return with_keys
 
@@ -325,6 +330,27 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
 @functools.lru_cache(maxsize=1024)
 def _keys_of(cls: Any) -> InputKeys | None:
     return input_keys(CoreSchema(cls.__pydantic_core_schema__)) if any(map(gets_input, class_parts(cls))) else None
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn_of_checks_by_name(cls: Any) -> None:
+    """Warn once of each validator that seems to look for the name of a field, but will get its alias."""
+    config, decorators = config_of(cls), cls.__pydantic_decorators__
+    if config.get("validate_by_name") or config.get("populate_by_name"):
+        return
+    for one in (*decorators.model_validators.values(), *decorators.root_validators.values()):
+        texts = _texts_in(getattr(one.func, "__code__", None)) if one.info.mode != "after" else set()
+        for name, info in cls.__pydantic_fields__.items():
+            if name in texts and (keys := set(_alias_keys(info)) - {None}) and keys.isdisjoint(texts):
+                advice = "%s.%s seems to look for %r, but gets that field as %r; use the alias, or set validate_by_name"
+                logger.warning(advice, cls.__name__, one.cls_var_name, name, min(keys))
+
+
+def _texts_in(constant: object) -> set[str]:
+    inner = constant.co_consts if isinstance(constant, types.CodeType) else constant
+    if isinstance(inner, (tuple, frozenset)):
+        return {text for one in inner for text in _texts_in(one)}
+    return {inner} if isinstance(inner, str) else set()
 
 
 def _takes_names(part: Mapping[str, Any]) -> bool:

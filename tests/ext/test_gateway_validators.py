@@ -45,7 +45,7 @@ def no_admin(data):
     return data
 
 
-def service_of(annotations, received):
+def service_of(annotations, received, *, has_routes=True):
     """Return a service and a FastAPI application, with the methods m0, m1 and so on."""
     app, methods = fastapi.FastAPI(), {}
     for number, annotation in enumerate(annotations):
@@ -58,7 +58,8 @@ def service_of(annotations, received):
 
         method.__name__ = f"m{number}"
         methods[method.__name__] = rpcnet.rpc(method)
-        app.post(f"/Users/m{number}")(route)
+        if has_routes:
+            app.post(f"/Users/m{number}")(route)
     return rpcnet.service(type("Users", (), methods))(), app
 
 
@@ -249,6 +250,102 @@ async def test_a_named_member_keeps_its_class_and_is_checked(style):
             assert "no administrators" in await refusal(http, "/Users/m0", value=value)
 
 
+class Account(BaseModel, alias_generator=to_camel):
+    user_role: Role = Role.GUEST
+    id: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+def checked_by(check, base=Account, **config):
+    class Checked(base, **config):
+        _check = model_validator(mode="before")(lambda cls, data: check(data))
+
+    return Checked
+
+
+def without_role(data, key="userRole"):
+    return {name: inner for name, inner in data.items() if name != key} if isinstance(data, dict) else data
+
+
+@in_both_styles
+@pytest.mark.parametrize("key", ["userRole", "user_role"])
+@in_asyncio
+async def test_a_value_that_is_removed_or_overwritten_in_one_spelling_does_not_arrive(style, key):
+    checks = (lambda data: without_role(data, key), lambda data: data | {key: "guest"})
+    classes = [checked_by(check, populate_by_name=True) for check in checks]
+    async with site(service_of(classes, received := [])[0], style) as (http, _):
+        for path in ("/Users/m0", "/Users/m1"):
+            await call(http, path, value={"user_role": "admin"})
+            assert received.pop().user_role is Role.GUEST
+
+
+@in_both_styles
+@in_asyncio
+async def test_an_error_only_counts_as_a_missed_key_if_the_other_spelling_cures_it(style):
+    def needs_name(data):
+        if data.get("user_role") != "guest":
+            raise ValueError("only guests")
+        return data
+
+    def looks_up(data):
+        return {"guest": data}[data.get("userRole", "guest")]
+
+    classes = [checked_by(check, populate_by_name=True, extra="forbid") for check in (needs_name, looks_up)]
+    classes += [checked_by(looks_up), checked_by(lambda data: no_admin(data["user_role"]) and data)]
+    async with site(service_of(classes, [])[0], style) as (http, _):
+        for number in range(len(classes)):
+            await call(http, f"/Users/m{number}", value={"user_role": "guest"})
+            await refusal(http, f"/Users/m{number}", value={"user_role": "admin"})
+
+
+@in_both_styles
+@in_asyncio
+async def test_naming_a_member_does_not_keep_what_a_validator_removes(style):
+    class Twin(Account):
+        pass
+
+    class Holder(BaseModel):
+        account: Account | Twin
+        stamp: uuid.UUID | None = None
+
+    cls = checked_by(lambda data: {"account": without_role(data["account"]), "stamp": uuid.uuid4()}, Holder)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        await call(http, "/Users/m0", value={"account": ["Twin", {}]})
+        assert type(received.pop().account) is Twin
+        assert "discriminator" in await refusal(http, "/Users/m0", value={"account": ["Twin", {"userRole": "admin"}]})
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_validator_outside_a_model_sees_json_data(style):
+    check = pydantic.BeforeValidator(no_admin)
+    cases = [
+        (Annotated[Account, check] | None, lambda role: {"user_role": role}),
+        (Annotated[list[Account], check], lambda role: [{"userRole": role}]),
+        (list[Annotated[Role, check]], lambda role: [role]),
+        (dataclasses.make_dataclass("Seat", [("role", Annotated[Role, check])]), lambda role: {"role": role}),
+    ]
+    removing = Annotated[Account, pydantic.BeforeValidator(without_role)]
+    async with site(service_of([removing, *(kind for kind, _ in cases)], received := [])[0], style) as (http, _):
+        await call(http, "/Users/m0", value={"userRole": "admin"})
+        assert received.pop().user_role is Role.GUEST
+        for number, (_, value) in enumerate(cases, 1):
+            await call(http, f"/Users/m{number}", value=value("guest"))
+            assert "no administrators" in await refusal(http, f"/Users/m{number}", value=value("admin"))
+
+
+@in_asyncio
+async def test_a_validator_of_a_parameter_may_rely_on_objects_in_the_default_style():
+    def demoted(account):
+        return account.model_copy(update={"user_role": Role.GUEST})
+
+    checks = (demoted, lambda value: demoted(value) if isinstance(value, Account) else value)
+    service, _ = service_of([Annotated[Account, pydantic.BeforeValidator(one)] for one in checks], received := [])
+    async with site(service, "rpcnet") as (http, _):
+        for path in ("/Users/m0", "/Users/m1"):
+            await call(http, path, value={"userRole": "admin"})
+            assert received.pop().user_role is Role.GUEST
+
+
 class And(BaseModel):
     op: Literal["and"]
     name: str = ""
@@ -352,6 +449,16 @@ async def test_a_validator_does_not_change_how_the_default_style_converts_values
         for number, (_, data, expected) in enumerate(CONVERTED):
             await call(http, f"/Users/m{number}", value={"the_value": data})
             assert repr(received.pop().the_value) == repr(expected)
+
+
+@in_asyncio
+async def test_a_validator_of_a_parameter_does_not_change_that_either():
+    cases = [case for case in CONVERTED if not hasattr(case[0], "__metadata__") and case[0] is not complex]
+    kinds = [Annotated[tuple[Role, kind], pydantic.BeforeValidator(no_admin)] for kind, _, _ in cases]
+    async with site(service_of(kinds, received := [], has_routes=False)[0], "rpcnet") as (http, _):
+        for number, (_, data, expected) in enumerate(cases):
+            await call(http, f"/Users/m{number}", value=["guest", data])
+            assert repr(received.pop()[1]) == repr(expected)
 
 
 @in_asyncio

@@ -24,6 +24,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from rpcnet._core.codec.method_codec import MethodCodec, compile_service
 from rpcnet._core.schemas.schema import describe_method
+from rpcnet._types.annotations import describe, fields_of
 from rpcnet.errors import ConfigError, Internal, InvalidArgument
 from rpcnet.service import definition_of, rpc, service
 from rpcnet.testing import check_service
@@ -269,3 +270,17 @@ Content = TypeAliasType("Content", "PositiveInt | list[Content] | Any")
 
 def test_a_union_with_any_has_no_constraints() -> None:
     assert arrives(declared(Content), [-1]) == [-1]
+
+
+Ordered = TypeAliasType("Ordered", 'Annotated[PositiveInt | list[Ordered], Field(union_mode="left_to_right")]')
+
+
+def test_a_recursive_alias_with_a_union_mode_only_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    assert arrives(declared(Ordered), [[1]]) == [[1]]
+    assert "its constraints are not checked" in caplog.text
+
+
+@pytest.mark.parametrize(("alias", "is_delegated"), [(Content, True), (Ordered, False)])
+def test_a_dataclass_with_such_an_alias_keeps_its_released_encoding_in_a_model(alias: Any, is_delegated: bool) -> None:
+    model = pydantic.create_model("Outer", inner=(dataclasses.make_dataclass("Inner", [("value", alias)]), ...))
+    assert (fields_of(describe(model))["inner"].delegate is not None) == is_delegated

@@ -630,3 +630,19 @@ def test_a_validator_may_write_aliases_and_an_extra_field_may_repeat_one() -> No
     assert round_trip(Embeddings, value) == value
     value.float = [1.5]
     assert round_trip(Embeddings, value) == value
+
+
+def test_a_validator_that_needs_a_name_gets_it_and_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    class Booking(BaseModel, alias_generator=to_camel):
+        first_day: int
+        _check = pydantic.model_validator(mode="before")(lambda data: data | {"first_day": abs(data["first_day"])})
+
+    assert received(Booking, {"first_day": 4}).first_day == 4
+
+    class Unaliased(BaseModel):
+        day: int
+        _check = pydantic.model_validator(mode="before")(lambda data: {"day": data["day"]})
+
+    assert received(Unaliased, {"day": 4}).day == 4
+    [warning] = caplog.messages
+    assert "Booking._check seems to look for 'first_day', but gets that field as 'firstDay'" in warning

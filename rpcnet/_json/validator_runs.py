@@ -1,0 +1,78 @@
+"""Compares what validators have made of one request in two forms, such as with aliases and with names.
+
+A check may remove or overwrite a value instead of raising an error. The run in which it missed that value must not
+provide the result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from rpcnet._core.codec.copies import difference
+from rpcnet._types.pydantic_kinds import is_pydantic_model, is_root_model
+
+from .libraries import adapter_of
+
+_ABSENT = object()
+_adapter = functools.lru_cache(maxsize=256)(adapter_of)
+
+
+class _Difference(NamedTuple):
+    path: tuple[Any, ...]
+    one: Any
+    other: Any
+    sent: Any
+
+
+def checked_result(usual: Any, other: Any, sent: Any) -> Any:
+    """Return the usual result, unless only the other one shows that a validator has changed the data that was sent."""
+    found = list(_differences(usual, other, sent, ()))
+    if any(_has_changed(each.one, each.other, each.sent) for each in found):
+        return usual
+    return other if any(_has_changed(each.other, each.one, each.sent) for each in found) else usual
+
+
+def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
+    """Return where two results have different data, whatever its classes are."""
+    return {each.path for each in _differences(one, other, _ABSENT, ())}
+
+
+def _has_changed(value: Any, other: Any, sent: Any) -> bool:
+    return (value is _ABSENT and sent is not _ABSENT) or not differing_paths(other, sent)
+
+
+def _differences(one: Any, other: Any, sent: Any, path: tuple[Any, ...]) -> Iterator[_Difference]:
+    one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
+    first, second = _parts(one), _parts(other)
+    if first is not None and second is not None:
+        given = _parts(sent) or {}
+        for key in {**first, **second}:
+            a, b, c = (parts.get(key, _ABSENT) for parts in (first, second, given))
+            if a is not b:
+                yield from _differences(a, b, c, (*path, key))
+    elif difference(one, other) is not None and not _is_read_as(one, other) and not _is_read_as(other, one):
+        yield _Difference(path, one, other, sent)
+
+
+def _parts(value: Any) -> Mapping[Any, Any] | None:
+    if is_pydantic_model(type(value)):
+        return {name: inner for name, inner in vars(value).items() if name in value.model_fields_set} | (
+            value.model_extra or {}
+        )
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, _ABSENT) for field in dataclasses.fields(value)}
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else None
+
+
+def _is_read_as(data: Any, value: Any) -> bool:
+    """Return whether JSON data stands for a value of another type, such as a date."""
+    if type(data) in (str, int, float, list):
+        with contextlib.suppress(Exception):  # it is not valid for that type
+            return bool(_adapter(value.__class__).validate_python(data) == value)
+    return False
