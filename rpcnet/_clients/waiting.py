@@ -373,7 +373,7 @@ class WaitingCalls:
         if key not in self.groups:
             # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
             usable = partial(self._candidates, target, body, avoided, degraded=need is Need.SLOT)
-            self._open(key, _Group(self, target, need, usable))
+            self._open(key, _Group(self, target.changed(on_attempt=None), need, usable))
         group, woken, outcomes = self.groups[key], trio.Event(), list[Grant | float | None]()
         if len(group.backlog) >= MAX_WAITING:
             raise self._refusal(f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more")
