@@ -491,8 +491,12 @@ class ClientSession(Session):
         This is what :meth:`on_frame` does, in half the time, for what is most of the input of a busy client.
         """
         calls, limit = self._calls, self._lane_limit
-        if self._blocked or self._streams[lane].reader.buffered_bytes:
-            return data
+        try:
+            if self._streams[lane].reader.buffered_bytes or self._blocked:
+                return data
+        except KeyError:
+            self.fail(ProtocolError("the server wrote on a lane that the client has not used"))
+            return b""
         offset, size, before = 0, len(data), len(calls)
         while size - offset >= HEADER_BYTES:
             length, kind, call_id, load, _ = unpack_head(data, offset)

@@ -5,7 +5,7 @@ import pytest
 import trio
 from _quic_engines import pytest_generate_tests, quic_engine  # noqa: F401
 from _quic_pair import LATENCY, SERVER, Pair
-from _session_bench import SMALL, Pump
+from _session_bench import SMALL, Link, Pump
 from _session_programs import HELLO, as_pump
 from trio.testing import wait_all_tasks_blocked
 
@@ -66,3 +66,13 @@ async def test_all_tasks_that_wait_for_the_output_wake_when_it_is_acknowledged()
             nursery.start_soon(session.wait_sent, 60.0)
             await wait_all_tasks_blocked()
             pair.run(0.1)
+
+
+async def test_data_on_an_unused_lane_ends_only_the_connection() -> None:
+    link = Link(is_client=True)
+    session = ClientSession(as_pump(Pump()), SMALL, attrs.evolve(HELLO, services=()), on_end=lambda: None)
+    session.attach(link)
+    link.attach(session)
+    link.take(0, encode_frame(FrameKind.HELLO, 0, body=encode_hello(HELLO)))
+    link.take(session._lanes[0], encode_frame(FrameKind.OFFER, 0, body=bytes(12)))
+    assert "has not used" in str(session.failure)
