@@ -104,7 +104,7 @@ async def serving(
 ) -> AsyncIterator[tuple[rpcnet.Node, Press, Press]]:
     """Serve a press on a node; yield the node, the press and a stub of it."""
     press = Press()
-    rpc = rpcnet.RpcConfig(max_threads=max_threads)
+    rpc = rpcnet.RpcConfig(max_threads=max_threads, max_waiting_calls=100)  # with a short queue, calls wait at the node
     config = rpcnet.NodeConfig(rpc=rpc, drain_timeout=drain_timeout)
     with trio.fail_after(30):
         async with rpcnet.Node("press", services=[press], security=SECURITY, config=config) as node:

@@ -171,7 +171,9 @@ async def until(condition):
 @asynccontextmanager
 async def with_two_threads(models):
     """Yield a stub, a nursery, and the limiter of the threads."""
-    config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=2, queue_timeout=PATIENCE, refuse_late_calls=False))
+    # With a short queue, calls wait at the node.
+    rpc = rpcnet.RpcConfig(max_threads=2, max_waiting_calls=100, queue_timeout=PATIENCE, refuse_late_calls=False)
+    config = rpcnet.NodeConfig(rpc=rpc)
     with trio.fail_after(PATIENCE):
         async with rpcnet.Node(services=[models], config=config) as node, trio.open_nursery() as nursery:
             try:

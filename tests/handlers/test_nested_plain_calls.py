@@ -125,7 +125,8 @@ def test_recursion_beyond_the_limit_fails_with_its_cause(max_threads, most, monk
 @pytest.mark.slow
 def test_calls_of_other_nodes_wait_behind_a_slow_call_of_the_only_thread():
     async def main(cluster):
-        await cluster.start(services=lambda _: [Tree()], config=threads(1))
+        rpc = rpcnet.RpcConfig(max_threads=1, max_waiting_calls=100)  # with a short queue, calls wait at the node
+        await cluster.start(services=lambda _: [Tree()], config=rpcnet.NodeConfig(rpc=rpc))
         [caller] = await cluster.start()
         await trio.sleep(5)
         stub, begun = caller.node.stub(Tree), trio.current_time()
