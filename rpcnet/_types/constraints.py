@@ -187,6 +187,7 @@ def _is_meta(value: object) -> bool:
 class _Rewriter:
     def __init__(self, where: str, skip: _Skip, *, converts: bool) -> None:
         self._skip = skip
+        self._level = logging.WARNING
         self._where = where
         self._converts = converts
         self._recursive: list[Any] = []
@@ -224,7 +225,11 @@ class _Rewriter:
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
         if self._skip is _Skip.BESIDE_ANY and Any in members and not checks:
             return None
+        level = self._level
+        if self._skip is _Skip.WITH_MODE and Any in members:  # no check is lost
+            self._level = logging.DEBUG
         found = [self.rewrite(member, checks, aliases) for member in members]
+        self._level = level
         if not any(found):
             return None
         by_type: dict[Any, list[Any]] = {}
@@ -246,7 +251,7 @@ class _Rewriter:
             steps = [_msgspec_check(checked_as, one) for one in checks if _is_meta(one)]
             steps += [_pydantic_check(checked_as, own)] if own or not checks else []
         except Exception as error:  # noqa: BLE001 - a missing library, or a constraint that it cannot apply
-            logger.warning("%s: its constraints are not checked: %s", self._where, error)
+            logger.log(self._level, "%s: its constraints are not checked: %s", self._where, error)
             return None
         converts = self._converts
 

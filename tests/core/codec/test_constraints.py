@@ -284,3 +284,11 @@ def test_a_recursive_alias_with_a_union_mode_only_gets_a_warning(caplog: pytest.
 def test_a_dataclass_with_such_an_alias_keeps_its_released_encoding_in_a_model(alias: Any, is_delegated: bool) -> None:
     model = pydantic.create_model("Outer", inner=(dataclasses.make_dataclass("Inner", [("value", alias)]), ...))
     assert (fields_of(describe(model))["inner"].delegate is not None) == is_delegated
+
+
+Loose = TypeAliasType("Loose", 'Annotated[PositiveInt | list[Loose] | Any, Field(union_mode="left_to_right")]')
+
+
+def test_such_an_alias_with_any_needs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    declared(dataclasses.make_dataclass("Part", [("content", Loose)]))
+    assert not caplog.records
