@@ -16,7 +16,6 @@ from rpcnet._clients.demand import UnseenDemand
 from rpcnet._core.balancing.load_estimator import ReportedLoads
 from rpcnet._core.registry.following import ClusterReport, LoadEntry, NodeEntry, ReportKind, full_report, load_reports
 from rpcnet._core.signals import LoadReported
-from rpcnet.call import current_call
 from rpcnet.events import ClusterEvent, EventsDropped, NodeEvent, NodeFailed, NodeInfo, NodeReaped, NodeSuspected
 from rpcnet.service import rpc, service
 
@@ -74,6 +73,8 @@ class ClusterService(Cluster):
 
     @rpc
     async def report_demand(self, waiting: dict[str, int]) -> None:
+        from rpcnet.call import current_call  # noqa: PLC0415 - a client needs the contract, and no part of a node
+
         self._demand.take_report(current_call().peer.address, waiting, trio.current_time())
 
     @rpc(idempotent=True)

@@ -21,7 +21,7 @@ from rpcnet.cli.app import app
     ("arguments", "complaint"),
     [
         ("xyzzy", "rpcnet: No such command 'xyzzy'; see 'rpcnet --help'\n"),
-        ("members --colour", "--colour; see 'rpcnet members --help'\n"),
+        ("members --xylophone", "--xylophone; see 'rpcnet members --help'\n"),
         ("keys use new", "see 'rpcnet keys use --help'\n"),
         ("call", "rpcnet: Missing argument 'SERVICE.METHOD'; see 'rpcnet call --help'\n"),
     ],
@@ -29,7 +29,7 @@ from rpcnet.cli.app import app
 def test_an_invalid_argument_is_one_line_that_refers_to_the_help(arguments: str, complaint: str) -> None:
     result = CliRunner().invoke(app, arguments.split(), prog_name="rpcnet")
     assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (2, "", 1)
-    assert result.stderr.replace("'--colour'", "--colour").endswith(complaint)  # some versions of click quote it
+    assert result.stderr.replace("'--xylophone'", "--xylophone").endswith(complaint)  # some versions of click quote it
 
 
 def test_without_arguments_the_commands_are_listed() -> None:

@@ -83,7 +83,7 @@ async def test_each_call_has_the_stack_of_its_own_handler(place, has_middleware)
 async def test_waiting_calls_say_what_they_wait_for(place):
     service = app.InThread() if place == "node" else rpcnet.ProcessPool("_stuck_app:InThread", workers=1)
     async with stuck([service], max_threads=1, max_running_handlers=3) as (node, nursery):
-        stub = node.stub(app.InThread)
+        stub = node.stub(app.InThread, node="n")  # otherwise they would wait at the caller
         states = ["running", "waiting for thread", "waiting for batch", "queued"]
         for count, method in enumerate((stub.plain, stub.plain, stub.batch, stub.batch), 1):
             nursery.start_soon(method, "")
