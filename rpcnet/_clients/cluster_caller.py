@@ -122,6 +122,8 @@ class ClusterCaller(HedgingCaller):
         self._registry = host.registry
         self._compatibility = Compatibility()
         self._active: dict[str, int] = {}
+        self._view: WorkerView | None = None
+        """The latest one, which most calls can use again."""
         self._counts: dict[str, _Counts] = {}
         self.waiting = WaitingCalls(
             host.endpoint,
@@ -201,7 +203,13 @@ class ClusterCaller(HedgingCaller):
         """Return what a balancing strategy may know about these nodes."""
         host = self._host
         loads = host.endpoint.load_estimator.loads(self._registry.crowded, self.pump.clock.current_time())
-        return WorkerView(nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads, self.watch.capacity_of)
+        view = self._view
+        if view is None or view.nodes is not nodes or view.loads is not loads or view.key != key:
+            view = WorkerView(
+                nodes, self._active, self._rng, host.rtt, key, host.own_tags, loads, self.watch.capacity_of
+            )
+            self._view = view
+        return view
 
     def workers_of(self, target: Target) -> tuple[NodeInfo, ...]:
         return self._registry.snapshot().ready_workers(target.name[0], target.where)

@@ -41,6 +41,9 @@ from .caller import Caller
 from .targets import Request, Target, status_of
 from .watch import Watch
 
+_OVERLOAD_LASTS = 2.0
+"""Seconds after a refusal in which a policy starts no hedges, which would take the place of other calls."""
+
 
 @attrs.define(eq=False)
 class _Race:
@@ -192,7 +195,8 @@ class HedgingCaller(Caller[NodeInfo]):
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if self._hedging is not None and trio.current_time() >= times[-1]:
                     times.pop()
-                    self._add_attempt(race, self._hedging.may_hedge)
+                    if trio.current_time() >= self.watch.refused_at + _OVERLOAD_LASTS:
+                        self._add_attempt(race, self._hedging.may_hedge)
                 if all(each.is_overdue for each in race.running) and race.request.state.has_attempts_left():
                     self._add_attempt(race, self._budget.withdraw)
                 race.changed = trio.Event()
@@ -214,7 +218,7 @@ class HedgingCaller(Caller[NodeInfo]):
     async def _take_part(self, race: _Race, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
         """Wait for one attempt, and report its outcome to the race."""
         try:
-            race.end(peer, await super()._result_of(attempt, peer))
+            result = await super()._result_of(attempt, peer)
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - raised for the caller, without a group
             status = status_of(error)
             if len(race.running) > 1 and (status.never_ran or isinstance(status, (Unavailable, Internal))):
@@ -222,6 +226,9 @@ class HedgingCaller(Caller[NodeInfo]):
             else:
                 race.end(peer, error)
             del status  # its traceback refers to this frame
+        else:
+            self.watch.overtaken(race.running[0])
+            race.end(peer, result)
         finally:
             attempt.on_wake = None
             race.running.remove(attempt)

@@ -56,6 +56,10 @@ _EXPLANATIONS = {
 }
 
 
+def _is_refusal(error: StatusError | None) -> bool:
+    return isinstance(error, ResourceExhausted) and error.never_ran and not error.is_local
+
+
 class Watched(Protocol):
     """What a watch needs from its caller."""
 
@@ -95,6 +99,8 @@ class Watch:
         self._methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
         self._timer: Expiry | None = None
         self._due, self._resumed_at = inf, -inf
+        self.refused_at: float = -inf
+        """When an overloaded node has last refused a call."""
         self._log_at: dict[tuple[str, int, str], float] = {}
 
     def _method(self, target: Target) -> _Method:
@@ -160,14 +166,27 @@ class Watch:
         if self._breakers is not None:
             self._breakers.end(node, verdict_on(error), attempt.begun, now)
         if self._capacities is not None:
-            if isinstance(error, ResourceExhausted) and error.never_ran and not error.is_local:
+            if _is_refusal(error):
                 self._capacities.overloaded(node.id, self._caller.load_of(node), now)
             elif attempt.target.shape is Shape.UNARY and (error is None or isinstance(error, DeadlineExceeded)):
                 self._capacities.took(node.id, method.name, now - attempt.begun, self._caller.load_of(node), now)
         if self.ejections.has_changed:
             self._tick_if_changed()
 
+    def overtaken(self, attempt: Attempt[NodeInfo]) -> None:
+        """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle."""
+        method = self._method(attempt.target)
+        node = method.running.pop(attempt, None)
+        if (
+            node is not None
+            and attempt.is_in_flight
+            and not (attempt.target.keys.are_used or self._is_job(attempt, node))
+        ):
+            self._accuse(method, attempt, node, Reason.SLOW)
+
     def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
+        if _is_refusal(error):
+            self.refused_at = self._now()
         if error.never_ran or verdict_on(error) is Verdict.UNKNOWN or isinstance(error, ResourceExhausted):
             return
         if isinstance(error, (Internal, Unavailable)):
