@@ -41,9 +41,6 @@ from .caller import Caller
 from .targets import Request, Target, status_of
 from .watch import Watch
 
-_OVERLOAD_LASTS = 2.0
-"""Seconds after a refusal in which a policy starts no hedges, which would take the place of other calls."""
-
 
 @attrs.define(eq=False)
 class _Race:
@@ -195,8 +192,7 @@ class HedgingCaller(Caller[NodeInfo]):
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if self._hedging is not None and trio.current_time() >= times[-1]:
                     times.pop()
-                    if trio.current_time() >= self.watch.refused_at + _OVERLOAD_LASTS:
-                        self._add_attempt(race, self._hedging.may_hedge)
+                    self._add_attempt(race, self._hedging.may_hedge)
                 if all(each.is_overdue for each in race.running) and race.request.state.has_attempts_left():
                     self._add_attempt(race, self._budget.withdraw)
                 race.changed = trio.Event()

@@ -56,10 +56,6 @@ _EXPLANATIONS = {
 }
 
 
-def _is_refusal(error: StatusError | None) -> bool:
-    return isinstance(error, ResourceExhausted) and error.never_ran and not error.is_local
-
-
 class Watched(Protocol):
     """What a watch needs from its caller."""
 
@@ -99,8 +95,6 @@ class Watch:
         self._methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
         self._timer: Expiry | None = None
         self._due, self._resumed_at = inf, -inf
-        self.refused_at: float = -inf
-        """When an overloaded node has last refused a call."""
         self._log_at: dict[tuple[str, int, str], float] = {}
 
     def _method(self, target: Target) -> _Method:
@@ -166,7 +160,7 @@ class Watch:
         if self._breakers is not None:
             self._breakers.end(node, verdict_on(error), attempt.begun, now)
         if self._capacities is not None:
-            if _is_refusal(error):
+            if isinstance(error, ResourceExhausted) and error.never_ran and not error.is_local:
                 self._capacities.overloaded(node.id, self._caller.load_of(node), now)
             elif attempt.target.shape is Shape.UNARY and (error is None or isinstance(error, DeadlineExceeded)):
                 self._capacities.took(node.id, method.name, now - attempt.begun, self._caller.load_of(node), now)
@@ -185,8 +179,6 @@ class Watch:
             self._accuse(method, attempt, node, Reason.SLOW)
 
     def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
-        if _is_refusal(error):
-            self.refused_at = self._now()
         if error.never_ran or verdict_on(error) is Verdict.UNKNOWN or isinstance(error, ResourceExhausted):
             return
         if isinstance(error, (Internal, Unavailable)):
