@@ -38,6 +38,7 @@ nav:
       - gateway-json.md
       - relay.md
       - balancing.md
+      - availability.md
       - resilience.md
       - nursery.md
       - job-farm.md

@@ -136,6 +136,7 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
     world, markup = World(NAMES[:4], Random(1)), "<img src=x>"
     world.statistics["worker-1"] = {
         "waiting_calls": {"search": 7},
+        "avoided": [[markup, "slow"]],
         "running_calls": {"search": 3},
         "slots": {"search": 4},
         "processes": [{**process, "pool": markup} for process in PROCESSES],
@@ -156,6 +157,7 @@ async def test_the_first_screen_shows_the_problems_of_services(chromium: str, mo
         expect(services.get_by_role("row", name="search").locator("td")).to_have_text(cells)
         expect(page.locator("#errors tbody tr")).to_have_text(re.compile(rf"thumbnails\.{markup}NotFound\d+"))
         expect(page.locator("#pools tbody tr > *")).to_have_text([markup, "1 of 2 ready, 1 down", "2"])
+        expect(page.locator("#avoided tbody tr > *")).to_have_text(["worker-1", markup, "slow"])
         for table in ("#services", "#errors", "#pools"):
             expect(page.locator(table)).to_be_in_viewport(ratio=1)
         trio.from_thread.run_sync(world.become, "worker-3", "NodeFailed")
