@@ -267,10 +267,10 @@ def test_the_autoscalers_query_counts_each_call_once_with_and_without_workers(ca
         async with rpcnet.connect_cluster([seed.address], security=cluster.security) as follower:
             client = {"node": seed.client, "second_client": rpcnet.ClusterClient(seed), "follower": follower}[caller]
             with trio.CancelScope() as scope:
-                async with rpcnet.scatter(client.stub(Till, wait_for_worker=600).pay, range(50)):
-                    assert await demand() == 50
+                async with rpcnet.scatter(client.stub(Till, wait_for_worker=600).pay, range(100)):
+                    assert await demand() == 100
                     handles += await cluster.start(1, services=lambda _: [Busy()])
-                    assert await demand() == 48
+                    assert await demand() == 98
                     worker = parsed(scraped(Exporter(handles[1].node)))
                     assert worker["rpcnet_server_slots", "shop"] == worker["rpcnet_server_calls_running", "shop"] == 2
                     scope.cancel()
