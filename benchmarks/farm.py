@@ -33,7 +33,7 @@ from rpcnet._simulator.traces.drawing import PALE, document, rectangle, text
 
 DASK_VERSION = "2026.11.0"
 CANDIDATES = {"rpcnet": "rpcnet", "dask": "Dask"}
-GROUPS = (("traffic", "long", "mixture"), ("equal", "sizes", "slow", "join", "callers"), ("large",), ("empty",))
+GROUPS = (("sizes", "join", "callers", "traffic"), ("long", "mixture", "equal", "slow"), ("large",), ("empty",))
 """Scenarios that run side by side, because they need little CPU time."""
 LOOPBACK_MTU = 65536
 _STAGGER = 0.3
