@@ -35,6 +35,7 @@ from ._services.definitions import (
     ServiceDefinition,
     Shape,
     asyncio_services,
+    service_functions,
 )
 from ._services.direct import direct, is_covered, written
 from ._services.loaded import LOADER
@@ -315,6 +316,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
                 setattr(cls, method, seen)
         vars(getattr(cls, method)).setdefault(_CONTRACTS, WeakSet()).add(cls)
     count_entries(cls)
+    service_functions.update(written(each) for each in vars(cls).values() if type(each) is types.FunctionType)
     if asyncio:
         methods = _under_asyncio(cls, methods)
         asyncio_services.add(cls)

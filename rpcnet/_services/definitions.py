@@ -26,6 +26,8 @@ BUILTIN_PREFIX = "rpcnet."
 
 asyncio_services: WeakSet[type] = WeakSet()
 """The classes that have been declared with ``asyncio=True`` in this process."""
+service_functions: WeakSet[object] = WeakSet()
+"""The functions of all declared classes, including those that no module has by name."""
 
 
 class Shape(enum.Enum):

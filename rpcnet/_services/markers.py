@@ -12,7 +12,7 @@ from types import CodeType, FunctionType, MethodType
 from rpcnet._util.middleware import HOOK_FUNCTION, NEEDS_ASYNCIO
 
 from .decorators import hidden_functions, referents
-from .definitions import ServiceDefinition
+from .definitions import ServiceDefinition, service_functions
 from .loaded import LOADER
 from .periodic import SCHEDULE
 
@@ -59,7 +59,9 @@ def _beside(service: object) -> Iterator[tuple[str, str]]:
     found = [
         each
         for each in list(names.values())
-        if _is_marked(each) and not any(each is member for cls in classes for *_, member in _members(cls))
+        if _is_marked(each)
+        and each not in service_functions
+        and not any(each is member for cls in classes for *_, member in _members(cls))
     ]
     for held in list(getattr(service, "__dict__", {}).values()):
         if not _has(type(held), "__rpcnet_service__"):

@@ -60,6 +60,20 @@ async def test_a_machine_that_joins_takes_waiting_jobs_and_a_slow_one_takes_few(
         assert await batch(farm.client.stub(Jobs).work, [4.0] * 23) < 1.1 * 16
 
 
+@simulated
+async def test_for_a_watcher_a_returned_call_is_neither_an_error_nor_a_further_attempt(cluster):
+    farm, seen = await Farm.make(cluster, 1), []
+
+    @rpcnet.hook
+    def watch(call):
+        call.watch_attempts(lambda attempt: lambda error: seen.append((attempt.number, error)))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(farm.client.stub(Jobs, node=next(iter(farm.workers)).name).once, 0, 1)
+        await after(0.5, rpcnet.ClusterClient(farm.callers[0].node, middleware=[watch]).stub(Jobs).once, 1, 0)
+    assert seen == [(1, None)] * 2
+
+
 async def after(seconds, function, *arguments):
     await trio.sleep(seconds)
     await function(*arguments)
