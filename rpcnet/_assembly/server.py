@@ -352,7 +352,7 @@ class ServerAssembly:
             drain_timeout=self.config.drain_timeout,
             is_writable=self._is_writable,
             has_turn=self._has_turn,
-            announce_runs=self._announce_runs,
+            announce_runs=self._announce,
         )
         return {
             "RPC server": lambda _: RpcServerTask(
@@ -365,7 +365,7 @@ class ServerAssembly:
             )
         }
 
-    async def _announce_runs(self) -> None:
+    async def _announce(self) -> None:
         """Tell the cluster which periodic methods still run here, while this node drains."""
 
     def _is_writable(self) -> bool:
