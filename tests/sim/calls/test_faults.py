@@ -162,7 +162,8 @@ def test_a_cluster_survives_random_faults(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_calls_survive_a_scale_in_by_more_nodes_than_they_have_attempts() -> None:
+@pytest.mark.parametrize("stops", [False, True])
+def test_calls_survive_a_scale_in_by_more_nodes_than_they_have_attempts(stops: bool) -> None:
     @rpcnet.service
     class Named:
         @rpcnet.rpc
@@ -179,7 +180,7 @@ def test_calls_survive_a_scale_in_by_more_nodes_than_they_have_attempts() -> Non
             def select(self, view):
                 chosen = leaving.pop() if leaving else kept
                 if chosen is not kept:
-                    nursery.start_soon(chosen.node.drain)
+                    nursery.start_soon(lambda: cluster.stop(chosen) if stops else chosen.node.drain())
                 return next(node for node in view.nodes if node.name == chosen.name)
 
         for each in leaving:
