@@ -116,7 +116,7 @@ class NodeAssembly(ServerAssembly):
             KeysService(lambda: self.running.endpoint.keys.ring_sync),
             AdminService(self.followers, lambda: self.running.endpoint, self._leave_requested.set),
         ]
-        super().__init__(node, config, bus=bus, builtin=builtin, find_node=self.registry.get, **settings)
+        super().__init__(node, config, bus=bus, builtin=builtin, find_node=self._find_caller, **settings)
         self._broadcaster = Broadcaster(bus, config.gossip)
         self.keys = ClusterKeys(self._key_host)
         self._client: ClusterClient | None = None
@@ -274,6 +274,11 @@ class NodeAssembly(ServerAssembly):
             rpc, services = self.config.rpc, self.table.entries
             said = self._said = hello_of(rpc, node_id=local.id, boot_id=local.boot_id, services=services)
         return said
+
+    def _find_caller(self, node_id: str) -> NodeInfo | None:
+        """Return a member, unless its id is not that of its name: gossip can pair any two."""
+        member, security = self.registry.get(node_id), self._security
+        return member if member and security and member.id == node_id_of(security.cluster, member.name) else None
 
     def _find_node(self, name: str) -> NodeInfo | None:
         """Return a known node; None while this node starts, when others may already be connected to it."""

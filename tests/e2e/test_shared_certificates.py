@@ -16,6 +16,7 @@ from _peer import PATIENCE, config
 
 import rpcnet
 from _pki import DAY, GOSSIP_KEY, Files, root
+from rpcnet._core.membership.members import node_id_of
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +26,10 @@ class Door:
     @rpcnet.rpc
     async def who(self) -> str:
         return rpcnet.current_call().peer.name
+
+    @rpcnet.rpc
+    async def peer_id(self) -> str:
+        return rpcnet.current_call().peer.id
 
     @rpcnet.rpc(allow="role=ops")
     async def open(self) -> None: ...
@@ -98,3 +103,18 @@ def test_a_node_a_relay_and_a_gateway_are_not_ready_from_the_expiry_to_the_renew
             expect(status, leaf)
     for log in tmp_path.glob("*.log"):
         assert re.findall(r"certificate (expire[sd]) at", log.read_text()) == ["expires", "expired"]
+
+
+async def test_a_replica_with_the_id_of_another_name_is_not_a_member_for_handlers(tmp_path, monkeypatch):
+    authority = root()
+    web = Files(tmp_path).write(ca=authority.pem, leaf=authority.leaf("web-*"), keys=GOSSIP_KEY).security()
+    async with contextlib.AsyncExitStack() as stack:
+        first = await stack.enter_async_context(rpcnet.Node("web-1", services=[Door()], security=web, config=config()))
+        with monkeypatch.context() as patch:
+            patch.setattr("rpcnet._assembly.node.node_id_of", lambda cluster, _: node_id_of(cluster, "ops-1"))
+            second = rpcnet.Node("web-2", seeds=[first.address], security=web, config=config())
+            await stack.enter_async_context(second)
+        with trio.fail_after(PATIENCE):
+            await first.registry.wait_for(2)
+        assert await first.stub(Door).peer_id() == first.id
+        assert await second.stub(Door).peer_id() == ""
