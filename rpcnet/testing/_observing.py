@@ -107,10 +107,13 @@ class CallRecorder:
             return
         calls, method, count_end = self._calls, attempt.target.full_name, attempt.count_end
         key = _key(self._name, method, attempt.body)
-        exact = (attempt.request or attempt).order
-        earlier = None if is_first else calls.latest.get(exact) or calls.latest.get(key)
+        exact, order = (key, attempt.deadline), (attempt.request or attempt).order
+        earlier = (
+            None if is_first else calls.latest.pop(order, None) or calls.latest.get(exact) or calls.latest.get(key)
+        )
         call = calls.latest[key] = calls.latest[exact] = earlier or calls.new(method, attempt.body)
         if attempt.peer is None or count_end is None:
+            calls.latest[order] = call
             self._note(f"finds no free worker for {call.text}", call.number)
             return
         call.attempts += 1
@@ -121,6 +124,8 @@ class CallRecorder:
 
         def end(peer: Peer, error: StatusError | None) -> None:
             unserved.pop(call, None)
+            if error is not None:  # among equal calls, this is the one that may be retried
+                calls.latest[order if isinstance(error, Returned) else exact] = call
             text = f"gets the result of {call.text}" if error is None else f"fails {call.text}: {described(error)}"
             if isinstance(error, Returned):
                 call.attempts, text = call.attempts - 1, f"gets no slot for {call.text}"

@@ -112,6 +112,11 @@ async def test_a_replica_with_the_id_of_another_name_is_not_a_member_for_handler
         first = await stack.enter_async_context(rpcnet.Node("web-1", services=[Door()], security=web, config=config()))
         with monkeypatch.context() as patch:
             patch.setattr("rpcnet._assembly.node.node_id_of", lambda cluster, _: node_id_of(cluster, "ops-1"))
+            # An exchange of states checks the id, and a datagram does not. This lets the record in, as gossip would.
+            forged = {"web-2": "ops-1"}
+            patch.setattr(
+                "rpcnet._net.key_exchange.node_id_of", lambda cluster, name: node_id_of(cluster, forged.get(name, name))
+            )
             second = rpcnet.Node("web-2", seeds=[first.address], security=web, config=config())
             await stack.enter_async_context(second)
         with trio.fail_after(PATIENCE):
