@@ -55,6 +55,17 @@ def is_pydantic_class(cls: Any) -> bool:
     return not attrs.has(cls) and (is_configured or is_decorated)
 
 
+def has_validator_methods(cls: Any) -> bool:
+    """Return whether a class has methods with ``@field_validator`` or ``@model_validator``."""
+    members = (one for base in cls.__mro__ for one in vars(base).values())
+    return any(
+        "Validator" in type(one.decorator_info).__name__
+        if type(one).__name__ == "PydanticDescriptorProxy"
+        else type(one).__name__ == "DecoratorInfos" and (one.field_validators or one.model_validators)
+        for one in members
+    )
+
+
 def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
     """Return the type of an annotation without aliases and qualifiers, and the metadata of that level."""
     metadata: tuple[Any, ...] = ()

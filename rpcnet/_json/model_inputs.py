@@ -43,7 +43,14 @@ from rpcnet._types.pydantic_classes import class_parts, encoders_of, validates_b
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class
 
-from .libraries import adapter_of, is_beyond_pydantic_class, needs_objects, pydantic, written_fields
+from .libraries import (
+    adapter_of,
+    has_validator_methods,
+    is_beyond_pydantic_class,
+    needs_objects,
+    pydantic,
+    written_fields,
+)
 from .readers import PydanticReader
 from .validator_runs import checked_result
 
@@ -64,9 +71,13 @@ def _is_checked_as_data(annotation: Any) -> bool:
 
 
 def _fields_seen_as_input(described: Annotation) -> frozenset[str]:
-    """Return the fields of a pydantic class whose input code of the application can see; none for other types."""
+    """Return the fields of a class whose input code of the application can see; none for other types."""
     cls = described.type
-    if described.form is not Form.CLASS or not has_validator(cls) or is_row_class(cls) or not validates_by_name():
+    if described.form is not Form.CLASS or is_row_class(cls):
+        return frozenset()
+    if not has_validator(cls):  # only pydantic runs the validators of a plain class
+        return frozenset(fields_of(described) if has_validator_methods(cls) and _checking_reader(cls) else ())
+    if not validates_by_name():
         return frozenset()
     if not any(map(gets_input, class_parts(cls))):  # much quicker for a large class
         return frozenset()
@@ -184,7 +195,8 @@ class InputConversions(_ModelConversions):
     def __init__(self, max_depth: int, max_bytes: int) -> None:
         super().__init__(max_depth, max_bytes)
         # With these conversions, each level of a recursive class could double the work.
-        self._as_data = _ModelConversions(max_depth, max_bytes)._data  # noqa: SLF001 - of this file
+        once = _ModelConversions(max_depth, max_bytes)
+        self._as_data, self._as_object = once._data, once._value  # noqa: SLF001 - of this file
         self._checking_reader = functools.cache(_checking_reader)
 
     def of(self, annotation: Any) -> Conversion:
@@ -197,9 +209,9 @@ class InputConversions(_ModelConversions):
             made = usual.unpack(copied_data(packed), None)
             if packed == []:  # the same in both forms, and perhaps a default that need not be valid
                 return made
-            data = self._as_data(annotation, packed)
+            sent, data = self._as_object(strip(annotation), copied_data(packed)), self._as_data(annotation, packed)
             try:
-                return checked_result(reader.read(copied_data(data)), made, data)
+                return checked_result(reader.read(data), made, sent)
             except Mismatch as mismatch:
                 if not _needs_object(mismatch.__cause__):
                     raise

@@ -12,6 +12,7 @@ The rules of this file:
 from __future__ import annotations
 
 import collections
+import contextlib
 import enum
 import functools
 import types
@@ -309,10 +310,17 @@ class _Validator:
             excuse(error, by_alias=True)
             return self._validate(named) if takes_names else self._validate(data, by_alias=self._by_alias, by_name=True)
         try:
-            return checked_result(made, self._validate(copied_data(named)), data) if takes_names else made
+            chosen = checked_result(made, self._validate(copied_data(named)), data) if takes_names else made
         except Exception as error:  # noqa: BLE001 - validators are code of the application
             excuse(error, by_alias=False)
             return made
+        if chosen is not made:  # a validator may only have filled in for an alias that it missed
+            with contextlib.suppress(Exception):  # the class may forbid a second key
+                both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
+                again = self._validate(both, by_alias=False, by_name=True)
+                if checked_result(made, again, data) is made:
+                    return made
+        return chosen
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

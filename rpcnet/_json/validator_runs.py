@@ -18,6 +18,8 @@ from rpcnet._types.pydantic_kinds import is_pydantic_model, is_root_model
 from .libraries import adapter_of
 
 _ABSENT = object()
+_UNKNOWN = object()
+"""Stands for what may have been sent under another key, such as an alias or the text of a UUID."""
 _adapter = functools.lru_cache(maxsize=256)(adapter_of)
 
 
@@ -49,9 +51,10 @@ def _differences(one: Any, other: Any, sent: Any, path: tuple[Any, ...]) -> Iter
     one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
     first, second = _parts(one), _parts(other)
     if first is not None and second is not None:
-        given = _parts(sent) or {}
-        for key in {**first, **second}:
-            a, b, c = (parts.get(key, _ABSENT) for parts in (first, second, given))
+        given, keys = _parts(sent), {**first, **second}.keys()
+        missing = _ABSENT if given is not None and given.keys() <= keys else _UNKNOWN
+        for key in keys:
+            a, b, c = first.get(key, _ABSENT), second.get(key, _ABSENT), (given or {}).get(key, missing)
             if a is not b:
                 yield from _differences(a, b, c, (*path, key))
     elif difference(one, other) is not None and not _is_read_as(one, other) and not _is_read_as(other, one):

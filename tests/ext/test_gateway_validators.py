@@ -339,11 +339,59 @@ async def test_a_validator_of_a_parameter_may_rely_on_objects_in_the_default_sty
         return account.model_copy(update={"user_role": Role.GUEST})
 
     checks = (demoted, lambda value: demoted(value) if isinstance(value, Account) else value)
-    service, _ = service_of([Annotated[Account, pydantic.BeforeValidator(one)] for one in checks], received := [])
+    each = pydantic.BeforeValidator(lambda value: {key: checks[1](one) for key, one in value.items()})
+    kinds = [Annotated[Account, pydantic.BeforeValidator(one)] for one in checks]
+    service, _ = service_of([*kinds, Annotated[dict[dt.date, Account], each]], received := [])
     async with site(service, "rpcnet") as (http, _):
+        await call(http, "/Users/m2", value={"2030-01-02": {"userRole": "admin"}})
+        assert "GUEST" in repr(received.pop())
         for path in ("/Users/m0", "/Users/m1"):
             await call(http, path, value={"userRole": "admin"})
             assert received.pop().user_role is Role.GUEST
+
+
+@in_both_styles
+@pytest.mark.parametrize("place", ["alias", "key", "parameter"])
+@in_asyncio
+async def test_a_removed_value_does_not_arrive_from_below_a_converted_key(style, place):
+    cls, key = checked_by(without_role, populate_by_name=True), str(uuid.UUID(int=7))
+    each = pydantic.BeforeValidator(lambda data: {key: without_role(one) for key, one in data.items()})
+    team = checked_by(lambda data: data, pydantic.create_model("Team", all=(dict[uuid.UUID, cls], ...)))
+    kind, value = {
+        "alias": (pydantic.create_model("Seat", own=(cls, Field(alias="Own"))), {"Own": {"user_role": "admin"}}),
+        "key": (team, {"all": {key: {"user_role": "admin"}}}),
+        "parameter": (Annotated[dict[uuid.UUID, Account], each], {key: {"userRole": "admin"}}),
+    }[place]
+    async with site(service_of([kind], received := [])[0], style) as (http, _):
+        await call(http, "/Users/m0", value=value)
+    assert "GUEST" in repr(received)
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(style):
+    cls = checked_by(lambda data: {"userRole": "admin"} | data, populate_by_name=True)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        for key in ("userRole", "user_role"):
+            await call(http, "/Users/m0", value={key: "guest"})
+            assert received.pop().user_role is Role.GUEST
+
+
+@in_both_styles
+@in_asyncio
+async def test_the_validators_of_a_plain_dataclass_run(style):
+    checks = [
+        model_validator(mode="before")(lambda cls, data: no_admin(data)),
+        model_validator(mode="after")(lambda self: no_admin(self.role.value) and self),
+        field_validator("role")(lambda cls, role: no_admin(role.value) and role),
+    ]
+    seats = [dataclasses.make_dataclass("Seat", [("role", Role)], namespace={"check": one}) for one in checks]
+    kinds = [kind for one in seats for kind in (dict[str, one], pydantic.create_model("Car", seat=(one, ...)))]
+    async with site(service_of(kinds, received := [])[0], style) as (http, _):
+        for number in range(len(kinds)):
+            await call(http, f"/Users/m{number}", value={"seat": {"role": "guest"}})
+            assert dict(received.pop()) == {"seat": seats[number // 2](Role.GUEST)}
+            assert "no administrators" in await refusal(http, f"/Users/m{number}", value={"seat": {"role": "admin"}})
 
 
 class And(BaseModel):
