@@ -41,8 +41,8 @@ class Usage(NamedTuple):
     """How many take calls."""
     threads: int
     """The calls that have a thread in those, or wait for one."""
-    retiring: int = 0
-    """The calls of the method in processes that take no more."""
+    aside: int = 0
+    """The calls of the method that use none of their slots: in other processes, or queued for a key."""
     vacant: int | None = None
     """The processes without a call, if each call has one of its own."""
 
@@ -82,17 +82,17 @@ class MethodSlots:
 
     def free(self, room: int) -> int:
         """Return how many calls could start now, given how many ``max_running_handlers`` allows."""
-        processes, threads, retiring, vacant = self.usage()
+        processes, threads, aside, vacant = self.usage()
         if self.uses_threads and (left := self.config.max_threads * processes - threads) < room:
             room = left
         if self.concurrency is not None:
-            room = min(room, self.concurrency * processes + retiring - self.running)
+            room = min(room, self.concurrency * processes + aside - self.running)
         for limit in self.limits:
             room = min(room, limit.most - limit.running)
         return room if vacant is None else min(room, vacant)
 
     def capacity(self, room: int) -> Capacity:
         """Return the input of the scheduler; see :meth:`free`."""
-        processes, _, retiring, _ = self.usage()
-        allowed = math.inf if self.concurrency is None else self.concurrency * processes + retiring - self.running
+        processes, _, aside, _ = self.usage()
+        allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
         return Capacity(self._size(processes), self.free(room), allowed)

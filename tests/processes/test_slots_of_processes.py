@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 import trio
-from _pools import PATIENCE, config, needs_workers, serving, sign, until
+from _pools import PATIENCE, config, needs_workers, pids, serving, sign, states, until
 from _worker_apps import folder
 
 import rpcnet
@@ -78,6 +78,68 @@ async def test_a_drain_hands_back_a_call_that_waits_inside_a_worker_process():
         (folder() / "go").touch()
     assert caught.value.never_ran
     assert not (folder() / "waiting").exists()
+
+
+@rpcnet.service
+class Rooms:
+    @rpcnet.rpc(concurrency=1, key="room")
+    def job(self, name: str, room: str | None = None) -> None:
+        run_job(name)
+
+    @rpcnet.rpc(concurrency=1)
+    async def pid(self, data: bytes) -> int:
+        await trio.sleep(0.02)
+        return os.getpid()
+
+    @rpcnet.rpc
+    async def give_up(self) -> int:
+        rpcnet.current_call().node.health.set_ready(False)
+        await trio.sleep(0.1)
+        return os.getpid()
+
+
+def rooms(**limits):
+    return serving(rpcnet.ProcessPool(f"{__name__}:Rooms", workers=2), config=config(**limits))
+
+
+async def test_a_process_that_is_not_ready_has_no_slots():
+    async with rooms() as (node, _):
+        broken = await node.stub(Rooms).give_up()
+        async with rpcnet.scatter(node.stub(Rooms).pid, [b""] * 6) as results:
+            assert broken not in [each async for each in results]
+
+
+@pytest.mark.parametrize("limits", [{}, {"max_running_handlers": 2}])
+async def test_a_frozen_process_has_no_slots_and_its_job_is_next(limits):
+    async with rooms(**limits) as (node, _), trio.open_nursery() as nursery:
+        nursery.start_soon(node.stub(Rooms).job, "first")
+        await until(lambda: (folder() / "first").exists() and starts("first"))
+        [idle] = set(pids(node)) - {int((folder() / "first").read_text())}
+        os.kill(idle, signal.SIGSTOP)
+        ended = []
+
+        async def call(name):
+            await node.stub(Rooms).job(name)
+            ended.append(name)
+
+        nursery.start_soon(call, "second")
+        await until(lambda: "stalled" in states(node))
+        nursery.start_soon(call, "third")
+        await until(lambda: node.statistics().waiting_calls["Rooms"] == 2)
+        (folder() / "go").touch()
+        await until(lambda: len(ended) == 2)
+        os.kill(idle, signal.SIGCONT)
+    assert ended == ["second", "third"]
+
+
+async def test_calls_that_wait_for_the_owner_of_their_key_leave_other_slots_free():
+    async with rooms() as (node, _), trio.open_nursery() as nursery:
+        for _ in range(2):
+            nursery.start_soon(node.stub(Rooms).job, "keyed", "hall")
+        await until(lambda: any(each.calls == 2 for each in node.statistics().processes))
+        nursery.start_soon(node.stub(Rooms).job, "other")
+        await sign("other")
+        (folder() / "go").touch()
 
 
 RELEASED = """

@@ -471,13 +471,19 @@ class PoolSupervisor:
 
     def usage(self, route: Route) -> Usage:
         """Return the state of the processes, for the slots of a method."""
-        ready = threads = retiring = vacant = 0
-        for process in self._processes:
-            if process.state is State.READY:
-                ready, threads, vacant = ready + 1, threads + process.busy_threads, vacant + (not process.calls)
-            else:
-                retiring += process.calls_of[route.number]
-        return Usage(ready, threads, retiring, vacant if self._is_exclusive else None)
+        takers, threads, aside, vacant = self._takers(route.service), 0, 0, 0
+        for process in takers:
+            threads, vacant = threads + process.busy_threads, vacant + (not process.calls)
+        if route.concurrency is not None:
+            aside = sum([each.calls_of[route.number] for each in self._processes])
+            aside -= sum([min(each.calls_of[route.number], route.concurrency) for each in takers])
+        return Usage(len(takers), threads, aside, vacant - self._waiting.total() if self._is_exclusive else None)
+
+    def _takers(self, service: str) -> list[WorkerProcess]:
+        """Return the processes that get calls. Those that are stalled or not ready only do if no other could."""
+        ready = [each for each in self._processes if each.state is State.READY]
+        running = [each for each in ready if each.stalled_since is None] or ready
+        return [each for each in running if service not in each.not_ready] or running
 
     async def choose(self, route: Route, affinity: Affinity | None = None) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
@@ -550,21 +556,12 @@ class PoolSupervisor:
             self._waiting[route.service] -= 1
 
     def _least_busy(self, route: Route) -> WorkerProcess | None:
-        service, ready = route.service, [process for process in self._processes if process.state is State.READY]
+        ready = self._takers(route.service)
         if self._is_exclusive:
             ready = [process for process in ready if not process.calls]
         elif route.concurrency is not None:
             ready = [process for process in ready if process.calls_of[route.number] < route.concurrency]
-        return min(
-            ready,
-            key=lambda each: (
-                each.stalled_since is not None,
-                service in each.not_ready,
-                len(each.calls),
-                self._last_call.get(each, 0),
-            ),
-            default=None,
-        )
+        return min(ready, key=lambda each: (len(each.calls), self._last_call.get(each, 0)), default=None)
 
     @enable_ki_protection
     async def _watch(self) -> None:
