@@ -58,7 +58,8 @@ async def serving(kind, *, interleave=True):
         assert await getattr(node.stub(Models), method)(name) == name
 
     method = kind.removeprefix("asyncio_")
-    config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=1, refuse_late_calls=False))
+    # With a short queue, calls wait at the node.
+    config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(max_threads=1, max_waiting_calls=100, refuse_late_calls=False))
     with trio.fail_after(PATIENCE):
         async with rpcnet.Node(services=[Models()], config=config) as node, trio.open_nursery() as nursery:
             table = node._assembly.table
