@@ -16,6 +16,7 @@ import argparse
 import random
 import sys
 from collections import Counter, deque
+from typing import Any
 
 from rpcnet._simulator.membership.world import Host, World
 
@@ -30,7 +31,7 @@ class Violation(AssertionError):
 class Pool:
     """Nodes on the sides of a network, and what happens to them."""
 
-    def __init__(self, seed: int, size: int, **settings) -> None:
+    def __init__(self, seed: int, size: int, **settings: Any) -> None:
         self.rng, self.size = random.Random(seed), size
         self.world = World(seed, size + _MOST_STARTS, **settings)
         self.detection_time = 20.0 if size <= 15 else 35.0
@@ -181,7 +182,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=100, help="the number of histories")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--nodes", type=int, help="the size of the pool; by default 5 to 15")
-    options, outcomes = parser.parse_args(), Counter()
+    options, outcomes = parser.parse_args(), Counter[str]()
     for seed in range(options.first, options.first + options.seeds):
         try:
             outcome = play(seed, options.nodes)
