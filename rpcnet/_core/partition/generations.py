@@ -11,7 +11,7 @@ The rules of this file:
 * A generation expires only if a quorum of it has stayed writable throughout the overlap, and so has begun a later one.
   Any other quorum of the expired generation contains such a node, which stops it (``halt_follower.py``).
 * A node can only do so while it runs. So a voter that was *away* from a halted node, and then leaves, dies or restarts,
-  still counts as lost there until no other voter is. With three voters, one restarted host restores the quorum anyway.
+  still counts as lost there until no other voter is.
 * Any other voter that leaves or is known to be dead is removed from all generations.
 """
 
@@ -28,7 +28,6 @@ from .sides import Side, decide
 
 MAX_GENERATIONS = 256
 """Beyond this number, a generation replaces the newest one."""
-_FEW = 3
 
 
 @attrs.frozen
@@ -88,8 +87,6 @@ class Generations:
         return Generations(live, self.away)
 
     def with_away(self, nodes: Iterable[NodeInfo]) -> Generations:
-        if all(len(generation.boots) <= _FEW for generation in self.live):
-            return self
         return attrs.evolve(self, away={**{node.id: node.boot_id for node in nodes}, **self.away})
 
     def reunited(self, nodes: Collection[str]) -> Generations:

@@ -372,7 +372,8 @@ class PartitionMachine:
     def _renew(self, now: float) -> None:
         voters = self._voters
         is_large = self._is_large(sum(map(voters.generations.has_vote, voters.lost)))
-        self._renewal.step(now, is_writable=self._is_writable(), hold=_MINUTE if is_large else 0.0)
+        hold, is_isolated = _MINUTE if is_large else 0.0, self._isolated_until is not None
+        self._renewal.step(now, is_writable=self._is_writable(), is_isolated=is_isolated, hold=hold)
         if not self._is_suspected:
             voters.drop_expired(frozenset(self._detected))
         if self._follows and self._changed_at is None and not voters.halt_counts().n_halted:

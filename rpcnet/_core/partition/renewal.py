@@ -4,11 +4,14 @@ The rules of this file:
 
 * Generations overlap for the stable time. After a large loss they overlap for a minute, unless nodes join or leave:
   then the next loss may not be far.
-* A node is sure after it has been writable for one overlap. A node that was paused is not, and all voters were away.
+* A node is sure after it has been writable for one overlap. A node that was paused is not.
+* The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
+* In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
+  shrunk to three does not count: the other side may not have heard of that.
 * A new node has one generation until it misses a voter: it does not know in which order the others have joined.
 * A node that has been halted for one overlap adopts the voters of a node that vouches for it (``standings.py``).
 * Nodes up to version 0.3 keep their voters. While one of them is a member or a lost voter, the voters only change at
-  the stable points of a whole cluster, as theirs do.
+  the stable points of a whole cluster, as theirs do. Only outdated voters are then replaced by adoption.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ _PROMPTLY = 0.25
 _STEPS_PER_OVERLAP = 14
 _MOST_QUESTIONS = 4
 _OVERLAPS_TO_OUTDATE = 3
+_FEW = 3
 
 
 class Renewal:
@@ -59,6 +63,7 @@ class Renewal:
         """Messages to send, each after the id of its receiver."""
         self._has_news = True
         self._writable_at = self._halted_at = now
+        self._many_at = -math.inf  # when there were last more than a few voters
         self._seen_halted: dict[str, float] = {}
         self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
 
@@ -75,13 +80,16 @@ class Renewal:
         """Assume that these nodes may be continuing without this one."""
         voters, self._halted_at = self._voters, now
         voters.follower = voters.follower.without_quorum()
-        voters.generations = voters.generations.with_away(voters.infos(away))
+        if len(voters.boots) > _FEW or self._many_at > self._writable_at - _OVERLAPS_TO_OUTDATE * self._overlap:
+            voters.generations = voters.generations.with_away(voters.infos(away))
 
     def hasten(self, now: float) -> None:
-        """Take the next step soon, because the members may have changed."""
+        """Take the next step soon, because the members are about to change."""
+        if len(self._voters.boots) > _FEW:
+            self._many_at = now
         self.at, self._has_news = min(self.at, now + _PROMPTLY), True
 
-    def step(self, now: float, *, is_writable: bool, hold: float) -> None:
+    def step(self, now: float, *, is_writable: bool, is_isolated: bool, hold: float) -> None:
         """Do what is due; unless the cluster is being resized, generations overlap for at least ``hold`` seconds."""
         voters, overlap = self._voters, self._overlap
         if self._has_news:
@@ -95,7 +103,7 @@ class Renewal:
                 self._expire(now, hold)
             voters.follower, self._has_news = voters.follower.writable_at(now), False
         else:
-            self._doubt(voters.failed(), now)
+            self._doubt(voters.nodes if is_isolated else voters.lost, now)
             self._ask(now)
         is_settled = voters.follower.is_sure or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
@@ -151,7 +159,8 @@ class Renewal:
         voters, overlap, sure_at = self._voters, self._overlap, now - standing.age
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False
-        if now >= self._writable_at + overlap and standing.voters == hash_of(voters.present()):
+        may_adopt = (self.is_active or voters.follower.is_outdated) and now >= self._writable_at + overlap
+        if may_adopt and standing.voters == hash_of(voters.present()):
             voters.generations, voters.follower = Generations.of(voters.admit(now), now), voters.follower.adopted(now)
             return True
         if self.is_active and voters.halted.get(standing.sender) is False:

@@ -12,7 +12,7 @@ from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.partition.generations import MAX_GENERATIONS, Generations
 from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing, hash_of
 from rpcnet.config import PartitionConfig
-from rpcnet.events import NodeUpdated
+from rpcnet.events import NodeUpdated, SelfIsolated
 from rpcnet.quorum import KeepMajority, KeepOldest, StaticQuorum
 
 
@@ -145,6 +145,28 @@ def test_nodes_with_the_names_of_the_lost_ones_restore_the_quorum(members, neede
     assert node.writable
 
 
+def test_a_voter_that_restarts_before_an_isolated_node_has_accused_it_gives_no_quorum():
+    node = watcher("e")
+    node.hear(SelfIsolated(failed=tuple("abcd"), at=node.now))
+    node.passes(15)
+    node.replaces("c", 1000)
+    node.loses("ab")
+    node.passes(100)
+    assert not node.writable
+
+
+@pytest.mark.parametrize(("seconds", "writable"), [(0, False), (30, True)])
+def test_one_restarted_host_is_not_enough_if_the_cluster_shrank_to_three_during_the_cut(seconds, writable):
+    node = watcher("c", "abcd")
+    node.hears_goodbye("d")
+    node.passes(seconds)
+    node.loses("ab")
+    node.settle()
+    node.joined(info("b", boot=1000))
+    node.settle()
+    assert node.writable == writable
+
+
 # --- partitions that move
 
 
@@ -163,6 +185,14 @@ def test_a_voter_that_restarts_on_the_other_side_gives_it_no_quorum():
     world.start("c", "de")
     world.cut("ab", "cde")
     assert world.writable == "ab"
+
+
+def test_the_three_that_remain_of_a_partition_are_no_cluster_of_three():
+    world = renewed()
+    world.cut("ab", "c", "de")
+    world.start("b", "c")
+    world.cut("a", "bc", "de")
+    assert world.writable == "a"
 
 
 def test_voters_stay_outdated_after_the_node_that_proved_it_has_left():
@@ -213,6 +243,15 @@ def test_a_halted_node_adopts_only_a_fresh_answer_about_the_members_that_it_sees
     node.settle()
     node.machine.hear(Standing("d", node.now - delay, 0.0, hash_of(voters)), node.now)
     assert node.writable == adopts
+
+
+def test_a_node_that_misses_a_released_voter_does_not_adopt_the_voters_of_a_newcomer():
+    node = watcher("e", released="a")
+    node.loses("abc")
+    node.joined(info("x"))
+    node.settle()
+    node.machine.hear(Standing("x", node.now, 0.0, hash_of("dex")), node.now)
+    assert (node.writable, generations(node)) == (False, ["abcde"])
 
 
 def test_a_writable_node_asks_nothing():
