@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rpcnet._core.membership.members import RENEWING_EPOCH
+from rpcnet._core.membership.members import NO_VITALS, RENEWING_EPOCH
 from rpcnet._core.membership.swim import Effect, Emit, SwimMachine
 from rpcnet._core.partition.partition import PartitionMachine, PartitionSnapshot
 from rpcnet._core.partition.standings import encode_standing
@@ -28,7 +28,7 @@ from rpcnet._core.signals import (
     Verdict,
     VitalsHeard,
 )
-from rpcnet.events import ClusterEvent, NodeEvent, SelfIsolated
+from rpcnet.events import ClusterEvent, NodeEvent, NodeState, SelfIsolated
 
 DETECTOR_EVENTS = (
     NodeEvent,
@@ -68,9 +68,14 @@ def membership_routes(machine: SwimMachine) -> dict[type[ClusterEvent], Callable
 
 
 def renews_voters(machine: SwimMachine, node_id: str) -> bool:
-    """Return whether a node has generations of voters; this one has, and a forgotten one is assumed to."""
+    """Return whether a node has generations of voters.
+
+    This one has. It is assumed of a forgotten one, and of a process known only from accusations, which have no epoch.
+    """
     member = machine.roster.get(node_id)
-    return member is None or member.record.vitals.epoch >= RENEWING_EPOCH
+    if member is None or (member.record.state is not NodeState.ALIVE and member.record.vitals == NO_VITALS):
+        return True
+    return member.record.vitals.epoch >= RENEWING_EPOCH
 
 
 def announce_halt(

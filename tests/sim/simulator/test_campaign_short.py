@@ -113,6 +113,23 @@ def test_the_quorum_follows_a_pool_that_never_settles(seed: int) -> None:
     quorum.play(seed)
 
 
+@pytest.mark.slow
+def test_a_voter_whose_last_process_is_known_only_as_failed_is_not_taken_for_a_released_node() -> None:
+    pool = quorum.Pool(0, 5)
+    pool.cut([4])
+    pool.run(60)
+    pool.end("kill", 3)
+    pool.start(0, 3)
+    for number in (3, 2, 1):
+        pool.start()
+        pool.run(20)
+        pool.end("crash", number)
+    pool.run(20)
+    pool.cut()
+    pool.run(90)
+    assert pool.writable() == pool.members()
+
+
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_every_deliberate_bug_can_be_inserted(mutation: Mutation, tmp_path: Path) -> None:
     before, copy = ROOT / mutation.file, tmp_path / mutation.file
