@@ -12,14 +12,17 @@ The rules of this file:
   also follows members that only follow, so that the memory of a side survives a restart of its members one by one.
 * A node does not follow members with older voters (``standings.py``). If it meets one whose voters are much newer, its
   own are *outdated*: they give it no quorum any more, even after that member has gone.
+* A node that keeps stalling is *blind*: its detector accuses nobody, so it may have missed a cut. Even if it is sure,
+  it follows members that have been sure since then.
 * A node stops following when no such member is halted by its own count any more: immediately if it has lost no voters,
   otherwise at a stable point. A new node only does so if it has voters, and has lost none. Without generations, it
   continues at a stable point at which more others may continue than are halted by their own count.
 * Any halt ends when the node adopts the voters of one that is sure.
 
-Why this terminates: the node that was sure last follows no other one. It continues when enough of its voters are back,
-and the others adopt its voters. If only new nodes are left, the halt does not end: the memory of the lost nodes is
-gone, and they wait until they meet a node that may continue, or until all of them are stopped and started again.
+Why this terminates: the node that was sure last follows no other one, unless it was blind. It continues when enough of
+its voters are back, and the others adopt its voters. If only new nodes are left, the halt does not end: the memory of
+the lost nodes is gone, and they wait until they meet a node that may continue, or until all of them are stopped and
+started again.
 """
 
 from __future__ import annotations
@@ -53,6 +56,8 @@ class HaltFollower:
     """Whether others are known to have continued without this node."""
     sure_at: float = -math.inf
     """When it was last sure and writable, or adopted voters, in Trio time."""
+    blind_since: float = math.inf
+    """Since when it may have missed a cut, in Trio time; infinite if it is not blind."""
 
     def without_quorum(self) -> HaltFollower:
         """Return the state after the node has lost its quorum or was cut off."""
@@ -60,7 +65,7 @@ class HaltFollower:
 
     def after_change(self, halt_counts: HaltCounts, *, has_lost: bool, has_voters: bool) -> HaltFollower:
         """Return the state after a change, given whether the node has lost voters, and has any but itself."""
-        if self.is_sure:
+        if self.is_sure and self.blind_since == math.inf:
             return self
         is_ignorant = self.is_new and (has_lost or not has_voters)
         if halt_counts.n_halted or (is_ignorant and halt_counts.n_following):
@@ -72,8 +77,12 @@ class HaltFollower:
         may_continue = n_not_halted > halt_counts.n_halted if self.is_new else not halt_counts.n_halted
         return attrs.evolve(self, follows=self.follows and not may_continue)
 
-    def sure(self) -> HaltFollower:
-        return HaltFollower(is_new=False, is_sure=True, sure_at=self.sure_at)
+    def sure(self, *, is_lagging: bool = False) -> HaltFollower:
+        blind_since = self.blind_since if is_lagging else math.inf
+        return HaltFollower(is_new=False, is_sure=True, sure_at=self.sure_at, blind_since=blind_since)
+
+    def blind(self, since: float) -> HaltFollower:
+        return attrs.evolve(self, blind_since=min(self.blind_since, since))
 
     def writable_at(self, now: float) -> HaltFollower:
         return attrs.evolve(self, sure_at=now) if self.is_sure else self

@@ -5,6 +5,7 @@ The rules of this file:
 * Generations overlap for the stable time. After a large loss they overlap for a minute, unless nodes join or leave:
   then the next loss may not be far.
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
+* A node is blind once its short stalls add up to a pause, and until it has caught up and is sure.
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
   shrunk to three does not count: the other side may not have heard of that.
@@ -64,6 +65,7 @@ class Renewal:
         self._has_news = True
         self._writable_at = self._halted_at = now
         self._many_at = -math.inf  # when there were last more than a few voters
+        self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
         self._seen_halted: dict[str, float] = {}
         self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
 
@@ -75,6 +77,13 @@ class Renewal:
         if now > self.at + self._pause_tolerance:
             self.at = now
             self._doubt(self._voters.nodes, now)
+
+    def _notice_stalls(self, now: float) -> None:
+        late = now - self.at
+        change = late if late > _PROMPTLY else -self._overlap / _STEPS_PER_OVERLAP
+        self._lag = min(max(self._lag + change, 0.0), _OVERLAPS_TO_OUTDATE * self._overlap)
+        if self._lag >= self._pause_tolerance and self.is_active:
+            self._voters.follower = self._voters.follower.blind(now - self._lag)
 
     def _doubt(self, away: Iterable[str], now: float) -> None:
         """Assume that these nodes may be continuing without this one."""
@@ -94,6 +103,7 @@ class Renewal:
         voters, overlap = self._voters, self._overlap
         if self._has_news:
             self.is_active = all(map(self._renews, voters.nodes))
+        self._notice_stalls(now)
         lately = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
         self._seen_halted = lately | dict.fromkeys(voters.halted, now)
         if is_writable:
@@ -105,7 +115,7 @@ class Renewal:
         else:
             self._doubt(voters.nodes if is_isolated else voters.lost, now)
             self._ask(now)
-        is_settled = voters.follower.is_sure or len(voters.nodes) == 1
+        is_settled = (voters.follower.is_sure and not self._lag) or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
         self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
 
@@ -122,7 +132,7 @@ class Renewal:
         voters, overlap = self._voters, self._overlap
         if now < self._halted_at + overlap or not self._is_unchallenged():
             return
-        voters.follower = voters.follower.sure()
+        voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations = voters.generations.reunited(voters.nodes)
         if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
             overlap = max(overlap, hold)

@@ -87,10 +87,11 @@ class Voters:
 
     def halt_counts(self) -> HaltCounts:
         """Return the halts published by the other nodes that are neither failed nor lost, nor have older voters."""
+        own = min(self.follower.sure_at, self.follower.blind_since)
         halts = [
             follows
             for node_id, follows in self.halted.items()
-            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= self.follower.sure_at
+            if self._is_reachable(node_id) and self.sure_at.get(node_id, math.inf) >= own
         ]
         return HaltCounts(n_halted=len(halts) - sum(halts), n_following=sum(halts))
 

@@ -233,6 +233,22 @@ def test_nodes_that_were_paused_do_not_trust_their_voters():
     assert world.writable == "ab"
 
 
+@pytest.mark.parametrize(
+    ("n_stalls", "calm", "age", "writable"), [(8, 0, 5, False), (8, 0, 60, True), (8, 20, 5, True), (1, 0, 5, True)]
+)
+def test_a_node_that_keeps_stalling_follows_one_that_may_have_continued_without_it(n_stalls, calm, age, writable):
+    node = watcher("e")
+    for _ in range(n_stalls):
+        node.now = node.machine.next_timer() + 2
+        node.passes(0)
+    node.passes(calm)
+    node.hear(NodeUpdated(info("c", ord("c"), halted=True), previous=info("c"), at=node.now))
+    node.machine.hear(Standing("c", node.now, age), node.now)
+    node.loses("ab")
+    node.passes(100)
+    assert node.writable == writable
+
+
 # --- standings
 
 
