@@ -160,7 +160,7 @@ class Renewal:
         voters, asker = self._voters, question.sender
         fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
-        vouches = is_voter and is_writable and voters.follower.is_sure and self._is_unchallenged()
+        vouches = is_voter and is_writable and voters.follower.is_reliable and self._is_unchallenged()
         standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
         self.outbox.append((asker, standing))
 

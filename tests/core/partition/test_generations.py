@@ -270,6 +270,16 @@ def test_a_node_that_misses_a_released_voter_does_not_adopt_the_voters_of_a_newc
     assert (node.writable, generations(node)) == (False, ["abcde"])
 
 
+@pytest.mark.parametrize(("stall", "voters"), [(0, hash_of("abcde")), (2, bytes(8))], ids=["punctual", "stalling"])
+def test_a_node_that_keeps_stalling_vouches_for_nobody(stall, voters):
+    node = watcher("d")
+    for _ in range(4):
+        node.now = node.machine.next_timer() + stall
+        node.passes(0)
+    node.machine.hear(AskStanding("e", 0.0), node.now)
+    assert [standing.voters for _, standing in node.machine.take_messages()] == [voters]
+
+
 def test_a_writable_node_asks_nothing():
     node = watcher("a")
     node.loses("de")
