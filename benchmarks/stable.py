@@ -112,6 +112,7 @@ def play(case: Case, *, switches_valgrind: bool) -> None:
 
     async def scenario(cluster: SimulatedCluster) -> None:
         run_observer.set(run_observer.get()._replace(on_endpoint=lambda _: None))  # real nodes trace no calls
+        del trio.lowlevel.current_clock().current_time  # nor does a wrapper for drift surround their clock
         client, *_ = await cluster.start(3, services=lambda name: [] if name == "n0" else [Store()])
         await cluster.converged()
         load = functools.partial(LOADS[case.load], client.node.stub(Store), case.in_flight)

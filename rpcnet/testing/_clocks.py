@@ -63,11 +63,11 @@ class NodeClocks:
     """The clocks of all nodes of a run."""
 
     def __init__(self) -> None:
-        clock = trio.lowlevel.current_clock()
+        clock: Any = trio.lowlevel.current_clock()
         self._true: Callable[[], float] = clock.current_time
         self._read: Any = partial(self._true)
         """The method of the clock. It is changed in place, because nodes keep it from before the first drift."""
-        vars(clock)["current_time"] = self._read
+        clock.current_time = self._read
         self._clocks: dict[Task, NodeClock] = {}
         self._deadlines: ConvertedDeadlines | None = None
 
