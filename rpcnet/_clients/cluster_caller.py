@@ -301,10 +301,13 @@ class ClusterCaller(HedgingCaller):
 
     def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
         target, waiting = attempt.target, self.waiting
-        slots = waiting.reach(target, peer)
-        rule = slots.rule if isinstance(slots, RemoteSlots) else waiting.methods[target.name].rule
+        rule = waiting.methods[target.name].rule
         if not waiting.is_loose(target, rule, attempt.deadline):
+            attempt.bound_for = rule.kind
             return peer
+        slots = waiting.reach(target, peer)
+        if isinstance(slots, RemoteSlots) and slots.rule.kind is not rule.kind:
+            return peer  # this worker's own rule decides, when the call is sent
         if waiting.groups and waiting.has_backlog(target):
             return None
         chosen = peer if self._has_room(peer, slots) else self._other_with_room(attempt, peer)
