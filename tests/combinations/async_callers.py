@@ -73,8 +73,13 @@ def from_scatter(client):
 
     async def scatter(method, plan):
         method = functools.partial(method, **keywords_of(plan)) if plan.has_trap else method
+
+        async def job(call):
+            return await method(call.hand_over(Trio, call.number))
+
         with scattered(plan) as (calls, take), trio.fail_after(_timeouts(plan)[1] or math.inf):
-            async with rpcnet.scatter(method, items(calls), return_errors=True) as results:
+            arguments = (job, calls) if plan.group % 3 == 0 else (method, items(calls))
+            async with rpcnet.scatter(*arguments, return_errors=True) as results:
                 async for result in results:
                     take(result)
 
