@@ -318,7 +318,8 @@ class _Validator:
             with contextlib.suppress(Exception):  # the class may forbid a second key
                 both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
                 again = self._validate(both, by_alias=False, by_name=True)
-                if checked_result(made, again, data) is made:
+                remaining = differing_paths(made, chosen) & differing_paths(made, again)
+                if not remaining and checked_result(made, again, data) is made:
                     return made
         return chosen
 

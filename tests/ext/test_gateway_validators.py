@@ -379,6 +379,16 @@ async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(styl
 
 @in_both_styles
 @in_asyncio
+async def test_the_alias_of_another_field_does_not_restore_a_removed_value(style):
+    base = pydantic.create_model("Named", __base__=Account, full_name=(str, Field("", alias="fullName")))
+    cls = checked_by(lambda data: {key: data[key] for key in data if key != "user_role"}, base, populate_by_name=True)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        await call(http, "/Users/m0", value={"user_role": "admin", "fullName": "Ada"})
+    assert (received[0].user_role, received[0].full_name) == (Role.GUEST, "Ada")
+
+
+@in_both_styles
+@in_asyncio
 async def test_the_validators_of_a_plain_dataclass_run(style):
     checks = [
         model_validator(mode="before")(lambda cls, data: no_admin(data)),
