@@ -42,7 +42,7 @@ from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limi
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .styles import Style
-from .validator_runs import checked_result, differing_paths
+from .validator_runs import changed_paths, differing_paths
 
 
 class _Create(enum.Enum):
@@ -309,19 +309,26 @@ class _Validator:
                 raise
             excuse(error, by_alias=True)
             return self._validate(named) if takes_names else self._validate(data, by_alias=self._by_alias, by_name=True)
+        if not takes_names:
+            return made
         try:
-            chosen = checked_result(made, self._validate(copied_data(named)), data) if takes_names else made
+            with_names = self._validate(copied_data(named))
         except Exception as error:  # noqa: BLE001 - validators are code of the application
             excuse(error, by_alias=False)
             return made
-        if chosen is not made:  # a validator may only have filled in for an alias that it missed
+        return self._checked(keys, data, made, with_names)
+
+    def _checked(self, keys: InputKeys, data: Any, with_aliases: Any, with_names: Any) -> Any:
+        """Return the result of the run in which validators have changed the data."""
+        sent = data if self._is_converted else keys.by_names(data)
+        if changed := changed_paths(with_names, with_aliases, sent):
             with contextlib.suppress(Exception):  # the class may forbid a second key
                 both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
-                again = self._validate(both, by_alias=False, by_name=True)
-                remaining = differing_paths(made, chosen) & differing_paths(made, again)
-                if not remaining and checked_result(made, again, data) is made:
-                    return made
-        return chosen
+                # A validator may only have filled in for an alias that it missed.
+                changed &= differing_paths(with_aliases, self._validate(both, by_alias=False, by_name=True))
+        if changed and changed_paths(with_aliases, with_names, sent):
+            raise Mismatch("validators change some fields by name and others by alias; they must keep to one spelling")
+        return with_names if changed else with_aliases
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

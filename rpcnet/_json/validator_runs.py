@@ -6,10 +6,11 @@ provide the result.
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rpcnet._core.codec.copies import difference
@@ -19,7 +20,7 @@ from .libraries import adapter_of
 
 _ABSENT = object()
 _UNKNOWN = object()
-"""Stands for what may have been sent under another key, such as an alias or the text of a UUID."""
+"""Stands for what may have been sent under another key, from which a validator has moved it."""
 _adapter = functools.lru_cache(maxsize=256)(adapter_of)
 
 
@@ -38,6 +39,12 @@ def checked_result(usual: Any, other: Any, sent: Any) -> Any:
     return other if any(_has_changed(each.other, each.one, each.sent) for each in found) else usual
 
 
+def changed_paths(result: Any, other: Any, sent: Any) -> set[tuple[Any, ...]]:
+    """Return where a result shows that a validator has changed the data that was sent, and the other one does not."""
+    known = (each for each in _differences(result, other, sent, ()) if each.sent is not _UNKNOWN)
+    return {each.path for each in known if _has_changed(each.one, each.other, each.sent)}
+
+
 def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
     """Return where two results have different data, whatever its classes are."""
     return {each.path for each in _differences(one, other, _ABSENT, ())}
@@ -51,7 +58,8 @@ def _differences(one: Any, other: Any, sent: Any, path: tuple[Any, ...]) -> Iter
     one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
     first, second = _parts(one), _parts(other)
     if first is not None and second is not None:
-        given, keys = _parts(sent), {**first, **second}.keys()
+        keys = {**first, **second}.keys()
+        given = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
         missing = _ABSENT if given is not None and given.keys() <= keys else _UNKNOWN
         for key in keys:
             a, b, c = first.get(key, _ABSENT), second.get(key, _ABSENT), (given or {}).get(key, missing)
@@ -68,9 +76,23 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
         )
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, _ABSENT) for field in dataclasses.fields(value)}
-    if isinstance(value, (list, tuple)):
+    if isinstance(value, (list, tuple, collections.deque)):
         return dict(enumerate(value))
     return value if isinstance(value, dict) else None
+
+
+def _with_keys_like(keys: Collection[Any], sent: dict[Any, Any]) -> dict[Any, Any]:
+    """Convert the keys that JSON has as text, such as numbers and UUIDs."""
+    kinds = {type(key) for key in keys} - {str}
+
+    def converted(key: Any) -> Any:
+        for kind in kinds:
+            with contextlib.suppress(Exception):  # it is not valid for that type
+                if (found := _adapter(kind).validate_python(key)) in keys:
+                    return found
+        return key
+
+    return {key if key in keys else converted(key): value for key, value in sent.items()} if kinds else sent
 
 
 def _is_read_as(data: Any, value: Any) -> bool:

@@ -12,7 +12,10 @@ The rules of this file:
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import importlib
+import operator
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -84,6 +87,14 @@ class InputKeys:
         Raises:
             ValueError: two values would get the same key.
         """
+        rename = functools.partial(_Shape.rename, is_by_name=is_by_name, keeps_names=keeps_names)
+        return self._with_keys(data, rename, is_by_name=is_by_name, repeats=repeats)
+
+    def by_names(self, data: Any) -> Any:
+        """Return data with each field under its name, as in the validated objects."""
+        return self._with_keys(data, _Shape.by_names, is_by_name=False, repeats=False)
+
+    def _with_keys(self, data: Any, rename: Callable[[_Shape, Any], Any], *, is_by_name: bool, repeats: bool) -> Any:
         kinds = self._kinds
 
         def visit(value: Any, schemas: Sequence[Schema]) -> Any:
@@ -99,7 +110,7 @@ class InputKeys:
                     for key, one in value.items()
                     if type(one) in kinds
                 }
-                moved = shapes[0].rename(value | inner, is_by_name=is_by_name, keeps_names=keeps_names)
+                moved = rename(shapes[0], value | inner)
                 return value | moved if repeats else moved
             if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
                 rows = [shape.items for shape in shapes if shape.items]
@@ -141,7 +152,7 @@ class _Shape:
         self.fields, self.items = field_schemas(schema), item_schemas(schema)
         self.others = schema.get("values_schema") or schema.get("extras_schema")
         self.in_text = schema.get("schema") if schema["type"] == "json" else None
-        paths = {name: input_paths(name, field) for name, field in self.fields.items()}
+        self._paths = paths = {name: input_paths(name, field) for name, field in self.fields.items()}
         self.inner = self.fields | {
             path[0]: _around(self.fields[name], path[1:])
             for name, own in paths.items()
@@ -175,6 +186,15 @@ class _Shape:
             return True, len(data) if self.others and self.others["type"] == "any" else 0, len(data)
         may_be_valid = all(_allows(field, self._keys[name], data) for name, field in self.fields.items())
         return may_be_valid, len(self._known.intersection(data)), len(data.keys() - self._targets.keys())
+
+    def by_names(self, data: dict[Any, Any]) -> dict[Any, Any]:
+        found = {key: value for key, value in data.items() if key not in self._aliases}
+        for name, paths in self._paths.items():
+            for path in reversed(paths):
+                if path[0] in self._aliases:
+                    with contextlib.suppress(LookupError, TypeError):
+                        found[name] = functools.reduce(operator.getitem, path, data)
+        return found
 
     def rename(self, data: dict[Any, Any], *, is_by_name: bool, keeps_names: bool) -> dict[Any, Any]:
         moved = {

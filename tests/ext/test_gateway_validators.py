@@ -367,6 +367,47 @@ async def test_a_removed_value_does_not_arrive_from_below_a_converted_key(style,
     assert "GUEST" in repr(received)
 
 
+def places_of(cls, data):
+    """Return annotations that hold a class below a key that pydantic renames or converts, each with its data."""
+    aliased = Annotated[cls, Field(alias="Own")]
+    key = str(uuid.UUID(int=0xABC)).upper()
+    return [
+        (pydantic.create_model("Seat", own=aliased), {"Own": data}),
+        (pydantic.dataclasses.dataclass(dataclasses.make_dataclass("Row", [("own", aliased)])), {"Own": data}),
+        (pydantic.create_model("Path", own=(cls, Field(validation_alias=AliasPath("in", 0)))), {"own": data}),
+        (dict[uuid.UUID, cls], {key: data}),
+        (dict[int, cls], {"7": data}),
+        (dict[dt.date, cls], {"2030-01-02": data}),
+        (collections.deque[cls], [data]),
+    ]
+
+
+@in_both_styles
+@pytest.mark.parametrize("key", ["userRole", "user_role"])
+@pytest.mark.parametrize("check", [without_role, lambda data, key: data | {key: "guest"} if key in data else data])
+@in_asyncio
+async def test_a_check_in_either_spelling_holds_at_any_depth(style, key, check):
+    places = places_of(checked_by(lambda data: check(data, key), populate_by_name=True), {"user_role": "admin"})
+    holders = [pydantic.create_model("Holder", held=(kind, Field(alias="Held"))) for kind, _ in places]
+    service, _ = service_of([checked_by(lambda data: data, one) for one in holders], received := [])
+    async with site(service, style) as (http, _):
+        for number, (_, data) in enumerate(places):
+            await call(http, f"/Users/m{number}", value={"Held": data})
+            assert "GUEST" in repr(received.pop())
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
+    base = pydantic.create_model("Paid", __base__=Account, is_paid=(bool, False))
+    cls = checked_by(lambda data: without_role(without_role(data), "is_paid"), base, populate_by_name=True)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        for value in ({"user_role": "admin"}, {"is_paid": True}):
+            await call(http, "/Users/m0", value=value)
+        assert "one spelling" in await refusal(http, "/Users/m0", value={"user_role": "admin", "is_paid": True})
+    assert [(one.user_role, one.is_paid) for one in received] == 2 * [(Role.GUEST, False)]
+
+
 @in_both_styles
 @in_asyncio
 async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(style):
