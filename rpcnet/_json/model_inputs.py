@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import types
 import uuid
 from collections.abc import Callable, Iterable
@@ -55,6 +56,7 @@ from .readers import PydanticReader
 from .validator_runs import checked_result
 
 _Convert = Callable[[Any], Any]
+_warn_once = functools.lru_cache(maxsize=1024)(logging.getLogger("rpcnet.rpc").warning)
 
 
 def is_seen_as_input(annotation: Any) -> bool:
@@ -221,9 +223,11 @@ class InputConversions(_ModelConversions):
 
 
 def _checking_reader(annotation: Any) -> PydanticReader | None:
-    with contextlib.suppress(pydantic().PydanticUserError):  # such as typing.TypedDict before Python 3.12
+    try:
         if validates_by_name():
             return PydanticReader(annotation, adapter_of(for_pydantic(annotation)), is_converted=True)
+    except pydantic().PydanticUserError as error:  # such as typing.TypedDict before Python 3.12
+        _warn_once(f"{annotation}: its validators do not see the JSON of requests: {error.message}")
     return None
 
 

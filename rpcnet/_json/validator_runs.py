@@ -83,7 +83,7 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 def _with_keys_like(keys: Collection[Any], sent: dict[Any, Any]) -> dict[Any, Any]:
     """Convert the keys that JSON has as text, such as numbers and UUIDs."""
-    kinds = {type(key) for key in keys} - {str}
+    kinds = {key.__class__ for key in keys} - {str}
 
     def converted(key: Any) -> Any:
         for kind in kinds:

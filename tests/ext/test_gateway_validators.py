@@ -445,6 +445,16 @@ async def test_the_validators_of_a_plain_dataclass_run(style):
             assert "no administrators" in await refusal(http, f"/Users/m{number}", value={"seat": {"role": "admin"}})
 
 
+@in_asyncio
+async def test_validators_that_pydantic_cannot_run_are_reported(caplog):
+    check = field_validator("role")(lambda cls, role, too, many: no_admin(role))
+    seat = dataclasses.make_dataclass("Seat", [("role", Role)], namespace={"check": check})
+    async with site(service_of([seat], [], has_routes=False)[0], "rpcnet") as (http, _):
+        for _ in range(2):
+            await call(http, "/Users/m0", value={"role": "guest"})
+    assert caplog.text.count("Seat'>: its validators do not see the JSON") == 1
+
+
 class And(BaseModel):
     op: Literal["and"]
     name: str = ""
