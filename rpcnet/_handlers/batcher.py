@@ -14,6 +14,7 @@ The rules of this file:
 * The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
 * A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for
   ``queue_timeout``. As with threads, there is no default for that, because each batch ends at some time.
+* A drain serves a short queue: two more batches, of one key. It hands back the other calls, which its end could cut.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from rpcnet.errors import ConfigError, DeadlineExceeded, Internal
 from .capture import Capture, Captured, Failed, Later, captured_inside
 from .errors import note_failure
 from .handlers import Invoke
-from .shedding import no_thread, overloaded
+from .shedding import DRAINING, no_thread, overloaded
 from .timeouts import HandlerTimeouts
 
 log = logging.getLogger("rpcnet.rpc")
@@ -167,6 +168,17 @@ class Batcher:
     def waiting_calls(self) -> list[IncomingCall]:
         """Return the calls that wait for a batch; safe in any thread."""
         return [member.call for member in tuple(self._waiting)]
+
+    def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
+        """Refuse the calls that wait behind the next two batches, because the node drains."""
+        first = self._leader if self._leader in self._waiting else next(iter(self._waiting), None)
+        if first is None:
+            return
+        kept = {first, *itertools.islice(self._by_key[first.key], 2 * self._max_size)}
+        for member in [each for each in self._waiting if each not in kept and not stays(each.call)]:
+            self._dequeue(member)
+            member.outcome = member.capture.error(overloaded(member.call, DRAINING))
+            member.woken.set()
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that runs a call as part of a batch."""

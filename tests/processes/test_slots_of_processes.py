@@ -81,6 +81,39 @@ async def test_a_drain_hands_back_a_call_that_waits_inside_a_worker_process():
 
 
 @rpcnet.service
+class Batches:
+    @rpcnet.rpc
+    @rpcnet.batched(max_size=1)
+    def job(self, name: list[str]) -> list[str]:
+        run_job(*name)
+        return name
+
+
+async def test_a_drain_hands_back_a_later_batch_of_a_worker_process():
+    served, refused = [], []
+
+    async def call(name):
+        try:
+            served.append(await connection.stub(Batches).job(name))
+        except rpcnet.Unavailable as error:
+            refused.append(error.never_ran)
+            (folder() / "go").touch()
+
+    async with (
+        serving(rpcnet.ProcessPool(f"{__name__}:Batches", workers=1)) as (node, _),
+        rpcnet.connect(node.address, retry=rpcnet.RetryPolicy(max_attempts=1)) as connection,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(call, "running")
+        await sign("running")
+        for name in "abc":
+            nursery.start_soon(call, name)
+        await until(lambda: node.statistics().waiting_calls["Batches"] == 3)
+        await node.drain()
+    assert (len(served), refused) == (3, [True])
+
+
+@rpcnet.service
 class Rooms:
     @rpcnet.rpc(concurrency=1, key="room")
     def job(self, name: str, room: str | None = None) -> None:

@@ -274,6 +274,26 @@ def test_a_server_that_drains_answers_the_calls_that_wait_for_a_batch():
     run(scenario)
 
 
+def test_a_node_that_stops_hands_back_the_calls_of_later_batches():
+    async def scenario(cluster):
+        async def stop_soon():
+            await trio.sleep(0.5)
+            await cluster.stop(leaving)
+
+        first, second = doubler(), doubler()
+        (leaving,) = await cluster.start(1, services=lambda _: [first])
+        await cluster.start(1, services=lambda _: [second])
+        (caller,) = await cluster.start(1)
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop_soon)
+            assert await outcomes(caller.node.stub(Doubler), range(60)) == list(range(0, 120, 2))
+        assert len(first.batches) == 3
+        assert sorted(one for batch in first.batches + second.batches for one in batch) == list(range(60))
+
+    run(scenario)
+
+
 @rpcnet.service
 class Embedder:
     def __init__(self):
