@@ -515,6 +515,11 @@ class ClientSession(Session):
         self._flush_after = woken // 2 if woken >= _MIN_SPLIT_CALLS and woken > 2 * len(calls) else 0
         return data[offset:] if offset else data
 
+    def expire_streams(self, timeout: float) -> None:
+        """Keep a stalled result while calls wait: it may belong to any of them, and is not sent again."""
+        if not self._calls:
+            super().expire_streams(timeout)
+
     def count_partial(self, stream: InboundStream, size: int) -> None:
         self._incomplete.change(stream.counted, size)
         super().count_partial(stream, size)

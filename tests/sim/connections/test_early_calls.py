@@ -134,6 +134,26 @@ def test_a_large_answer_may_overtake_the_hello_of_the_server() -> None:
     run(scenario)
 
 
+def test_a_large_answer_that_pauses_for_half_of_the_idle_timeout_arrives() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def interrupt() -> None:
+            await trio.sleep(5 * LATENCY)  # during the answer
+            cluster.set_loss(other, one, 1.0)
+            await trio.sleep(1.0)
+            cluster.set_loss(other, one, 0.0)
+
+        _, one, other = await two(cluster)
+        await stub(one, other).who()
+        with trio.fail_after(30):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(interrupt)
+                nursery.start_soon(stub(other, one).produce, 100, 0.5)
+                assert len(await stub(one, other).produce(300_000, 0.0)) == 300_000
+        assert one.node.statistics().client.retries == 0
+
+    run(scenario)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("config", [CONFIG, WITHOUT_TICKETS], ids=["tickets", "no tickets"])
 def test_a_lossy_network_loses_no_early_call(config: NodeConfig) -> None:
