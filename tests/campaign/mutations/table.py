@@ -4,7 +4,7 @@ The rules of this file:
 
 * A mutation replaces a text that occurs exactly once in its file. If that text changes, the mutation has to be updated;
   a test checks that all texts are found.
-* Each is a realistic bug that one workload must detect within a limited number of seeds.
+* Each is a realistic bug that one workload must detect within a limited number of seeds, or one of ``SUITES``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,13 @@ import attrs
 
 from campaign.plans import Size
 
-__all__ = ["MUTATIONS", "Mutation", "NotFound", "apply"]
+__all__ = ["MUTATIONS", "SUITES", "Mutation", "NotFound", "apply"]
+
+SUITES = {
+    "slots": ("tests/core/scheduling", "tests/sim/scheduling"),
+    "ejection": ("tests/core/balancing/test_ejections.py", "tests/sim/balancing/test_broken_nodes.py"),
+}
+"""The workloads that consist of tests."""
 
 
 class NotFound(Exception):
@@ -226,6 +232,110 @@ MUTATIONS: tuple[Mutation, ...] = (
         replacement="if False else Standing(*fields)",
         why="nodes stay halted next to writable ones",
         workload="quorum",
+    ),
+    Mutation(
+        name="slot given twice",
+        file="rpcnet/_core/scheduling/slots.py",
+        text="if capacity.allowed > self._starting + len(self.held):",
+        replacement="if capacity.allowed > len(self.held):",
+        why="a new call takes the slot of a held one that is about to start",
+        workload="slots",
+    ),
+    Mutation(
+        name="slot of a cancelled call lost",
+        file="rpcnet/_handlers/slot_keeper.py",
+        text="                handler.slots.scheduler.on_started()",
+        replacement="                pass",
+        why="a call that ends between getting a slot and starting keeps it forever",
+        workload="slots",
+    ),
+    Mutation(
+        name="offers never expire",
+        file="rpcnet/_core/scheduling/slots.py",
+        text="            elif overdue >= 0:",
+        replacement="            elif False:",
+        why="a paused caller holds slots",
+        workload="slots",
+    ),
+    Mutation(
+        name="callers do not take turns",
+        file="rpcnet/_core/scheduling/slots.py",
+        text="        del self._turns[waiter]\n",
+        replacement="        if len(waiter.offers) >= waiter.demand.wanted:\n            del self._turns[waiter]\n",
+        why="one caller's batch starves the others",
+        workload="slots",
+    ),
+    Mutation(
+        name="unused offer not declined",
+        file="rpcnet/_clients/attempt.py",
+        text="slots.release(declines=self.has_offer and error is not None)",
+        replacement="slots.release()",
+        why="a slot stays idle after the call that it was offered to is cancelled",
+        workload="slots",
+    ),
+    Mutation(
+        name="returned call stays held",
+        file="rpcnet/_core/scheduling/slots.py",
+        text="self._costs.pop(self.held.pop(call).method, None)",
+        replacement="self._costs.pop(self.held[call].method, None)",
+        why="a prefetched call runs on two nodes",
+        workload="slots",
+    ),
+    Mutation(
+        name="backlog reported to every node",
+        file="rpcnet/_core/scheduling/backlog.py",
+        text=" if backlog.reports_to is self])",
+        replacement="])",
+        why="an autoscaler counts a waiting call once for each node",
+        workload="slots",
+    ),
+    Mutation(
+        name="last node ejected",
+        file="rpcnet/_core/balancing/ejections.py",
+        text="if node.id not in skipped]) or nodes",
+        replacement="if node.id not in skipped])",
+        why="calls find no worker when all are ejected",
+        workload="ejection",
+    ),
+    Mutation(
+        name="ejection outlives a restart",
+        file="rpcnet/_core/balancing/ejections.py",
+        text="if key[:2] in here and",
+        replacement="if key[0] in dict(here) and",
+        why="a repaired process is avoided",
+        workload="ejection",
+    ),
+    Mutation(
+        name="unlimited trials",
+        file="rpcnet/_core/balancing/ejections.py",
+        text="                each.trials -= 1\n",
+        replacement="",
+        why="a node that still hangs gets its full share after each pause",
+        workload="ejection",
+    ),
+    Mutation(
+        name="old success restores a node",
+        file="rpcnet/_core/balancing/outliers.py",
+        text="            if begun < ejection.since:\n                return\n",
+        replacement="",
+        why="a call that began before the node broke ends its ejection",
+        workload="ejection",
+    ),
+    Mutation(
+        name="bad key ejects its owners",
+        file="rpcnet/_core/balancing/outliers.py",
+        text="            self._failed_keys.renew(key, now)\n",
+        replacement="",
+        why="one key that always fails ejects one node after another",
+        workload="ejection",
+    ),
+    Mutation(
+        name="silent node never restored",
+        file="rpcnet/_clients/silence.py",
+        text="                self._restore(wait)\n",
+        replacement="",
+        why="a node gets no more calls after one stall",
+        workload="ejection",
     ),
 )
 """Every deliberate bug."""

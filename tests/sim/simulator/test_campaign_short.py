@@ -17,7 +17,7 @@ from campaign import quorum
 from campaign import run as campaign_run
 from campaign.disturbances import Disturbances
 from campaign.faults import KINDS
-from campaign.mutations.table import MUTATIONS, Mutation, NotFound, apply
+from campaign.mutations.table import MUTATIONS, SUITES, Mutation, NotFound, apply
 from campaign.plans import WORKLOADS, draw
 from campaign.player import LOADS, play
 from rpcnet._core.membership.own_record import OwnRecord
@@ -138,7 +138,8 @@ def test_every_deliberate_bug_can_be_inserted(mutation: Mutation, tmp_path: Path
     apply(mutation, tmp_path)
     assert copy.read_text() != before.read_text()
     ast.parse(copy.read_text())
-    assert mutation.workload in (*WORKLOADS, "quorum")
+    assert mutation.workload in (*WORKLOADS, *SUITES, "quorum")
+    assert all((ROOT / path).exists() for path in SUITES.get(mutation.workload, ()))
 
 
 def test_a_deliberate_bug_whose_code_has_changed_is_an_error(tmp_path: Path) -> None:
