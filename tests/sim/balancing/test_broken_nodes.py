@@ -180,6 +180,32 @@ def test_an_idempotent_call_finishes_on_another_node(way, fault):
     play(scenario)
 
 
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_long_upload_leaves_its_node_only_if_that_falls_silent(crashes):
+    async def scenario(site):
+        async def upload():
+            assert await read(bytes(1_100_000)) == ("n0" if crashes else "n1")
+
+        client = await site.connect(balancing=rpcnet.RoundRobin())
+        site.cluster.set_latency(None, None, 0.02)
+        read = client.stub(Disk, timeout=3).read
+        await outcomes(read, 150)
+        while await read() != "n0":
+            pass
+        runs, before = site.runs, client.statistics()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(upload)
+            await trio.sleep(0.1)
+            assert site.runs == runs
+            if crashes:
+                await site.cluster.crash(site.nodes[1])
+        assert site.runs == runs + 1
+        assert client.statistics().hedges - before.hedges == crashes
+        assert client.statistics().avoided == (("n1", "*", "silent"),) * crashes
+
+    play(scenario, workers=2)
+
+
 @pytest.mark.parametrize("why", ["not idempotent", "no deadline", "concurrency", "long", "one attempt"])
 def test_some_calls_never_run_beside_themselves(why):
     async def scenario(site):
