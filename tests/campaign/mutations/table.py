@@ -18,8 +18,13 @@ from campaign.plans import Size
 __all__ = ["MUTATIONS", "SUITES", "Mutation", "NotFound", "apply"]
 
 SUITES = {
-    "slots": ("tests/core/scheduling", "tests/sim/scheduling"),
-    "ejection": ("tests/core/balancing/test_ejections.py", "tests/sim/balancing/test_broken_nodes.py"),
+    "slots": ("tests/core/scheduling", "tests/sim/scheduling/test_job_farms.py"),
+    "ejection": (
+        "tests/core/balancing/test_ejections.py",
+        "tests/core/balancing/test_breaker.py",
+        "tests/sim/balancing/test_broken_nodes.py",
+    ),
+    "quic": ("tests/net/quic/test_quic.py",),
 }
 """The workloads that consist of tests."""
 
@@ -167,7 +172,7 @@ MUTATIONS: tuple[Mutation, ...] = (
         text="        close_packets = self._by_id.get(connection_id)",
         replacement="        close_packets = None",
         why="a peer that missed the end of a connection keeps waiting for answers on it",
-        workload="cache",
+        workload="quic",
     ),
     Mutation(
         name="entry dropped before its transfer",
@@ -335,6 +340,14 @@ MUTATIONS: tuple[Mutation, ...] = (
         text="                self._restore(wait)\n",
         replacement="",
         why="a node gets no more calls after one stall",
+        workload="ejection",
+    ),
+    Mutation(
+        name="large upload counted as late",
+        file="rpcnet/_clients/watch.py",
+        text="if len(attempt.body) < _LARGE_BYTES and not",
+        replacement="if not",
+        why="a large argument is sent twice, and its healthy node is accused",
         workload="ejection",
     ),
 )

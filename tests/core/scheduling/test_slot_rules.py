@@ -66,6 +66,15 @@ def test_a_new_call_does_not_take_a_slot_that_was_offered_to_another():
     assert scheduler.on_loose_call("call", Link(None, None, 0), 0, FREE, 0) is Verdict.RETURN
 
 
+def test_a_new_call_does_not_take_the_slot_of_one_that_is_about_to_start():
+    scheduler = SlotScheduler()
+    scheduler.on_bound_call("first", 0, FULL)
+    assert scheduler.advance(FREE, 0).start == ["first"]
+    assert scheduler.on_loose_call("loose", Link(None, None, 0), 0, FREE, 0) is Verdict.RETURN
+    assert scheduler.on_bound_call("bound", 0, FREE) is Verdict.HOLD
+    assert not scheduler.advance(FREE, 0).start
+
+
 def test_an_offer_waits_for_an_upload_but_not_forever():
     scheduler, uploading, other = with_waiters(2)
     uploading.is_uploading = True

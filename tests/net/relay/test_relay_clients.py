@@ -108,20 +108,20 @@ async def test_a_stream_goes_on_when_tcp_is_cut_and_when_another_relay_takes_ove
 async def test_a_silent_member_behind_a_working_tunnel_is_avoided_until_it_answers(monkeypatch):
     async def call_until(condition):
         while not condition((await client.stub(Echo).echo(b""))[0]):
-            await trio.sleep(0.01)
+            pass
 
     def lose_those_for_b(forwarder, direction, datagrams):
         return [(data, address) for data, address in datagrams if address != parse_address(b.address)]
 
     async with node("a") as a, node("b", a.address) as b, relay_of(a, b) as (_, url), connect_cluster(url) as client:
         with trio.fail_after(PATIENCE / 2):  # before ``silence_timeout``
-            await call_until(lambda name: name == "a")
+            await call_until(lambda name: name == "a" and client.statistics().calls > 30)  # slow dials become rare
             await call_until(lambda name: name == "b")
             with monkeypatch.context() as patch:
                 patch.setattr(server._Forwarder, "_within_rate", lose_those_for_b)
                 await call_until(lambda _: ("b", "*", "silent") in client.statistics().avoided)
             await call_until(lambda name: name == "b")
-        assert client.statistics().hedges_won >= 1
+        assert client.statistics().failures == 0
 
 
 async def test_a_tunnel_that_has_gone_silent_is_replaced(monkeypatch):

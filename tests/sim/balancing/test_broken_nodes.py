@@ -234,6 +234,21 @@ def test_a_call_that_waits_for_the_dial_of_a_dead_node_moves_even_if_it_is_not_i
     play(scenario, workers=2)
 
 
+def test_a_node_gets_its_share_back_after_a_stall():
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.RoundRobin())
+        read = client.stub(Disk, timeout=2).read
+        await outcomes(read, 9)
+        site.cluster.pause(site.nodes[1])
+        await outcomes(read, 9, 0.05)
+        assert client.statistics().avoided == (("n1", "*", "silent"),)
+        site.cluster.resume(site.nodes[1])
+        await trio.sleep(0.5)
+        assert await outcomes(read, 9) == {"n0": 3, "n1": 3, "n2": 3}
+
+    play(scenario)
+
+
 def test_a_stall_of_the_client_accuses_no_node():
     async def scenario(site):
         clients = []

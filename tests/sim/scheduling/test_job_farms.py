@@ -74,6 +74,40 @@ async def test_for_a_watcher_a_returned_call_is_neither_an_error_nor_a_further_a
     assert seen == [(1, None)] * 2
 
 
+@simulated
+async def test_a_call_whose_deadline_passes_just_before_it_gets_a_slot_does_not_keep_it(cluster):
+    farm = await Farm.make(cluster, 1, refuse_late_calls=False)
+    (worker,) = farm.workers
+    stub = farm.client.stub(Jobs, node=worker.name, timeout=5)
+    await stub.once(0, 0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stub.once, 1, 1.01)
+        nursery.start_soon(after, 0.5, slow_down, cluster)  # so that the cancellation comes too late
+        with trio.move_on_after(1):
+            await after(0.1, stub.once, 2, 0)
+    await stub.once(3, 0)
+    assert list(farm.starts) == [0, 1, 3]
+
+
+async def slow_down(cluster):
+    cluster.set_latency(None, None, 0.05)
+
+
+@simulated
+async def test_a_cancelled_upload_frees_the_slot_that_was_offered_for_it(cluster):
+    farm = await Farm.make(cluster, 1, callers=2)
+    once, other = (caller.node.stub(Jobs).once for caller in farm.callers)
+    await once(0, 0)
+    await other(0, 0)
+    await slow_down(cluster)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(once, 1, 0, bytes(1_000_000))
+        await trio.sleep(0.15)
+        nursery.cancel_scope.cancel()
+    assert await batch(other, [0], first=2) < 0.6
+    assert list(farm.starts) == [0, 2]
+
+
 async def after(seconds, function, *arguments):
     await trio.sleep(seconds)
     await function(*arguments)
