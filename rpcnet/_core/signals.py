@@ -69,6 +69,11 @@ class Verdict(Signal):
 
 
 @attrs.frozen
+class ProbesSlowed(Signal):
+    """Repeated stalls have lengthened this period of the failure detector, so it would notice a cut late."""
+
+
+@attrs.frozen
 class OwnVitals(Signal):
     """The state of this node: its network coordinates, the stalls of its event loop, and its packet loss."""
 

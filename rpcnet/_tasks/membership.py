@@ -52,6 +52,7 @@ from rpcnet._core.signals import (
     Leave,
     LoadChanged,
     PeerHeard,
+    ProbesSlowed,
     Publish,
     QueryCancelled,
     Respond,
@@ -102,7 +103,7 @@ _END_DELAY = 0.1
 _REFUSAL_LOG_INTERVAL = 600.0
 partition_logger = logging.getLogger("rpcnet.partition")
 _MOST_NAMES = 5
-_RELEVANT = (NodeEvent, DeathConfirmed, SelfIsolated)
+_RELEVANT = (NodeEvent, DeathConfirmed, SelfIsolated, ProbesSlowed)
 
 
 class MembershipTask:
@@ -149,7 +150,7 @@ class MembershipTask:
         )
         self._swim.roster.hash_of_keys = port.hash_of_keys
         self._routes = membership_routes(self._swim)
-        self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled)
+        self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed)
         bus.post(self._swim.queue)  # shared, because readers only need its length
         if (seeds := bus.latest(SeedsResolved)) is not None:
             self._swim.seeds_resolved(seeds.addresses)
@@ -253,6 +254,9 @@ class MembershipTask:
                 return ()
             case EventsDropped():
                 log.warning("the inbox of membership was full: %d events were merged or dropped", event.count)
+                return ()
+            case ProbesSlowed():
+                self._bus.publish(*self._watch.take([event], now))
                 return ()
             case SelfIsolated():
                 self._bus.publish(*self._watch.take([event], now))

@@ -47,6 +47,7 @@ from rpcnet._core.signals import (
     ProbeAnswered,
     ProbeNacked,
     ProbeRefused,
+    ProbesSlowed,
     Stalled,
     Suspicion,
     Verdict,
@@ -465,6 +466,7 @@ class DetectorMachine:
 
     def _next_period(self, now: float) -> list[ClusterEvent]:
         self._period_at = max(self._period_at + self._period * self._prober.slowdown, now)
+        slowed = [ProbesSlowed(at=now)] if self._prober.slowdown > _MAX_SLOWDOWN // 2 else []
         if now > self._judge_from + self._period:
             self._prober.slowdown = max(self._prober.slowdown // 2, 1)
         self._prober.forget_old_pings(now)
@@ -473,7 +475,7 @@ class DetectorMachine:
         events = [] if node_id is None else self._probe(node_id, now)
         for waiting in self._schedule.waiting():
             events += self._probe(waiting, now)
-        return events
+        return [*events, *slowed]
 
     def _probe(self, node_id: str, now: float) -> list[ClusterEvent]:
         """Start a cycle now, even if it was scheduled for later, unless one is in progress."""

@@ -13,11 +13,16 @@ The rules of this file:
 * A node can only do so while it runs. So a voter that was *away* from a halted node, and then leaves, dies or restarts,
   still counts as lost there until no other voter is.
 * Any other voter that leaves or is known to be dead is removed from all generations.
+* A node that cannot notice a cut needs evidence instead of time. A generation is *confirmed* when a quorum of its
+  processes, or all that still run, have answered since the next one began. Until then, all of its voters are away, and
+  it does not expire.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping
+from itertools import pairwise
 
 import attrs
 
@@ -71,13 +76,28 @@ class Generations:
         missing = list(lost)
         if not any(map(self.has_vote, missing)):
             return True
-        missing += [each for each, boot in self.away.items() if each not in nodes or nodes[each].boot_id != boot]
+        missing += _ended(self.away, nodes)
         return all(generation.has_quorum(strategy, missing) for generation in self.live)
 
     def followed_by(self, boots: Mapping[str, int], now: float) -> Generations:
         if boots == self.newest:
             return self
         return attrs.evolve(self, live=(*self.live[: MAX_GENERATIONS - 1], Generation(boots, now)))
+
+    def confirmed_until(
+        self, strategy: QuorumStrategy | None, answers: Mapping[tuple[str, int], float], nodes: Mapping[str, NodeInfo]
+    ) -> float:
+        """Return when the last generation began whose predecessors are all confirmed.
+
+        ``answers`` has the latest time that each process has confirmed, by node id and boot id.
+        """
+        until = -math.inf
+        for old, new in pairwise(self.live):
+            silent = dict(process for process in old.boots.items() if answers.get(process, -math.inf) < new.since)
+            if len(_ended(silent, nodes)) < len(silent) and not old.has_quorum(strategy, silent):
+                break
+            until = new.since
+        return until
 
     def expired(self, strategy: QuorumStrategy | None, missing: Collection[str], before: float) -> Generations:
         """Return these without the ones that had a successor at ``before``, and have a quorum without ``missing``."""
@@ -89,9 +109,18 @@ class Generations:
     def with_away(self, nodes: Iterable[NodeInfo]) -> Generations:
         return attrs.evolve(self, away={**{node.id: node.boot_id for node in nodes}, **self.away})
 
-    def reunited(self, nodes: Collection[str]) -> Generations:
-        """Return these after the node has become sure that no voter continued without it."""
-        return Generations(self.live).without([node_id for node_id in self.away if node_id not in nodes])
+    def with_unconfirmed_away(self, confirmed_until: float) -> Generations:
+        """Return these with the voters of all unconfirmed generations away, each as the first of its processes."""
+        away: dict[str, int] = {}
+        for generation in reversed(self.live):
+            if generation.since >= confirmed_until:
+                away.update(generation.boots)
+        return Generations(self.live, {**away, **self.away})
+
+    def reunited(self, nodes: Collection[str], until: float = math.inf) -> Generations:
+        """Return these after the node has become sure that no voter continued without it before ``until``."""
+        kept = Generations(self.live).with_unconfirmed_away(until)
+        return kept.without([node_id for node_id in self.away if node_id not in nodes])
 
     def without(self, ended: Iterable[str]) -> Generations:
         gone = frozenset(node_id for node_id in ended if node_id not in self.away and self.has_vote(node_id))
@@ -99,3 +128,8 @@ class Generations:
             return self
         live = [Generation({k: v for k, v in each.boots.items() if k not in gone}, each.since) for each in self.live]
         return attrs.evolve(self, live=tuple(live))
+
+
+def _ended(boots: Mapping[str, int], nodes: Mapping[str, NodeInfo]) -> list[str]:
+    """Return the ids of the processes that have left, died or restarted."""
+    return [node_id for node_id, boot in boots.items() if node_id not in nodes or nodes[node_id].boot_id != boot]

@@ -13,7 +13,7 @@ The rules of this file:
 * A node does not follow members with older voters (``standings.py``). If it meets one whose voters are much newer, its
   own are *outdated*: they give it no quorum any more, even after that member has gone.
 * A node that keeps stalling is *blind*: its detector accuses nobody, so it may have missed a cut. Even if it is sure,
-  it follows members that have been sure since then, and vouches for none.
+  it follows members that have been sure since then, and since its oldest generation began.
 * A node stops following when no such member is halted by its own count any more: immediately if it has lost no voters,
   otherwise at a stable point. A new node only does so if it has voters, and has lost none. Without generations, it
   continues at a stable point at which more others may continue than are halted by their own count.
@@ -60,9 +60,13 @@ class HaltFollower:
     """Since when it may have missed a cut, in Trio time; infinite if it is not blind."""
 
     @property
+    def is_blind(self) -> bool:
+        return self.blind_since < math.inf
+
+    @property
     def is_reliable(self) -> bool:
         """Whether the node is sure and not blind."""
-        return self.is_sure and self.blind_since == math.inf
+        return self.is_sure and not self.is_blind
 
     def without_quorum(self) -> HaltFollower:
         """Return the state after the node has lost its quorum or was cut off."""

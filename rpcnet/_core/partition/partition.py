@@ -54,7 +54,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import attrs
 
-from rpcnet._core.signals import DeathConfirmed
+from rpcnet._core.signals import DeathConfirmed, ProbesSlowed
 from rpcnet._core.timers import earlier
 from rpcnet.config import DetectorConfig, GossipConfig, PartitionConfig
 from rpcnet.events import (
@@ -272,9 +272,11 @@ class PartitionMachine:
     # --- events
 
     def handle(self, event: ClusterEvent, now: float) -> list[ClusterEvent]:
-        """Process an event about a node, or that this one is cut off; return the resulting partition events."""
+        """Process an event about a node, or that this one is cut off or slow; return the resulting partition events."""
         self._notice_pause(now)
         self._renewal.hasten(now)
+        if isinstance(event, ProbesSlowed):
+            self._renewal.notice_slow_probes()
         if isinstance(event, SelfIsolated):
             self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
             self._become_unsure()
@@ -333,7 +335,9 @@ class PartitionMachine:
         if isinstance(message, AskStanding):
             self._renewal.answer(message, now, is_writable=self._is_writable())
             return []
-        if not self._is_writable() and self._renewal.take(message, now):
+        if self._is_writable():
+            self._renewal.note_answer(message, now)
+        elif self._renewal.take(message, now):
             self._is_held_back = False
             self._postpone(now)
         return self._conclude(now, 0)

@@ -5,7 +5,9 @@ The rules of this file:
 * Generations overlap for the stable time. After a large loss they overlap for a minute, unless nodes join or leave:
   then the next loss may not be far.
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
-* A node is blind once its short stalls add up to a pause, and until it has caught up and is sure.
+* A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
+  It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
+* A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
   shrunk to three does not count: the other side may not have heard of that.
@@ -20,6 +22,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
+from rpcnet.events import NodeInfo
 from rpcnet.quorum import QuorumStrategy
 
 from .generations import Generations
@@ -67,20 +70,41 @@ class Renewal:
         self._many_at = -math.inf  # when there were last more than a few voters
         self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
         self._seen_halted: dict[str, float] = {}
+        self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
+        self._confirmed_until = -math.inf
         self._turn = int.from_bytes(hash_of([voters.local_id]))  # so that nodes do not all ask the same one
 
     @property
     def _overlap(self) -> float:
         return self._overlap_of(len(self._voters.generations.newest))
 
+    @property
+    def _has_many(self) -> bool:
+        """Whether the cluster has more than a few voters, or had until shortly before this node halted."""
+        lately = self._writable_at - _OVERLAPS_TO_OUTDATE * self._overlap
+        return len(self._voters.boots) > _FEW or self._many_at > lately
+
+    @property
+    def _needs_confirmation(self) -> bool:
+        voters = self._voters
+        if not (self.is_active and voters.follower.is_blind):
+            return False
+        return self._has_many or any(len(generation.boots) > _FEW for generation in voters.generations.live)
+
     def notice_pause(self, now: float) -> None:
         if now > self.at + self._pause_tolerance:
             self.at = now
             self._doubt(self._voters.nodes, now)
 
+    def notice_slow_probes(self) -> None:
+        """Be blind from the next step on, for long enough that the detector can report its next slow period."""
+        self._lag = max(self._lag, self._pause_tolerance + self._overlap)
+
     def _notice_stalls(self, now: float) -> None:
         late = now - self.at
         change = late if late > _PROMPTLY else -self._overlap / _STEPS_PER_OVERLAP
+        if self._voters.follower.is_new and any(node.stall for node in self._voters.nodes.values()):
+            change = math.inf
         self._lag = min(max(self._lag + change, 0.0), _OVERLAPS_TO_OUTDATE * self._overlap)
         if self._lag >= self._pause_tolerance and self.is_active:
             self._voters.follower = self._voters.follower.blind(now - self._lag)
@@ -89,7 +113,7 @@ class Renewal:
         """Assume that these nodes may be continuing without this one."""
         voters, self._halted_at = self._voters, now
         voters.follower = voters.follower.without_quorum()
-        if len(voters.boots) > _FEW or self._many_at > self._writable_at - _OVERLAPS_TO_OUTDATE * self._overlap:
+        if self._has_many:
             voters.generations = voters.generations.with_away(voters.infos(away))
 
     def hasten(self, now: float) -> None:
@@ -115,6 +139,9 @@ class Renewal:
         else:
             self._doubt(voters.nodes if is_isolated else voters.lost, now)
             self._ask(now)
+        if self._needs_confirmation:
+            voters.generations = voters.generations.with_unconfirmed_away(self._confirmed_until)
+        self._ask_to_confirm(now, is_writable=is_writable)
         is_settled = (voters.follower.is_sure and not self._lag) or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
         self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
@@ -133,11 +160,17 @@ class Renewal:
         if now < self._halted_at + overlap or not self._is_unchallenged():
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
-        generations = voters.generations.reunited(voters.nodes)
-        if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
-            overlap = max(overlap, hold)
+        generations, before = voters.generations, now - overlap
+        if self._needs_confirmation:
+            until = generations.confirmed_until(self._strategy, self._answers, voters.nodes)
+            self._confirmed_until = until = max(until, self._confirmed_until)
+            generations, before = generations.reunited(voters.nodes, until), min(before, until)
+        else:
+            generations = generations.reunited(voters.nodes)
+            if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
+                before = min(before, now - hold)
         missing = voters.lost | voters.suspected | self._seen_halted
-        voters.generations = generations.expired(self._strategy, missing, now - overlap)
+        voters.generations = generations.expired(self._strategy, missing, before)
 
     def _is_unchallenged(self) -> bool:
         """Return whether this side keeps its quorum even if no suspect refutes."""
@@ -151,16 +184,38 @@ class Renewal:
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
         self._turn += 1
-        for nodes, most in ((halted, _MOST_QUESTIONS), ([node for node in others if not node.is_halted], 1)):
-            for place in range(min(most, len(nodes))):
-                node = nodes[(self._turn * most + place) % len(nodes)]
-                self.outbox.append((node.id, AskStanding(voters.local_id, now)))
+        self._ask_some(halted, _MOST_QUESTIONS, now)
+        self._ask_some([node for node in others if not node.is_halted], 1, now)
+
+    def _ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
+        voters, live = self._voters, self._voters.generations.live
+        if not (is_writable and len(live) > 1 and self._needs_confirmation):
+            self._answers.clear()
+            return
+        self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
+        self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
+        fresh = {process for process, at in self._answers.items() if at >= live[-1].since}
+        self._turn += 1
+        self._ask_some([node for node in voters.alive() if (node.id, node.boot_id) not in fresh], _MOST_QUESTIONS, now)
+
+    def _ask_some(self, nodes: list[NodeInfo], most: int, now: float) -> None:
+        for place in range(min(most, len(nodes))):
+            node = nodes[(self._turn * most + place) % len(nodes)]
+            self.outbox.append((node.id, AskStanding(self._voters.local_id, now)))
+
+    def note_answer(self, standing: Standing, now: float) -> None:
+        """Process an answer to this writable node. A member confirms nothing that began after it was last sure."""
+        if node := self._voters.nodes.get(standing.sender):
+            sure_at = now if math.isinf(standing.age) else now - standing.age  # a new node has no other voters
+            self._answers[node.id, node.boot_id] = min(standing.asked_at, sure_at)
 
     def answer(self, question: AskStanding, now: float, *, is_writable: bool) -> None:
         voters, asker = self._voters, question.sender
         fields = voters.local_id, question.asked_at, max(0.0, now - voters.follower.sure_at)
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
-        vouches = is_voter and is_writable and voters.follower.is_reliable and self._is_unchallenged()
+        # A blind node that has heard of the asker's halt is writable only if it need not follow the asker.
+        is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
+        vouches = is_voter and is_writable and voters.follower.is_sure and is_informed and self._is_unchallenged()
         standing = Standing(*fields, hash_of(voters.generations.newest)) if vouches else Standing(*fields)
         self.outbox.append((asker, standing))
 

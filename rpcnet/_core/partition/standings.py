@@ -4,9 +4,10 @@ The rules of this file:
 
 * Only a node that is sure lets generations expire. So the later a node was sure, the newer its voters are. Nodes
   exchange this time as an age, and need no common clock.
-* Only halted nodes ask: a few of those that are halted by their own count, and one that is not halted, in turns.
+* Halted nodes ask a few of those that are halted by their own count, and one that is not halted, in turns.
+* A writable node asks only while it is blind and its voters change, to learn which of them it reaches (``renewal.py``).
 * A node that is sure *vouches* for an asker that is in all of its generations, with a hash of the newest one.
-* A late answer is ignored. Any other delay makes the answering node seem newer, which halts the asker.
+* A halted node ignores a late answer. Any other delay makes the answering node seem newer, which halts the asker.
 
 Layout, strings of a datagram's user section, with the size of each part in bytes::
 

@@ -22,6 +22,7 @@ from rpcnet._core.signals import (
     ProbeDue,
     ProbeNacked,
     ProbeRefused,
+    ProbesSlowed,
     SeedsResolved,
     Stalled,
     Suspicion,
@@ -37,7 +38,7 @@ DETECTOR_EVENTS = (
 )
 """The events that ``DetectorMachine.handle`` takes."""
 
-PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated)
+PARTITION_EVENTS = (NodeEvent, DeathConfirmed, SelfIsolated, ProbesSlowed)
 """The events that ``PartitionMachine.handle`` takes."""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import attrs
 import pytest
 from _halted_world import World
 from _partition_bench import Watcher, cluster, info
@@ -11,6 +12,7 @@ from _partition_bench import Watcher, cluster, info
 from rpcnet._core.membership.messages import MessageError
 from rpcnet._core.partition.generations import MAX_GENERATIONS, Generations
 from rpcnet._core.partition.standings import AskStanding, Standing, decode_standing, encode_standing, hash_of
+from rpcnet._core.signals import ProbesSlowed
 from rpcnet.config import PartitionConfig
 from rpcnet.events import NodeUpdated, SelfIsolated
 from rpcnet.quorum import KeepMajority, KeepOldest, StaticQuorum
@@ -249,6 +251,95 @@ def test_a_node_that_keeps_stalling_follows_one_that_may_have_continued_without_
     assert node.writable == writable
 
 
+# --- nodes that may miss a cut
+
+
+def slowly(node, seconds, answering):
+    """Let time pass for a node with slow probes, whose questions reach only some members."""
+    for _ in range(seconds):
+        node.hear(ProbesSlowed(at=node.now))
+        node.passes(1)
+        for name, question in node.machine.take_messages():
+            if name in answering:
+                node.machine.hear(Standing(name, question.asked_at, 0.0), node.now)
+
+
+@pytest.mark.parametrize(("answering", "writable"), [("acxy", False), ("acdxy", True)])
+@pytest.mark.parametrize(
+    "change",
+    [lambda node: node.replaces("c", 1000), lambda node: node.hears_goodbye("c")],
+    ids=["restart", "departure"],
+)
+def test_a_slow_node_accepts_the_end_of_a_voter_only_if_a_quorum_has_answered_since(change, answering, writable):
+    node = watcher("b")
+    slowly(node, 2, answering)
+    change(node)
+    node.joined(info("x"), info("y"))
+    slowly(node, 100, answering)
+    node.loses("de")
+    node.passes(100)
+    assert node.writable == writable
+
+
+def test_a_slow_cluster_that_misses_a_voter_may_shrink_one_by_one():
+    node = watcher("a", "abcdefg")
+    node.suspects("g")
+    for name in "fedc":
+        slowly(node, 2, "bcdef")
+        node.hears_goodbye(name)
+    assert node.writable
+
+
+@pytest.mark.parametrize(("age", "kept"), [(0.0, ["cde"]), (math.inf, ["cde"]), (15.0, ["abcde", "cde"])])
+def test_a_member_that_halted_before_a_generation_began_does_not_confirm_it(age, kept):
+    node = watcher("e")
+    node.loses("ab")
+    slowly(node, 10, "d")
+    node.machine.hear(Standing("c", node.now, age), node.now)
+    slowly(node, 2, "d")
+    assert generations(node) == kept
+
+
+def test_newcomers_give_a_slow_minority_no_quorum():
+    node = watcher("e")
+    node.joined(info("x"), info("y"))
+    slowly(node, 100, "dxy")
+    node.loses("abc")
+    assert not node.writable
+
+
+def test_a_slow_node_renews_its_voters_after_most_have_left_and_then_asks_nothing():
+    node = watcher("e")
+    slowly(node, 2, "")
+    node.hears_goodbye(*"abc")
+    node.machine.hear(Standing("a", node.now, 0.0), node.now)
+    slowly(node, 10, "d")
+    node.passes(2)
+    assert (node.writable, generations(node), node.machine.take_messages()) == (True, ["de"], [])
+
+
+def test_a_slow_node_vouches_for_a_halted_one_that_it_had_given_up():
+    node = watcher("a")
+    slowly(node, 60, "bcde")
+    node.loses("e")
+    slowly(node, 20, "bcd")
+    node.joined(info("e", ord("e"), halted=True))
+    node.machine.hear(Standing("e", node.now, 25.0), node.now)
+    slowly(node, 10, "bcd")
+    node.machine.hear(AskStanding("e", 0.0), node.now)
+    assert [standing.voters for _, standing in node.machine.take_messages()] == [hash_of("abcde")]
+
+
+@pytest.mark.parametrize(("stall", "writable"), [(0.0, True), (4.0, False)])
+def test_a_new_node_follows_the_late_halt_of_a_member_that_stalls(stall, writable):
+    node = Watcher(info("c"), PartitionConfig())
+    node.joined(*map(info, "abd"), attrs.evolve(info("e"), stall=stall))
+    node.passes(10)
+    node.loses("ab")
+    node.hear(NodeUpdated(info("e", halted=True), previous=info("e"), at=node.now))
+    assert node.writable == writable
+
+
 # --- standings
 
 
@@ -271,7 +362,7 @@ def test_a_node_that_misses_a_released_voter_does_not_adopt_the_voters_of_a_newc
 
 
 @pytest.mark.parametrize(("stall", "voters"), [(0, hash_of("abcde")), (2, bytes(8))], ids=["punctual", "stalling"])
-def test_a_node_that_keeps_stalling_vouches_for_nobody(stall, voters):
+def test_a_node_that_keeps_stalling_does_not_vouch_before_it_has_heard_of_the_halt(stall, voters):
     node = watcher("d")
     for _ in range(4):
         node.now = node.machine.next_timer() + stall

@@ -13,6 +13,7 @@ import trio
 from _world import seen
 from trio.testing import MockClock
 
+from rpcnet._core.partition.partition import PartitionSnapshot
 from rpcnet._core.signals import OwnVitals
 from rpcnet._net.membership_port import ReceivedRefusal
 from rpcnet.events import LocalDegraded, SelfIsolated
@@ -41,6 +42,28 @@ def test_a_paused_process_suspects_nobody_when_it_resumes(seconds: float) -> Non
     trace = run(scenario)
     assert seen(trace, "NodeSuspected") == []
     assert seen(trace, "NodeFailed") == []
+
+
+@pytest.mark.slow
+def test_nodes_that_keep_stalling_confirm_their_voters_and_stay_writable() -> None:
+    async def stall(times: int) -> None:
+        for _ in range(times):
+            stop_for(0.45)
+            await trio.sleep(0.3)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        *others, last = await cluster.start(5)
+        await cluster.converged()
+        await trio.sleep(10)
+        await stall(20)
+        await cluster.kill(last)
+        await stall(60)
+        for each in others:
+            state = each.node._running.bus.latest(PartitionSnapshot)
+            assert state.follower.is_blind
+            assert [len(generation.boots) for generation in state.generations.live] == [4]
+
+    assert seen(run(scenario), "WritableChanged") == []
 
 
 async def lose_one(cluster: SimulatedCluster) -> tuple[list[SimulatedNode], SimulatedNode]:

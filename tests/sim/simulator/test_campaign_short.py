@@ -114,6 +114,26 @@ def test_the_quorum_follows_a_pool_that_never_settles(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("stall", "gap", "seconds"), [(4.0, 0.1, 20), (0.7, 0.1, 17)])
+def test_a_voter_that_restarts_on_a_stalling_minority_gives_it_no_quorum(
+    stall: float, gap: float, seconds: int
+) -> None:
+    pool = quorum.Pool(0, 5)
+    pool.cut([3, 4])
+    visitor = pool.start()  # so that the majority renews its voters early
+    pool.world.at(pool.world.now + 2, lambda: pool.end("leave", visitor))
+    for _ in range(round(seconds / (stall + gap))):
+        pool.world.pause(3, stall)
+        pool.world.pause(4, stall)
+        pool.world.run(stall + gap)
+    pool.end("kill", 2)
+    pool.cut([2, 3, 4])
+    pool.start(1, 2)
+    pool.run(60)
+    assert pool.writable() == [0, 1]
+
+
+@pytest.mark.slow
 def test_a_voter_whose_last_process_is_known_only_as_failed_is_not_taken_for_a_released_node() -> None:
     pool = quorum.Pool(0, 5)
     pool.cut([4])
