@@ -329,12 +329,13 @@ def test_no_callback_follows_a_close_made_in_a_callback() -> None:
     assert server.kinds == ["ready", "data", "closed"]
 
 
-def test_a_lost_close_is_repeated_if_the_peer_keeps_sending() -> None:
+@pytest.mark.parametrize("outage", [0.001, 5], ids=["while closing", "after the link is gone"])
+def test_a_lost_close_is_repeated_if_the_peer_keeps_sending(outage: float) -> None:
     pair = Pair()
     link, _, server_link, server = pair.connect()
     pair.drop = lambda data, source, destination: source == CLIENT
     link.close(BYE, "did you hear")
-    pair.run(0.001)
+    pair.run(outage)
     pair.drop = None
     server_link.send(server_link.open_stream(), b"are you there")
     pair.run(1)
