@@ -42,7 +42,7 @@ from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limi
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .styles import Style
-from .validator_runs import changed_paths, differing_paths
+from .validator_runs import changed_paths, derived_paths, differing_paths
 
 
 class _Create(enum.Enum):
@@ -319,16 +319,28 @@ class _Validator:
         return self._checked(keys, data, made, with_names)
 
     def _checked(self, keys: InputKeys, data: Any, with_aliases: Any, with_names: Any) -> Any:
-        """Return the result of the run in which validators have changed the data."""
+        """Return the result of the run in which validators have found their keys."""
+
+        def explained(paths: set[Any], result: Any, *, by_alias: bool) -> set[Any]:
+            """Return where a run with both keys agrees with a result, so the other one has only missed a key."""
+            with contextlib.suppress(Exception):  # validators may refuse a second key
+                return paths and paths - differing_paths(result, self._with_both_keys(keys, data, by_alias=by_alias))
+            return set()
+
         sent = data if self._is_converted else keys.by_names(data)
-        if changed := changed_paths(with_names, with_aliases, sent):
-            with contextlib.suppress(Exception):  # the class may forbid a second key
-                both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
-                # A validator may only have filled in for an alias that it missed.
-                changed &= differing_paths(with_aliases, self._validate(both, by_alias=False, by_name=True))
-        if changed and changed_paths(with_aliases, with_names, sent):
+        by_name = changed_paths(with_names, with_aliases, sent)
+        by_name -= explained(by_name, with_aliases, by_alias=False)
+        derived = explained(derived_paths(with_names, with_aliases, sent), with_names, by_alias=True)
+        if not (by_name or derived):
+            return with_aliases
+        if changed_paths(with_aliases, with_names, sent) - derived:
             raise Mismatch("validators change some fields by name and others by alias; they must keep to one spelling")
-        return with_names if changed else with_aliases
+        return with_names
+
+    def _with_both_keys(self, keys: InputKeys, data: Any, *, by_alias: bool) -> Any:
+        both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
+        options = {} if pydantic().VERSION.startswith("2.11.") else {"extra": "allow"}
+        return self._validate(both, by_alias=by_alias, by_name=not by_alias, **options)
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

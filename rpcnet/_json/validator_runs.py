@@ -45,6 +45,11 @@ def changed_paths(result: Any, other: Any, sent: Any) -> set[tuple[Any, ...]]:
     return {each.path for each in known if _has_changed(each.one, each.other, each.sent)}
 
 
+def derived_paths(one: Any, other: Any, sent: Any) -> set[tuple[Any, ...]]:
+    """Return where two results have different data, and none was sent."""
+    return {each.path for each in _differences(one, other, sent, ()) if each.sent is _ABSENT or each.sent is _UNKNOWN}
+
+
 def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
     """Return where two results have different data, whatever its classes are."""
     return {each.path for each in _differences(one, other, _ABSENT, ())}
@@ -71,9 +76,8 @@ def _differences(one: Any, other: Any, sent: Any, path: tuple[Any, ...]) -> Iter
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
     if is_pydantic_model(type(value)):
-        return {name: inner for name, inner in vars(value).items() if name in value.model_fields_set} | (
-            value.model_extra or {}
-        )
+        fields = {name: inner for name, inner in vars(value).items() if name in value.model_fields_set}
+        return (value.model_extra or {}) | fields
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, _ABSENT) for field in dataclasses.fields(value)}
     if isinstance(value, (list, tuple, collections.deque)):

@@ -397,6 +397,38 @@ async def test_a_check_in_either_spelling_holds_at_any_depth(style, key, check):
 
 
 @in_both_styles
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+@pytest.mark.parametrize("spell", [str, to_camel])
+@in_asyncio
+async def test_fields_are_derived_from_the_spelling_that_the_validator_knows(style, spell, extra):
+    def derive(data):
+        name = data.get(spell("full_name"), "")
+        return without_role(data, spell("user_role")) | {"slug": name.lower()} | ({} if name else {"hidden": True})
+
+    if extra == "forbid" and pydantic.VERSION.startswith("2.11"):
+        pytest.skip("pydantic 2.11 cannot validate such a class with both keys")
+    base = pydantic.create_model("Page", __base__=Account, full_name=str, slug=(str, ""), hidden=(bool, False))
+    cls = checked_by(derive, base, populate_by_name=True, extra=extra)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        for more in ({}, {"user_role": "admin"}):
+            await call(http, "/Users/m0", value={"full_name": "Ada", **more})
+    assert [(one.slug, one.hidden, one.user_role) for one in received] == 2 * [("ada", False, Role.GUEST)]
+
+
+@in_both_styles
+@pytest.mark.parametrize("key", ["userRole", "user_role"])
+@pytest.mark.parametrize("outer", ["ignore", "forbid"])
+@in_asyncio
+async def test_an_extra_field_that_a_validator_adds_arrives(style, key, outer):
+    cls = checked_by(lambda data: data | {"review": 1} if key in data else data, populate_by_name=True, extra="allow")
+    holder = pydantic.create_model("Holder", __base__=Account, the_user=cls)
+    service, _ = service_of([checked_by(dict, holder, populate_by_name=True, extra=outer)], received := [])
+    async with site(service, style) as (http, _):
+        await call(http, "/Users/m0", value={"the_user": {"user_role": "admin"}})
+    assert received[0].the_user.model_extra == {"review": 1}
+
+
+@in_both_styles
 @in_asyncio
 async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
     base = pydantic.create_model("Paid", __base__=Account, is_paid=(bool, False))
