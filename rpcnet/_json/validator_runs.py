@@ -56,7 +56,14 @@ def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
 
 
 def _has_changed(value: Any, other: Any, sent: Any) -> bool:
+    if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
+        return True
     return (value is _ABSENT and sent is not _ABSENT) or not differing_paths(other, sent)
+
+
+def _folded(text: str) -> str:
+    """Remove the differences that many fields normalize."""
+    return text.strip().casefold()
 
 
 def _differences(one: Any, other: Any, sent: Any, path: tuple[Any, ...]) -> Iterator[_Difference]:

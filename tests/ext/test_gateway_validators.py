@@ -429,6 +429,18 @@ async def test_an_extra_field_that_a_validator_adds_arrives(style, key, outer):
 
 
 @in_both_styles
+@pytest.mark.parametrize("key", ["userRole", "user_role"])
+@in_asyncio
+async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_spaces(style, key):
+    base = pydantic.create_model("Texts", __base__=Account, user_role=str)
+    config = {"populate_by_name": True, "str_to_lower": True, "str_strip_whitespace": True}
+    cls = checked_by(lambda data: data | {key: "guest"} if key in data else data, base, **config)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        await call(http, "/Users/m0", value={"user_role": " ADMIN"})
+    assert received[0].user_role == "guest"
+
+
+@in_both_styles
 @in_asyncio
 async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
     base = pydantic.create_model("Paid", __base__=Account, is_paid=(bool, False))
