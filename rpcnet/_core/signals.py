@@ -70,7 +70,7 @@ class Verdict(Signal):
 
 @attrs.frozen
 class ProbesSlowed(Signal):
-    """Repeated stalls have lengthened this period of the failure detector, so it would notice a cut late."""
+    """The failure detector would notice a cut late in this period, because of repeated stalls or a mass join."""
 
 
 @attrs.frozen

@@ -466,7 +466,8 @@ class DetectorMachine:
 
     def _next_period(self, now: float) -> list[ClusterEvent]:
         self._period_at = max(self._period_at + self._period * self._prober.slowdown, now)
-        slowed = [ProbesSlowed(at=now)] if self._prober.slowdown > _MAX_SLOWDOWN // 2 else []
+        is_slowed = self._prober.slowdown > _MAX_SLOWDOWN // 2 or now < self._overload.lenient_until
+        slowed = [ProbesSlowed(at=now)] if is_slowed else []
         if now > self._judge_from + self._period:
             self._prober.slowdown = max(self._prober.slowdown // 2, 1)
         self._prober.forget_old_pings(now)

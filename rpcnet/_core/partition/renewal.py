@@ -7,6 +7,7 @@ The rules of this file:
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
 * A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
   It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
+* A mass join makes a node blind too, because its detector then suspects nobody for a while.
 * A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just

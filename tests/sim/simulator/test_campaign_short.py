@@ -134,6 +134,20 @@ def test_a_voter_that_restarts_on_a_stalling_minority_gives_it_no_quorum(
 
 
 @pytest.mark.slow
+def test_a_mass_join_gives_a_minority_no_quorum() -> None:
+    pool = quorum.Pool(0, 5)
+    pool.cut([3, 4])
+    for _ in range(34):
+        pool.start(1)
+        pool.world.run(0.02)
+    pool.world.run(90)
+    assert pool.writable() == [0, 1, 2]
+    pool.cut()
+    pool.world.run(120)
+    assert pool.writable() == pool.running
+
+
+@pytest.mark.slow
 def test_a_voter_whose_last_process_is_known_only_as_failed_is_not_taken_for_a_released_node() -> None:
     pool = quorum.Pool(0, 5)
     pool.cut([4])
