@@ -321,26 +321,31 @@ class _Validator:
     def _checked(self, keys: InputKeys, data: Any, with_aliases: Any, with_names: Any) -> Any:
         """Return the result of the run in which validators have found their keys."""
 
-        def explained(paths: set[Any], result: Any, *, by_alias: bool) -> set[Any]:
+        def explained(paths: set[Any], result: Any, **options: Any) -> set[Any]:
             """Return where a run with both keys agrees with a result, so the other one has only missed a key."""
             with contextlib.suppress(Exception):  # validators may refuse a second key
-                return paths and paths - differing_paths(result, self._with_both_keys(keys, data, by_alias=by_alias))
+                return paths and paths - differing_paths(result, self._with_both_keys(keys, data, options))
             return set()
 
-        sent = data if self._is_converted else keys.by_names(data)
-        by_name = changed_paths(with_names, with_aliases, sent)
-        by_name -= explained(by_name, with_aliases, by_alias=False)
-        derived = explained(derived_paths(with_names, with_aliases, sent), with_names, by_alias=True)
-        if not (by_name or derived):
+        if not (differing := differing_paths(with_names, with_aliases)):
             return with_aliases
-        if changed_paths(with_aliases, with_names, sent) - derived:
+        sent = data if self._is_converted else keys.by_names(data)
+        by_name, by_alias = changed_paths(with_names, with_aliases, sent), changed_paths(with_aliases, with_names, sent)
+        derived = derived_paths(with_names, with_aliases, sent)
+        by_name -= explained(by_name, with_aliases, by_alias=False, by_name=True, extra="allow")
+        by_name |= explained(derived, with_names, by_alias=True, by_name=True, extra="allow")
+        # A field with an alias is left out, because its name could stand in for what a validator has removed.
+        overwritten = {path for path in differing - derived if keys.aliased_names.isdisjoint(path[-1:])}
+        by_name |= explained(overwritten, with_names, by_alias=True, by_name=False, extra="ignore")
+        if by_name and by_alias - by_name:
             raise Mismatch("validators change some fields by name and others by alias; they must keep to one spelling")
-        return with_names
+        return with_names if by_name else with_aliases
 
-    def _with_both_keys(self, keys: InputKeys, data: Any, *, by_alias: bool) -> Any:
+    def _with_both_keys(self, keys: InputKeys, data: Any, options: dict[str, Any]) -> Any:
+        if pydantic().VERSION.startswith("2.11."):
+            del options["extra"]
         both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
-        options = {} if pydantic().VERSION.startswith("2.11.") else {"extra": "allow"}
-        return self._validate(both, by_alias=by_alias, by_name=not by_alias, **options)
+        return self._validate(both, **options)
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

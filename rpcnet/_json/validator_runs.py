@@ -19,8 +19,10 @@ from rpcnet._types.pydantic_kinds import is_pydantic_model, is_root_model
 from .libraries import adapter_of
 
 _ABSENT = object()
+_PERHAPS_MOVED = object()
+"""Stands for what was not sent under its own key, but beside other keys, from which a validator may have moved it."""
 _UNKNOWN = object()
-"""Stands for what may have been sent under another key, from which a validator has moved it."""
+"""Stands for the parts of a value that cannot be found in what was sent."""
 _adapter = functools.lru_cache(maxsize=256)(adapter_of)
 
 
@@ -41,13 +43,17 @@ def checked_result(usual: Any, other: Any, sent: Any) -> Any:
 
 def changed_paths(result: Any, other: Any, sent: Any) -> set[tuple[Any, ...]]:
     """Return where a result shows that a validator has changed the data that was sent, and the other one does not."""
-    known = (each for each in _differences(result, other, sent, ()) if each.sent is not _UNKNOWN)
+    known = (
+        each
+        for each in _differences(result, other, sent, ())
+        if each.sent is not _UNKNOWN and each.sent is not _PERHAPS_MOVED
+    )
     return {each.path for each in known if _has_changed(each.one, each.other, each.sent)}
 
 
 def derived_paths(one: Any, other: Any, sent: Any) -> set[tuple[Any, ...]]:
     """Return where two results have different data, and none was sent."""
-    return {each.path for each in _differences(one, other, sent, ()) if each.sent is _ABSENT or each.sent is _UNKNOWN}
+    return {each.path for each in _differences(one, other, sent, ()) if _is_unsent(each.sent)}
 
 
 def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
@@ -61,6 +67,10 @@ def _has_changed(value: Any, other: Any, sent: Any) -> bool:
     return (value is _ABSENT and sent is not _ABSENT) or not differing_paths(other, sent)
 
 
+def _is_unsent(sent: Any) -> bool:
+    return sent is _ABSENT or sent is _PERHAPS_MOVED
+
+
 def _folded(text: str) -> str:
     """Remove the differences that many fields normalize."""
     return text.strip().casefold()
@@ -72,7 +82,10 @@ def _differences(one: Any, other: Any, sent: Any, path: tuple[Any, ...]) -> Iter
     if first is not None and second is not None:
         keys = {**first, **second}.keys()
         given = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
-        missing = _ABSENT if given is not None and given.keys() <= keys else _UNKNOWN
+        if given is None:
+            missing = sent if _is_unsent(sent) else _UNKNOWN
+        else:
+            missing = _ABSENT if given.keys() <= keys else _UNKNOWN if isinstance(one, dict) else _PERHAPS_MOVED
         for key in keys:
             a, b, c = first.get(key, _ABSENT), second.get(key, _ABSENT), (given or {}).get(key, missing)
             if a is not b:

@@ -65,6 +65,12 @@ class InputKeys:
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
         self._shapes: dict[int, list[_Shape]] = {}
 
+    @functools.cached_property
+    def aliased_names(self) -> set[str]:
+        """The names of all fields that have an alias, at any depth."""
+        fields = (item for part in schema_parts(self._schema.root) for item in field_schemas(part).items())
+        return {name for name, field in fields if any(path != [name] for path in input_paths(name, field))}
+
     def excuse(self, error: Exception, validate: Callable[[Any], Any], data: Any, *, is_by_name: bool) -> None:
         """Raise an error, unless a validator has only missed the other spelling: it accepts data with both."""
         if not isinstance(error, LOOKUP_ERRORS) and not _error_types(error) <= {"value_error", "assertion_error"}:

@@ -441,6 +441,46 @@ async def test_an_overwritten_text_does_not_arrive_in_another_case_or_with_space
 
 
 @in_both_styles
+@pytest.mark.parametrize("spell", [str, to_camel])
+@pytest.mark.parametrize("kind", ["model", "dataclass"])
+@in_asyncio
+async def test_a_derived_field_may_have_an_alias_or_be_sent_back(style, spell, kind):
+    def derive(cls, data):
+        name = data.get(spell("full_name"), "")
+        return without_role(data, spell("user_role")) | {"slug": name} | ({spell("shown_as"): name} if name else {})
+
+    defaults = dict.fromkeys(("full_name", "slug", "shown_as", "user_role"), "")
+    body = {
+        "__annotations__": dict.fromkeys(defaults, str),
+        **defaults,
+        "check": model_validator(mode="before")(derive),
+    }
+    config = {"alias_generator": to_camel, "populate_by_name": True}
+    if kind == "model":
+        cls = type("Page", (BaseModel,), {**body, "__module__": __name__, "model_config": config})
+    else:
+        cls = pydantic.dataclasses.dataclass(type("Page", (), body), config=config)
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        for more in ({}, {"slug": "old"}, {"slug": "ada", "user_role": "admin"}):
+            await call(http, "/Users/m0", value={"full_name": "ada", **more})
+    assert [(one.slug, one.shown_as, one.user_role) for one in received] == 3 * [("ada", "ada", "")]
+
+
+@in_both_styles
+@in_asyncio
+async def test_a_removed_alias_does_not_arrive_from_below_a_normalized_key(style):
+    users = dict[
+        Annotated[str, pydantic.AfterValidator(lambda key: key.lower())],
+        checked_by(without_role, populate_by_name=True),
+    ]
+    async with site(
+        service_of([checked_by(dict, pydantic.create_model("Team", all=users))], received := [])[0], style
+    ) as (http, _):
+        await call(http, "/Users/m0", value={"all": {"ADA": {"user_role": "admin"}}})
+    assert received[0].all["ada"].user_role is Role.GUEST
+
+
+@in_both_styles
 @in_asyncio
 async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
     base = pydantic.create_model("Paid", __base__=Account, is_paid=(bool, False))
