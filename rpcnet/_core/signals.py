@@ -72,6 +72,9 @@ class Verdict(Signal):
 class ProbesSlowed(Signal):
     """The failure detector would notice a cut late in this period, because of repeated stalls or a mass join."""
 
+    by_mass_join: bool = False
+    """Whether the cause is a mass join."""
+
 
 @attrs.frozen
 class OwnVitals(Signal):

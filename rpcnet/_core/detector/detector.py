@@ -466,8 +466,9 @@ class DetectorMachine:
 
     def _next_period(self, now: float) -> list[ClusterEvent]:
         self._period_at = max(self._period_at + self._period * self._prober.slowdown, now)
-        is_slowed = self._prober.slowdown > _MAX_SLOWDOWN // 2 or now < self._overload.lenient_until
-        slowed = [ProbesSlowed(at=now)] if is_slowed else []
+        slowed = [ProbesSlowed(at=now)] if self._prober.slowdown > _MAX_SLOWDOWN // 2 else []
+        if now < self._overload.lenient_until:
+            slowed.append(ProbesSlowed(by_mass_join=True, at=now))
         if now > self._judge_from + self._period:
             self._prober.slowdown = max(self._prober.slowdown // 2, 1)
         self._prober.forget_old_pings(now)

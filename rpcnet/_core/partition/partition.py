@@ -276,7 +276,7 @@ class PartitionMachine:
         self._notice_pause(now)
         self._renewal.hasten(now)
         if isinstance(event, ProbesSlowed):
-            self._renewal.notice_slow_probes()
+            self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
         if isinstance(event, SelfIsolated):
             self._isolated_until = now + _SUSPICIONS_OF_ISOLATED * self._suspicion_time()
             self._become_unsure()

@@ -7,7 +7,8 @@ The rules of this file:
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
 * A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
   It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
-* A mass join makes a node blind too, because its detector then suspects nobody for a while.
+* During a mass join the detector suspects nobody, so the overlap starts after it. The node is not blind, because a
+  scale-in with one vanished host would then halt it.
 * A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
@@ -69,6 +70,7 @@ class Renewal:
         self._has_news = True
         self._writable_at = self._halted_at = now
         self._many_at = -math.inf  # when there were last more than a few voters
+        self._mass_join_at = -math.inf
         self._lag = 0.0  # the delays of late steps, less the time that punctual ones cover
         self._seen_halted: dict[str, float] = {}
         self._answers: dict[tuple[str, int], float] = {}  # see Generations.confirmed_until
@@ -97,9 +99,12 @@ class Renewal:
             self.at = now
             self._doubt(self._voters.nodes, now)
 
-    def notice_slow_probes(self) -> None:
-        """Be blind from the next step on, for long enough that the detector can report its next slow period."""
-        self._lag = max(self._lag, self._pause_tolerance + self._overlap)
+    def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
+        """Restart the overlap, or be blind for long enough that the detector can report its next slow period."""
+        if by_mass_join:
+            self._mass_join_at = now
+        else:
+            self._lag = max(self._lag, self._pause_tolerance + self._overlap)
 
     def _notice_stalls(self, now: float) -> None:
         late = now - self.at
@@ -158,7 +163,7 @@ class Renewal:
 
     def _expire(self, now: float, hold: float) -> None:
         voters, overlap = self._voters, self._overlap
-        if now < self._halted_at + overlap or not self._is_unchallenged():
+        if now < max(self._halted_at, self._mass_join_at) + overlap or not self._is_unchallenged():
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations, before = voters.generations, now - overlap
@@ -206,7 +211,7 @@ class Renewal:
 
     def note_answer(self, standing: Standing, now: float) -> None:
         """Process an answer to this writable node. A member confirms nothing that began after it was last sure."""
-        if node := self._voters.nodes.get(standing.sender):
+        if (node := self._voters.nodes.get(standing.sender)) and standing.asked_at <= now:
             sure_at = now if math.isinf(standing.age) else now - standing.age  # a new node has no other voters
             self._answers[node.id, node.boot_id] = min(standing.asked_at, sure_at)
 

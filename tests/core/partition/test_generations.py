@@ -300,6 +300,27 @@ def test_a_member_that_halted_before_a_generation_began_does_not_confirm_it(age,
     assert generations(node) == kept
 
 
+@pytest.mark.parametrize("asked_at", [1e9, math.nan])
+def test_an_answer_to_a_question_that_was_never_asked_confirms_nothing(asked_at):
+    node = watcher("e")
+    node.loses("ab")
+    slowly(node, 10, "d")
+    node.machine.hear(Standing("c", asked_at, 0.0), node.now)
+    slowly(node, 2, "d")
+    assert generations(node) == ["abcde", "cde"]
+
+
+def test_no_generation_expires_during_a_mass_join():
+    node = watcher("e")
+    node.joined(info("x"))
+    for _ in range(20):
+        node.hear(ProbesSlowed(by_mass_join=True, at=node.now))
+        node.passes(1)
+    assert generations(node) == ["abcde", "abcdex"]
+    node.passes(10)
+    assert generations(node) == ["abcdex"]
+
+
 def test_newcomers_give_a_slow_minority_no_quorum():
     node = watcher("e")
     node.joined(info("x"), info("y"))

@@ -148,6 +148,19 @@ def test_a_mass_join_gives_a_minority_no_quorum() -> None:
 
 
 @pytest.mark.slow
+def test_a_pool_may_shrink_and_lose_a_host_soon_after_a_mass_join() -> None:
+    pool = quorum.Pool(0, 6)
+    for _ in range(34):
+        pool.start()
+        pool.world.run(0.02)
+    pool.world.run(25)
+    pool.end("crash", 39)
+    pool.end("leave", *range(13, 39))
+    pool.world.run(120)
+    assert pool.writable() == list(range(13))
+
+
+@pytest.mark.slow
 def test_a_voter_whose_last_process_is_known_only_as_failed_is_not_taken_for_a_released_node() -> None:
     pool = quorum.Pool(0, 5)
     pool.cut([4])
