@@ -7,13 +7,13 @@ The rules of this file:
 * A node is sure after it has been writable for one overlap. A node that was paused is not.
 * A node is blind once its short stalls add up to a pause or slow its probes, and until it has caught up and is sure.
   It may miss a cut, so it asks its voters to confirm each generation. That replaces the minute after a large loss.
-* During a mass join the detector suspects nobody, so the overlap starts after it. The node is not blind, because a
-  scale-in with one vanished host would then halt it.
+* During a mass join the detector suspects nobody. Until one overlap after it, no node becomes sure, and only confirmed
+  generations expire. No voter is away, because a scale-in with one vanished host would then halt the cluster.
 * A new node also starts blind if members stall: what they have told it may be stale, and they report a halt late.
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
   shrunk to three does not count: the other side may not have heard of that.
-* A new node has one generation until it misses a voter: it does not know in which order the others have joined.
+* A new node has one generation for an overlap, or until it misses a voter: it does not know the order of the joins.
 * A node that has been halted for one overlap adopts the voters of a node that vouches for it (``standings.py``).
 * Nodes up to version 0.3 keep their voters. While one of them is a member or a lost voter, the voters only change at
   the stable points of a whole cluster, as theirs do. Only outdated voters are then replaced by adoption.
@@ -94,13 +94,16 @@ class Renewal:
             return False
         return self._has_many or any(len(generation.boots) > _FEW for generation in voters.generations.live)
 
+    def _is_after_mass_join(self, now: float) -> bool:
+        return self.is_active and now < self._mass_join_at + self._overlap
+
     def notice_pause(self, now: float) -> None:
         if now > self.at + self._pause_tolerance:
             self.at = now
             self._doubt(self._voters.nodes, now)
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
-        """Restart the overlap, or be blind for long enough that the detector can report its next slow period."""
+        """Note a mass join, or be blind for long enough that the detector can report its next slow period."""
         if by_mass_join:
             self._mass_join_at = now
         else:
@@ -158,12 +161,15 @@ class Renewal:
             self._halted_at = now  # time that it has spent alone proves nothing
         if self._has_news:
             boots = voters.admit(now)
-            is_first = voters.follower.is_new and not (voters.lost or voters.suspected)
+            is_young = voters.follower.is_new and now < self._halted_at + self._overlap
+            is_first = is_young and not (voters.lost or voters.suspected)
             voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
         voters, overlap = self._voters, self._overlap
-        if now < max(self._halted_at, self._mass_join_at) + overlap or not self._is_unchallenged():
+        if now < self._halted_at + overlap or not self._is_unchallenged():
+            return
+        if self._is_after_mass_join(now) and not voters.follower.is_sure:
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations, before = voters.generations, now - overlap
@@ -175,6 +181,8 @@ class Renewal:
             generations = generations.reunited(voters.nodes)
             if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
                 before = min(before, now - hold)
+            if self._is_after_mass_join(now):
+                before = min(before, generations.confirmed_until(self._strategy, self._answers, voters.nodes))
         missing = voters.lost | voters.suspected | self._seen_halted
         voters.generations = generations.expired(self._strategy, missing, before)
 
@@ -195,7 +203,8 @@ class Renewal:
 
     def _ask_to_confirm(self, now: float, *, is_writable: bool) -> None:
         voters, live = self._voters, self._voters.generations.live
-        if not (is_writable and len(live) > 1 and self._needs_confirmation):
+        needs_answers = self._needs_confirmation or (voters.follower.is_sure and self._is_after_mass_join(now))
+        if not (is_writable and len(live) > 1 and needs_answers):
             self._answers.clear()
             return
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}

@@ -5,7 +5,7 @@ The rules of this file:
 * Only a node that is sure lets generations expire. So the later a node was sure, the newer its voters are. Nodes
   exchange this time as an age, and need no common clock.
 * Halted nodes ask a few of those that are halted by their own count, and one that is not halted, in turns.
-* A writable node asks only while it is blind and its voters change, to learn which of them it reaches (``renewal.py``).
+* A writable node asks only while it may miss a cut and its voters change, to learn which of them it reaches.
 * A node that is sure *vouches* for an asker that is in all of its generations, with a hash of the newest one.
 * A halted node ignores a late answer. Any other delay makes the answering node seem newer, which halts the asker.
 

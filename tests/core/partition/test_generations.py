@@ -310,7 +310,7 @@ def test_an_answer_to_a_question_that_was_never_asked_confirms_nothing(asked_at)
     assert generations(node) == ["abcde", "cde"]
 
 
-def test_no_generation_expires_during_a_mass_join():
+def test_no_unconfirmed_generation_expires_during_a_mass_join():
     node = watcher("e")
     node.joined(info("x"))
     for _ in range(20):
@@ -319,6 +319,17 @@ def test_no_generation_expires_during_a_mass_join():
     assert generations(node) == ["abcde", "abcdex"]
     node.passes(10)
     assert generations(node) == ["abcdex"]
+
+
+def test_a_new_node_keeps_its_voters_but_does_not_become_sure_during_a_mass_join():
+    node = Watcher(info("e"), PartitionConfig())
+    node.joined(*map(info, "abcd"))
+    for second in range(25):
+        node.hear(ProbesSlowed(by_mass_join=True, at=node.now))
+        if second == 12:
+            node.joined(info("x"))
+        node.passes(1)
+    assert (generations(node), node.machine.snapshot().follower.is_sure) == (["abcde", "abcdex"], False)
 
 
 def test_newcomers_give_a_slow_minority_no_quorum():

@@ -148,16 +148,17 @@ def test_a_mass_join_gives_a_minority_no_quorum() -> None:
 
 
 @pytest.mark.slow
-def test_a_pool_may_shrink_and_lose_a_host_soon_after_a_mass_join() -> None:
+@pytest.mark.parametrize(("lost", "leaving"), [([39], range(13, 39)), ([0, 1, 2], [])])
+def test_a_pool_may_shrink_and_lose_hosts_soon_after_a_mass_join(lost, leaving) -> None:
     pool = quorum.Pool(0, 6)
     for _ in range(34):
         pool.start()
         pool.world.run(0.02)
     pool.world.run(25)
-    pool.end("crash", 39)
-    pool.end("leave", *range(13, 39))
+    pool.end("crash", *lost)
+    pool.end("leave", *leaving)
     pool.world.run(120)
-    assert pool.writable() == list(range(13))
+    assert pool.writable() == pool.running
 
 
 @pytest.mark.slow
