@@ -38,7 +38,7 @@ class UnseenDemand:
     """The waiting calls of the clients that share a port, and of those that follow its node."""
 
     def __init__(self) -> None:
-        self.sources = weakref.WeakSet[Source]()
+        self.sources: weakref.WeakSet[Source] = weakref.WeakSet()
         self.on_wait: Callable[[], None] = lambda: None
         """A source calls this when a call begins to wait."""
         self._reports: dict[str, tuple[float, Mapping[str, int]]] = {}

@@ -145,7 +145,7 @@ class RetryState:
         self._avoided: list[str] = []
         self._draining: list[str] = []
         self._has_doubted = False
-        self.failures = 0
+        self.failures: int = 0
         self.hedges = 0
         """Attempts that were made beside another. A race of attempts counts as one failure."""
 

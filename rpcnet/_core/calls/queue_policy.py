@@ -81,7 +81,7 @@ class QueuePolicy:
     """
 
     def __init__(self, servers: int) -> None:
-        self.servers = servers
+        self.servers: int = servers
         self._samples: dict[int, deque[float]] = {}
         self._measured_at: dict[int, float] = {}
         self._reviewed_at = self._refused_at = self._counted_at = -math.inf
@@ -89,7 +89,7 @@ class QueuePolicy:
         self._free = 0
         self._idle = 0.0
         self._standing_timeout = 0.0
-        self.review_at = -math.inf
+        self.review_at: float = -math.inf
         """The earliest time for the next review."""
 
     @property
