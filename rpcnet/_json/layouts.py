@@ -173,5 +173,7 @@ def _hides(field: JsonField, layout: Layout) -> bool:
 
 def own_doc(cls: type) -> str:
     """Return the docstring that the author of a class has written; empty if it is inherited or generated."""
-    doc = vars(cls).get("__doc__") or ""
+    doc = vars(cls).get("__doc__")
+    if not isinstance(doc, str):  # from Python 3.15 on, a dataclass generates it with a descriptor
+        return ""
     return "" if doc.startswith(f"{cls.__name__}(") or doc == "An enumeration." else inspect.cleandoc(doc)
