@@ -7,7 +7,7 @@ The rules of this file:
 * A node is *sure* once it has been writable among others for a while (``renewal.py``). It then trusts its own count
   regardless of what others report, so that a node that returns halted does not stop a cluster that may continue.
 * It is no longer sure once it loses its quorum or is cut off, because the others may have given it up since. A node
-  that has never been sure is *new*: it knows nothing of the cluster but its present members.
+  that has never been writable for that long is *new*: it knows nothing of the cluster but its present members.
 * A node that is not sure starts to follow when it learns that a present member is halted by its own count. A new node
   also follows members that only follow, so that the memory of a side survives a restart of its members one by one.
 * A node does not follow members with older voters (``standings.py``). If it meets one whose voters are much newer, its
@@ -47,7 +47,7 @@ class HaltFollower:
     """Whether this node must follow others, and why."""
 
     is_new: bool = True
-    """Whether the node has never been sure."""
+    """Whether the node has never been writable among others for long enough to be sure."""
     is_sure: bool = False
     """Whether the node trusts its own count."""
     follows: bool = False
@@ -89,6 +89,10 @@ class HaltFollower:
     def sure(self, *, is_lagging: bool = False) -> HaltFollower:
         blind_since = self.blind_since if is_lagging else math.inf
         return HaltFollower(is_new=False, is_sure=True, sure_at=self.sure_at, blind_since=blind_since)
+
+    def established(self, now: float) -> HaltFollower:
+        """Return the state of a node that would be sure by now, if there were no mass join."""
+        return attrs.evolve(self, is_new=False, sure_at=now) if self.is_new else self
 
     def blind(self, since: float) -> HaltFollower:
         return attrs.evolve(self, blind_since=min(self.blind_since, since))

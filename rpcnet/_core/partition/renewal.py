@@ -13,7 +13,7 @@ The rules of this file:
 * The lost voters of a halted node are away. If it was paused or is isolated, all are: it cannot tell which are lost.
 * In a cluster of three, none is away, so that one restarted host restores the quorum. A cluster that has only just
   shrunk to three does not count: the other side may not have heard of that.
-* A new node has one generation for an overlap, or until it misses a voter: it does not know the order of the joins.
+* A new node has one generation until it misses a voter: it does not know in which order the others have joined.
 * A node that has been halted for one overlap adopts the voters of a node that vouches for it (``standings.py``).
 * Nodes up to version 0.3 keep their voters. While one of them is a member or a lost voter, the voters only change at
   the stable points of a whole cluster, as theirs do. Only outdated voters are then replaced by adoption.
@@ -161,8 +161,7 @@ class Renewal:
             self._halted_at = now  # time that it has spent alone proves nothing
         if self._has_news:
             boots = voters.admit(now)
-            is_young = voters.follower.is_new and now < self._halted_at + self._overlap
-            is_first = is_young and not (voters.lost or voters.suspected)
+            is_first = voters.follower.is_new and not (voters.lost or voters.suspected)
             voters.generations = Generations.of(boots, now) if is_first else voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
@@ -170,6 +169,7 @@ class Renewal:
         if now < self._halted_at + overlap or not self._is_unchallenged():
             return
         if self._is_after_mass_join(now) and not voters.follower.is_sure:
+            voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
         generations, before = voters.generations, now - overlap

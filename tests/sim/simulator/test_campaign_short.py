@@ -162,6 +162,21 @@ def test_a_pool_may_shrink_and_lose_hosts_soon_after_a_mass_join(lost, leaving) 
 
 
 @pytest.mark.slow
+def test_a_cluster_of_newcomers_recovers_from_a_cut_soon_after_its_mass_join() -> None:
+    pool = quorum.Pool(0, 1)
+    for _ in range(39):
+        pool.start()
+        pool.world.run(0.02)
+    pool.world.run(18)
+    pool.end("crash", 20)
+    pool.cut([30, 31, 32])
+    pool.world.run(14)
+    pool.cut()
+    pool.world.run(150)
+    assert pool.writable() == pool.running
+
+
+@pytest.mark.slow
 def test_a_voter_whose_last_process_is_known_only_as_failed_is_not_taken_for_a_released_node() -> None:
     pool = quorum.Pool(0, 5)
     pool.cut([4])
