@@ -250,6 +250,7 @@ class PydanticReader:
         )
 
 
+_TWO_SPELLINGS = "validators use some fields by name and change others by alias; they must keep to one spelling"
 _UNIONS = {"union", "tagged-union"}
 _HOLDING: dict[type, tuple[Form, ...]] = {
     dict: (Form.CLASS, Form.DICT),
@@ -308,7 +309,10 @@ class _Validator:
             if not takes_names and (not isinstance(error, LOOKUP_ERRORS) or aliased == data):
                 raise
             excuse(error, by_alias=True)
-            return self._validate(named) if takes_names else self._validate(data, by_alias=self._by_alias, by_name=True)
+            named, options = (named, {}) if takes_names else (data, {"by_alias": self._by_alias, "by_name": True})
+            if self._is_changed_by_alias(keys, data, named, error):
+                raise Mismatch(_TWO_SPELLINGS) from None
+            return self._validate(named, **options)
         if not takes_names:
             return made
         try:
@@ -324,7 +328,7 @@ class _Validator:
         def explained(paths: set[Any], result: Any, **options: Any) -> set[Any]:
             """Return where a run with both keys agrees with a result, so the other one has only missed a key."""
             with contextlib.suppress(Exception):  # validators may refuse a second key
-                return paths and paths - differing_paths(result, self._with_both_keys(keys, data, options))
+                return paths and paths - differing_paths(result, self._with_both_keys(keys, data, **options))
             return set()
 
         if not (differing := differing_paths(with_names, with_aliases)):
@@ -338,14 +342,28 @@ class _Validator:
         overwritten = {path for path in differing - derived if keys.aliased_names.isdisjoint(path[-1:])}
         by_name |= explained(overwritten, with_names, by_alias=True, by_name=False, extra="ignore")
         if by_name and by_alias - by_name:
-            raise Mismatch("validators change some fields by name and others by alias; they must keep to one spelling")
+            raise Mismatch(_TWO_SPELLINGS)
         return with_names if by_name else with_aliases
 
-    def _with_both_keys(self, keys: InputKeys, data: Any, options: dict[str, Any]) -> Any:
+    def _is_changed_by_alias(self, keys: InputKeys, data: Any, named: Any, missed: Exception) -> bool:
+        """Return whether one validator removes or overwrites an alias, although another one has missed a name."""
+        try:
+            with_aliases = self._with_both_keys(keys, data, by_alias=True, by_name=False, extra="ignore")
+            with_names = self._trial(copied_data(named), by_alias=self._by_alias, by_name=True, extra="ignore")
+        except Exception:  # noqa: BLE001 - validators may refuse a second key, or return only names
+            return False
+        changed = changed_paths(with_aliases, with_names, data if self._is_converted else keys.by_names(data))
+        returns_names = any(path[-1:] == missed.args for path in changed)
+        return bool(changed) and not returns_names
+
+    def _with_both_keys(self, keys: InputKeys, data: Any, **options: Any) -> Any:
+        both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
+        return self._trial(both, **options)
+
+    def _trial(self, data: Any, **options: Any) -> Any:
         if pydantic().VERSION.startswith("2.11."):
             del options["extra"]
-        both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)
-        return self._validate(both, **options)
+        return self._validate(data, **options)
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:

@@ -493,6 +493,47 @@ async def test_a_request_is_refused_if_each_spelling_would_skip_a_check(style):
 
 
 @in_both_styles
+@pytest.mark.parametrize("takes_names", [False, True])
+@pytest.mark.parametrize(
+    "check", [without_role, lambda data: data | {"userRole": "guest"} if "userRole" in data else data]
+)
+@in_asyncio
+async def test_a_validator_that_needs_a_name_does_not_disable_a_check_of_an_alias(style, takes_names, check):
+    def strip(data):
+        return data | {"full_name": data["full_name"].strip()}
+
+    own = pydantic.create_model("Own", __base__=Account, full_name=str)
+    outer = pydantic.create_model("Outer", __base__=Account, full_name=str, user=checked_by(check))
+    config = {"populate_by_name": takes_names}
+    classes = [checked_by(lambda data: check(strip(data)), own, **config), checked_by(strip, outer, **config)]
+    async with site(service_of(classes, received := [])[0], style) as (http, _):
+        for number, place in enumerate([dict, lambda **user: {"user": user}]):
+            await call(http, f"/Users/m{number}", value={"full_name": " Ada", **place()})
+            assert received.pop().full_name == "Ada"
+            value = {"full_name": "Ada", **place(user_role="admin")}
+            response = await http.post(f"/Users/m{number}", json={"value": value})
+            assert response.is_success or "one spelling" in response.text
+    assert "ADMIN" not in repr(received)
+
+
+@in_both_styles
+@pytest.mark.parametrize("full_name", [str, (str, "")])
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+@pytest.mark.parametrize("keeps_others", [False, True])
+@in_asyncio
+async def test_a_validator_that_only_knows_names_gets_them(style, full_name, extra, keeps_others):
+    def rebuild(data):
+        own = {"full_name": data["full_name"].strip(), "user_role": data["user_role"]}
+        return data | own if keeps_others else own
+
+    cls = checked_by(rebuild, pydantic.create_model("Own", __base__=Account, full_name=full_name), extra=extra)
+    more = {"note": 1} if extra == "allow" and keeps_others else {}
+    async with site(service_of([cls], received := [])[0], style) as (http, _):
+        await call(http, "/Users/m0", value={"full_name": " Ada", "user_role": "admin", **more})
+    assert (received[0].full_name, received[0].user_role, received[0].model_extra or {}) == ("Ada", Role.ADMIN, more)
+
+
+@in_both_styles
 @in_asyncio
 async def test_a_default_for_a_missing_alias_does_not_replace_what_was_sent(style):
     cls = checked_by(lambda data: {"userRole": "admin"} | data, populate_by_name=True)
