@@ -285,6 +285,37 @@ async def test_a_batch_survives_an_outage_of_its_caller(cluster, is_member):
 
 @pytest.mark.slow
 @simulated
+async def test_jobs_that_lose_their_connection_do_not_all_queue_for_a_smaller_machine(cluster):
+    farm = await Farm.make(cluster, 8, 1)
+    async with trio.open_nursery() as nursery:
+
+        async def interrupt():
+            cluster.partition(farm.callers[0], list(farm.workers))
+            await trio.sleep(12)
+            cluster.repair()
+
+        nursery.start_soon(after, 5, interrupt)
+        assert await batch(farm.client.stub(Jobs).work, [20.0] * 9) < 70
+    assert farm.starts.total() == 18
+
+
+@pytest.mark.slow
+@simulated
+async def test_a_job_that_fails_on_an_idle_worker_waits_for_another(cluster):
+    class Broken(Jobs):
+        @rpcnet.rpc(concurrency=1)
+        async def work(self, job, seconds, data=b""):
+            raise rpcnet.Unavailable("no GPU")
+
+    farm = await Farm.make(cluster, 1)
+    await cluster.start(1, services=lambda _: [Broken()])
+    await cluster.converged()
+    client = rpcnet.ClusterClient(farm.callers[0].node, retry=rpcnet.RetryPolicy(max_attempts=2))
+    await batch(client.stub(Jobs).work, [20.0] * 2)
+
+
+@pytest.mark.slow
+@simulated
 async def test_waiting_jobs_end_if_no_worker_returns_or_their_node_stops(cluster):
     farm = await Farm.make(cluster, 1, callers=2)
     ended = {}
