@@ -12,6 +12,7 @@ The rules of this file:
   also follows members that only follow, so that the memory of a side survives a restart of its members one by one.
 * A node does not follow members with older voters (``standings.py``). If it meets one whose voters are much newer, its
   own are *outdated*: they give it no quorum any more, even after that member has gone.
+* A node that ceased to be new during a mass join may have joined beyond a cut. Until it is sure, no voters are older.
 * A node that keeps stalling is *blind*: its detector accuses nobody, so it may have missed a cut. Even if it is sure,
   it follows members that have been sure since then, and since its oldest generation began.
 * A node stops following when no such member is halted by its own count any more: immediately if it has lost no voters,
@@ -50,6 +51,8 @@ class HaltFollower:
     """Whether the node has never been writable among others for long enough to be sure."""
     is_sure: bool = False
     """Whether the node trusts its own count."""
+    is_untried: bool = False
+    """Whether a mass join has kept the node from ever being sure, although it is no longer new."""
     follows: bool = False
     """Whether the node may not continue because others may not."""
     is_outdated: bool = False
@@ -92,7 +95,7 @@ class HaltFollower:
 
     def established(self, now: float) -> HaltFollower:
         """Return the state of a node that would be sure by now, if there were no mass join."""
-        return attrs.evolve(self, is_new=False, sure_at=now) if self.is_new else self
+        return attrs.evolve(self, is_new=False, is_untried=True, sure_at=now) if self.is_new else self
 
     def blind(self, since: float) -> HaltFollower:
         return attrs.evolve(self, blind_since=min(self.blind_since, since))

@@ -88,7 +88,8 @@ class Voters:
     def halt_counts(self) -> HaltCounts:
         """Return the halts published by the other nodes that are neither failed nor lost, nor have older voters."""
         confirmed_at = self.generations.live[0].since  # even a blind node has reached a quorum since then
-        own = min(self.follower.sure_at, max(self.follower.blind_since, confirmed_at))
+        follower = self.follower
+        own = -math.inf if follower.is_untried else min(follower.sure_at, max(follower.blind_since, confirmed_at))
         halts = [
             follows
             for node_id, follows in self.halted.items()

@@ -332,6 +332,19 @@ def test_a_new_node_keeps_its_voters_but_does_not_become_sure_during_a_mass_join
     assert (generations(node), node.machine.snapshot().follower.is_sure) == (["abcde", "abcdex"], False)
 
 
+def test_a_node_that_was_never_sure_because_of_a_mass_join_follows_members_that_joined_earlier():
+    node = Watcher(info("c"), PartitionConfig())
+    node.joined(*map(info, "abde"))
+    for _ in range(20):
+        node.hear(ProbesSlowed(by_mass_join=True, at=node.now))
+        node.passes(1)
+    node.loses("ab", within=1)
+    node.hear(NodeUpdated(info("e", halted=True), previous=info("e"), at=node.now))
+    node.machine.hear(Standing("e", node.now, node.now), node.now)
+    node.passes(60)
+    assert not node.writable
+
+
 def test_newcomers_give_a_slow_minority_no_quorum():
     node = watcher("e")
     node.joined(info("x"), info("y"))
