@@ -157,20 +157,21 @@ class Launcher:
         program.ready.set()
 
 
-def launch(example: Callable[[Launcher], Awaitable[int | None]]) -> None:
+def launch(example: Callable[[Launcher], Awaitable[int | None]], *, interrupted_code: int = 0) -> None:
     """Run an example until it returns or SIGINT or SIGTERM arrives, stop its programs, and exit.
 
     Args:
         example: starts the programs; may return an exit code.
+        interrupted_code: the exit code after such a signal.
     """
     try:
-        sys.exit(trio.run(_launched, example))
+        sys.exit(trio.run(_launched, example, interrupted_code))
     except KeyboardInterrupt:  # a second Ctrl-C; all programs have ended by now
         sys.exit(128 + signal.SIGINT)
 
 
-async def _launched(example: Callable[[Launcher], Awaitable[int | None]]) -> int | str | None:
-    code: int | str | None = None
+async def _launched(example: Callable[[Launcher], Awaitable[int | None]], interrupted_code: int) -> int | str | None:
+    code: int | str | None = interrupted_code
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
             launcher = Launcher(nursery)

@@ -42,4 +42,4 @@ if __name__ == "__main__":
     require_ffmpeg()
     with TemporaryDirectory() as generated:
         clips = options.clips or generate_clips(Path(generated), options.generate)
-        launch(functools.partial(example, clips=clips, output=options.output))
+        launch(functools.partial(example, clips=clips, output=options.output), interrupted_code=130)

@@ -148,6 +148,17 @@ def test_one_command_transcodes_generated_clips(tmp_path):
     assert probe(tmp_path / "clip-01.mkv.mp4") == "stream,h264,360,50"
 
 
+@needs_ffmpeg
+@pytest.mark.release
+def test_that_command_fails_if_it_is_interrupted(tmp_path):
+    command = [sys.executable, "-m", "examples.transcoding", "--generate", "1", "--output", tmp_path]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as launcher:
+        next(line for line in launcher.stdout if "ready: " in line)
+        launcher.send_signal(signal.SIGINT)
+        launcher.communicate(timeout=PATIENCE)
+    assert launcher.returncode == 130
+
+
 def test_without_ffmpeg_a_worker_says_how_to_install_it(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit, match="apt-get install ffmpeg"):
