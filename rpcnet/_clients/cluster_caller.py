@@ -375,6 +375,10 @@ class ClusterCaller(HedgingCaller):
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         return is_gone and error.never_ran and self.waiting.survives_outage(target, attempt.deadline)
 
+    def _is_cut_job(self, target: Target, peer: NodeInfo, error: StatusError) -> bool:
+        is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
+        return is_gone and not error.never_ran and self.waiting.is_job(target)
+
     async def _start_in_turn(
         self, request: Request, preferred: NodeInfo | None, *, only_jobs: bool = False
     ) -> Attempt[NodeInfo] | None:

@@ -6,8 +6,7 @@
 * Every other *job*, which is a call of a method with ``concurrency``, waits here. A call that only needs a thread or a
   handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
-* A retry waits for a node that it has not tried. But a job that has only lost its connection, once, may go back:
-  otherwise all jobs of a large machine would queue for the small ones after an outage.
+* A retry waits for a node that it has not tried, unless the first attempt of a job has only lost its connection.
 * If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
   a handler whose own node serves them do not: that node drains then, and takes them without offers.
 """
@@ -26,7 +25,6 @@ from typing import Protocol
 import attrs
 import trio
 
-from rpcnet._core.balancing.resilience import RetryState
 from rpcnet._core.balancing.versions import count_arguments
 from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import QueuePolicy
@@ -34,7 +32,6 @@ from rpcnet._core.scheduling.backlog import REVIEW_INTERVAL, Backlog, Grant, Que
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._core.scheduling.messages import PATIENT_AFTER
 from rpcnet._net.endpoint import Endpoint
-from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.expiries import Expiry, withdraw
 from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.bounded_dict import BoundedDict
@@ -330,8 +327,6 @@ class WaitingCalls:
             ResourceExhausted: too many calls wait, or this one has waited too long or would be late; nothing was sent.
         """
         target, limit = request.target, self.limit
-        if request.state.failures == 1 and self.is_job(target):
-            self._forget_disconnected(request.state)
         why = f"no worker for {target.full_name} has a free slot"
         timeout, setting = self.methods[target.name].rule.queue_timeout, "queue_timeout"
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
@@ -346,16 +341,6 @@ class WaitingCalls:
         if trio.current_time() >= request.deadline:
             return None
         raise self._refusal(f"{why} after {timeout:g} s ({setting})")
-
-    def _forget_disconnected(self, state: RetryState) -> None:
-        connected = {
-            session.peer_hello.node_id
-            for session in self._endpoint.sessions()
-            if isinstance(session, ClientSession) and session.was_open and session.peer_hello and not session.is_closed
-        }
-        for node_id in state.avoided:
-            if node_id not in connected:
-                state.forget(node_id)
 
     def _unused_room(self, request: Request, limit: LoadLimit) -> int:
         """Return how many calls may only be waiting for an offer to arrive, as those with large arguments do."""

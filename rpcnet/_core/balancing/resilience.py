@@ -206,7 +206,7 @@ class RetryState:
         self._avoided.append(node_id)
 
     def forget(self, node_id: str) -> None:
-        """Stop avoiding a node, because its attempt was not sent."""
+        """Stop avoiding a node, because its attempt was not sent, or says nothing about it."""
         self._avoided = [avoided for avoided in self._avoided if avoided != node_id]
 
     @property

@@ -284,14 +284,15 @@ async def test_a_batch_survives_an_outage_of_its_caller(cluster, is_member):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("outage", [9, 12])  # the jobs fail after the repair, or before it
 @simulated
-async def test_jobs_that_lose_their_connection_do_not_all_queue_for_a_smaller_machine(cluster):
+async def test_jobs_that_lose_their_connection_do_not_all_queue_for_a_smaller_machine(cluster, outage):
     farm = await Farm.make(cluster, 8, 1)
     async with trio.open_nursery() as nursery:
 
         async def interrupt():
             cluster.partition(farm.callers[0], list(farm.workers))
-            await trio.sleep(12)
+            await trio.sleep(outage)
             cluster.repair()
 
         nursery.start_soon(after, 5, interrupt)
