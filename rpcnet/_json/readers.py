@@ -42,7 +42,7 @@ from rpcnet._types.union_work import TOO_DEEP, with_shared_limit, with_work_limi
 from .layouts import Layout, layout_of
 from .libraries import adapter_of, pydantic
 from .styles import Style
-from .validator_runs import changed_paths, derived_paths, differing_paths
+from .validator_runs import absent_paths, changed_paths, derived_paths, differing_paths
 
 
 class _Create(enum.Enum):
@@ -353,8 +353,10 @@ class _Validator:
         except Exception:  # noqa: BLE001 - validators may refuse a second key, or return only names
             return False
         changed = changed_paths(with_aliases, with_names, data if self._is_converted else keys.by_names(data))
-        returns_names = any(path[-1:] == missed.args for path in changed)
-        return bool(changed) and not returns_names
+        absent = absent_paths(with_aliases, with_names)
+        # An object that has lost even the field that was looked up is made of a new dict with only names.
+        rebuilt = {path[:-1] for path in absent if path[-1:] == missed.args}
+        return any(path not in absent or path[:-1] not in rebuilt for path in changed)
 
     def _with_both_keys(self, keys: InputKeys, data: Any, **options: Any) -> Any:
         both = keys.renamed(copied_data(data), is_by_name=self._is_converted, keeps_names=False, repeats=True)

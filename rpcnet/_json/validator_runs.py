@@ -56,6 +56,11 @@ def derived_paths(one: Any, other: Any, sent: Any) -> set[tuple[Any, ...]]:
     return {each.path for each in _differences(one, other, sent, ()) if _is_unsent(each.sent)}
 
 
+def absent_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
+    """Return where only the second of two results has data."""
+    return {each.path for each in _differences(one, other, _ABSENT, ()) if each.one is _ABSENT}
+
+
 def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
     """Return where two results have different data, whatever its classes are."""
     return {each.path for each in _differences(one, other, _ABSENT, ())}

@@ -517,6 +517,20 @@ async def test_a_validator_that_needs_a_name_does_not_disable_a_check_of_an_alia
 
 
 @in_both_styles
+@in_asyncio
+async def test_a_change_of_the_needed_field_does_not_disable_that_check_either(style):
+    def strip(data):
+        return data | {"fullName": data["fullName"].strip()} if "fullName" in data else data
+
+    friend = checked_by(strip, pydantic.create_model("Friend", __base__=Account, full_name=str))
+    own = pydantic.create_model("Own", __base__=Account, full_name=str, friend=(friend | None, None))
+    cls = checked_by(lambda data: data["full_name"] and without_role(strip(data)), own)
+    async with site(service_of([cls], [])[0], style) as (http, _):
+        for value in ({"full_name": " Ada"}, {"full_name": "Ada", "friend": {"full_name": " Bob"}}):
+            assert "one spelling" in await refusal(http, "/Users/m0", value=value | {"user_role": "admin"})
+
+
+@in_both_styles
 @pytest.mark.parametrize("full_name", [str, (str, "")])
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
 @pytest.mark.parametrize("keeps_others", [False, True])
