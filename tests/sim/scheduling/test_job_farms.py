@@ -296,8 +296,8 @@ async def test_jobs_that_lose_their_connection_do_not_all_queue_for_a_smaller_ma
             cluster.repair()
 
         nursery.start_soon(after, 5, interrupt)
-        assert await batch(farm.client.stub(Jobs).work, [20.0] * 9) < 70
-    assert farm.starts.total() == 18
+        assert await batch(farm.client.stub(Jobs).work, [20.0] * 18) < 90
+    assert farm.starts.total() == 27
 
 
 @pytest.mark.slow
