@@ -302,7 +302,7 @@ class ClusterCaller(HedgingCaller):
     def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
         target, waiting = attempt.target, self.waiting
         rule = waiting.methods[target.name].rule
-        if not waiting.is_loose(target, rule, attempt.deadline):
+        if not waiting.is_loose(target, rule, attempt.deadline - attempt.begun):
             attempt.bound_for = rule.kind
             return peer
         slots = waiting.reach(target, peer)
@@ -354,7 +354,9 @@ class ClusterCaller(HedgingCaller):
         if session.is_draining or (slots := session.slots_of(method)) is None:
             return
         self.waiting.learn(attempt.target, slots.rule)
-        attempt.is_loose = self.waiting.is_loose(attempt.target, slots.rule, attempt.deadline)
+        attempt.is_loose = self.waiting.is_loose(
+            attempt.target, slots.rule, attempt.deadline - self.pump.clock.current_time()
+        )
         if attempt.is_loose:
             if not slots.has_room:
                 raise Returned
@@ -384,7 +386,7 @@ class ClusterCaller(HedgingCaller):
     ) -> Attempt[NodeInfo] | None:
         target, waiting = request.target, self.waiting
         method = waiting.methods.get(target.name)
-        if method is None or not waiting.is_loose(target, method.rule, request.deadline):
+        if method is None or not waiting.is_loose(target, method.rule, request.deadline - trio.current_time()):
             return None
         if request.deadline <= trio.current_time() or (only_jobs and not waiting.is_job(target)):
             return None

@@ -87,7 +87,7 @@ class _FormerMethods:
     async def retry(
         self, target: Target, peer: Peer | None, error: StatusError, body: bytes, deadline: float
     ) -> object:
-        failed: Attempt[Any] = Attempt(target, body, deadline)
+        failed: Attempt[Any] = Attempt(target, body, deadline, self._caller.pump.clock.current_time())
         failed.peer = peer
         failed.fail(error)
         return await self._caller.finish(failed)

@@ -245,11 +245,11 @@ class WaitingCalls:
         ):  # workers may differ, as during a deployment
             method.rule = rule
 
-    def is_loose(self, target: Target, rule: SlotRule, deadline: float) -> bool:
-        """Return whether a call waits here for such slots, and not at its node."""
+    def is_loose(self, target: Target, rule: SlotRule, time_left: float) -> bool:
+        """Return whether a call with so many seconds until its deadline waits here for such slots, not at its node."""
         kind = rule.kind
         if kind is _SHARED:
-            waits = self.limit is None and served_call.get() is None and (deadline == inf or self._is_patient(deadline))
+            waits = time_left > PATIENT_AFTER and self.limit is None and served_call.get() is None
         else:
             waits = kind is _CONCURRENCY or self.limit is not None
             if kind is _CONCURRENCY and served_call.get() is not None:

@@ -136,10 +136,9 @@ class Watch:
 
     def begin(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
         """Watch an attempt until it ends."""
-        target = attempt.target
+        target, now = attempt.target, attempt.begun
         method = self._methods.get(target.name) or self._method(target)
         attempt.judge = self.end
-        attempt.begun = now = self._now()
         if target.node is None:
             method.running[attempt] = self._silence.called[node.id] = node
             if self.ejections.current:
