@@ -292,6 +292,9 @@ class ClusterCaller(HedgingCaller):
 
     # --- slots
 
+    def is_job(self, target: Target) -> bool:
+        return self.waiting.is_job(target)
+
     def slots(self, target: Target) -> int:
         if not self.waiting.is_job(target):
             return 0

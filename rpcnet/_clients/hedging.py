@@ -95,6 +95,10 @@ class HedgingCaller(Caller[NodeInfo]):
         """Estimate the calls in progress on a node, from all clients."""
 
     @abstractmethod
+    def is_job(self, target: Target) -> bool:
+        """Return whether some worker has declared ``concurrency`` for a call that can choose among them."""
+
+    @abstractmethod
     def _workers_changed(self) -> None:
         """Let waiting calls look for a node again."""
 

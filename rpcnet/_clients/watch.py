@@ -62,6 +62,7 @@ class Watched(Protocol):
     def workers_of(self, target: Target) -> Nodes: ...
     def load_of(self, node: NodeInfo) -> int: ...
     def is_repeatable(self, target: Target) -> bool: ...
+    def is_job(self, target: Target) -> bool: ...
 
 
 class _Method:
@@ -197,7 +198,8 @@ class Watch:
     def _is_job(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> bool:
         session = self._endpoint.session(node.address, node.name)
         entry = None if session is None else session.methods.get(attempt.target.name)
-        return entry is not None and bool(entry.concurrency)
+        # Workers may differ, as during a deployment.
+        return (entry is not None and bool(entry.concurrency)) or self._caller.is_job(attempt.target)
 
     # --- time
 

@@ -224,6 +224,28 @@ def test_some_calls_never_run_beside_themselves(why):
     play(scenario)
 
 
+def test_a_job_does_not_run_beside_itself_on_a_worker_that_declares_no_concurrency_yet():
+    older = Disk("older")
+
+    @rpcnet.service(name="Disk")
+    class Older:
+        @rpcnet.rpc(idempotent=True)
+        async def job(self, seconds: float) -> str:
+            return await older.job(seconds)
+
+    async def scenario(site):
+        site.disks["older"] = older
+        await site.cluster.start(1, services=lambda _: [Older()])
+        await site.cluster.converged()
+        stub = (await site.connect(balancing=rpcnet.RoundRobin())).stub(Disk, timeout=60)
+        await outcomes(lambda: stub.job(0), 20)
+        older.seconds = 5
+        assert (await outcomes(lambda: stub.job(0), 2))["older"] == 1
+        assert site.runs == 22
+
+    play(scenario, workers=1)
+
+
 def test_a_call_that_waits_for_the_dial_of_a_dead_node_moves_even_if_it_is_not_idempotent():
     async def scenario(site):
         client = await site.connect(balancing=rpcnet.RoundRobin())
