@@ -147,6 +147,7 @@ async def test_a_frozen_process_has_no_slots_and_its_job_is_next(limits):
     async with rooms(**limits) as (node, _), trio.open_nursery() as nursery:
         nursery.start_soon(node.stub(Rooms).job, "first")
         await until(lambda: (folder() / "first").exists() and starts("first"))
+        await until(lambda: "stalled" not in states(node))  # a busy machine may have delayed the first job
         [idle] = set(pids(node)) - {int((folder() / "first").read_text())}
         os.kill(idle, signal.SIGSTOP)
         ended = []
