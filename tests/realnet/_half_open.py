@@ -4,6 +4,7 @@ The rules of this file:
 
 * The first packet is valid. Every second client also returns the token that it is asked for, which proves its address;
   then it is silent as well.
+* They come from another address than the real clients, because they use up the share of theirs.
 * All stay silent until standard input closes. The replies are summarised in a line of JSON.
 """
 
@@ -25,6 +26,7 @@ _WAIT = 0.5
 def begun(address: tuple[str, int]) -> tuple[socket.socket, QuicConnection]:
     """Send the first packet of a connection."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.bind(("127.0.0.2", 0))
     sock.connect(address)
     quic = QuicConnection(configuration=QuicConfiguration(alpn_protocols=["rpcnet/1"]))
     quic.connect(address, time.monotonic())

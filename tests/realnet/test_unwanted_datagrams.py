@@ -59,8 +59,9 @@ async def test_a_flood_of_garbage_affects_no_call_and_no_member_and_blocks_no_ne
 async def test_unfinished_handshakes_block_nobody_and_are_removed(forks: ForkServer) -> None:
     limit = rpcnet.RpcConfig().max_unauthenticated
     async with stage(forks, "wan") as play:
-        node, member = await play.nodes(2, rpc={"connect_timeout": 20.0})
-        old = await play.start("old", "connection", [node])
+        stays_open = {"idle_timeout": 60.0}  # a busy machine needs seconds to begin the handshakes
+        node, member = await play.nodes(2, rpc={"connect_timeout": 20.0, **stays_open})
+        old = await play.start("old", "connection", [node], rpc=stays_open)
         await play.ready(old)
         await calls(play, old)
         await calls(play, member, node="n1")
