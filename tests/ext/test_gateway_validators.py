@@ -543,7 +543,11 @@ async def test_a_validator_that_only_knows_names_gets_them(style, full_name, ext
     cls = checked_by(rebuild, pydantic.create_model("Own", __base__=Account, full_name=full_name), extra=extra)
     more = {"note": 1} if extra == "allow" and keeps_others else {}
     async with site(service_of([cls], received := [])[0], style) as (http, _):
-        await call(http, "/Users/m0", value={"full_name": " Ada", "user_role": "admin", **more})
+        value = {"full_name": " Ada", "user_role": "admin", **more}
+        if pydantic.VERSION.startswith("2.11.") and (extra, keeps_others, full_name) == ("allow", False, (str, "")):
+            assert "one spelling" in await refusal(http, "/Users/m0", value=value)  # it cannot ignore extras in one run
+            return
+        await call(http, "/Users/m0", value=value)
     assert (received[0].full_name, received[0].user_role, received[0].model_extra or {}) == ("Ada", Role.ADMIN, more)
 
 
