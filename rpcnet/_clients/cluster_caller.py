@@ -35,7 +35,7 @@ from rpcnet._core.calls.bodies import MethodEntry, SlotKind
 from rpcnet._core.calls.calls import Returned
 from rpcnet._core.registry.readiness import ready_first
 from rpcnet._core.registry.snapshots import RegistrySnapshot, best_of
-from rpcnet._core.scheduling.backlog import Reach, RemoteSlots
+from rpcnet._core.scheduling.backlog import Placement, Reach, RemoteSlots
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
@@ -59,6 +59,7 @@ logger = logging.getLogger("rpcnet.client")
 _MAX_COUNTED_NODES = 4096
 _SAMPLE = 32
 """Among so many workers, a call looks for room before it asks for offers."""
+_AT_NODE, _TAKEN, _SHARED = Placement.AT_NODE, Placement.TAKEN, SlotKind.SHARED  # looking up members is slow
 
 
 @attrs.define(eq=False)
@@ -306,21 +307,28 @@ class ClusterCaller(HedgingCaller):
         target, waiting = attempt.target, self.waiting
         rule = waiting.methods[target.name].rule
         if not waiting.is_loose(target, rule, attempt.deadline - attempt.begun):
-            attempt.bound_for = rule.kind
+            attempt.placement = _AT_NODE if rule.kind is _SHARED else None
             return peer
         slots = waiting.reach(target, peer)
         if isinstance(slots, RemoteSlots) and slots.rule.kind is not rule.kind:
             return peer  # this worker's own rule decides, when the call is sent
         if waiting.groups and waiting.has_backlog(target):
             return None
-        chosen = peer if self._has_room(peer, slots) else self._other_with_room(attempt, peer)
-        if len(attempt.body) > self._lane_limit and rule.kind is not SlotKind.SHARED:
-            attempt.preferred = chosen
+        if isinstance(slots, RemoteSlots) and self._take(attempt, peer, slots):
+            return peer
+        if attempt.placement is Placement.NEEDS_OFFER:
             return None
-        if chosen is peer and isinstance(slots, RemoteSlots):
-            attempt.slots, attempt.is_loose = slots, True
-            slots.in_flight += 1
-        return chosen
+        attempt.placement = None  # it is decided when the call is sent
+        return peer if self._has_room(peer, slots) else self._other_with_room(attempt, peer)
+
+    def _take(self, attempt: Attempt[NodeInfo], peer: NodeInfo | None, slots: RemoteSlots) -> bool:
+        """Let a loose attempt take a slot without an offer, and return whether it has got one."""
+        attempt.placement = slots.take(is_large=len(attempt.body) > self._lane_limit)
+        if attempt.placement is _TAKEN:
+            attempt.slots = slots
+        elif attempt.placement is Placement.NEEDS_OFFER:
+            attempt.preferred = peer
+        return attempt.slots is not None
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
         return (
@@ -352,26 +360,18 @@ class ClusterCaller(HedgingCaller):
 
     def _take_slot(self, attempt: Attempt[NodeInfo], session: ClientSession, method: MethodEntry) -> None:
         if attempt.slots is not None:  # the connection has been replaced
-            attempt.slots.release(declines=attempt.has_offer)
-            attempt.slots, attempt.has_offer, attempt.is_loose = None, False, False
+            attempt.slots.release(declines=attempt.placement is Placement.OFFERED)
+            attempt.slots = attempt.placement = None
         if session.is_draining or (slots := session.slots_of(method)) is None:
             return
         self.waiting.learn(attempt.target, slots.rule)
-        attempt.is_loose = self.waiting.is_loose(
-            attempt.target, slots.rule, attempt.deadline - self.pump.clock.current_time()
-        )
-        if attempt.is_loose:
-            if not slots.has_room:
-                raise Returned
-            if len(attempt.body) > self._lane_limit and slots.rule.kind is not SlotKind.SHARED:
-                attempt.preferred = attempt.peer
-                raise Returned
-            attempt.slots = slots
-            slots.in_flight += 1
+        left = attempt.deadline - self.pump.clock.current_time()
+        if self.waiting.is_loose(attempt.target, slots.rule, left) and not self._take(attempt, attempt.peer, slots):
+            raise Returned
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         target = attempt.target
-        if attempt.is_loose:
+        if attempt.placement not in (None, _AT_NODE):
             self.waiting.note_work(target)
             if isinstance(error, Returned):
                 if attempt.preferred is None and not self.waiting.has_backlog(target):

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import attrs
 
-from rpcnet._core.calls.bodies import SlotRule
+from rpcnet._core.calls.bodies import SlotKind, SlotRule
 from rpcnet._core.calls.queue_policy import GRACE, QueuePolicy
 from rpcnet.events import NodeInfo
 
@@ -47,6 +47,21 @@ class Reach(enum.Enum):
     """It takes every call."""
     UNANNOUNCED = enum.auto()
     """It does not say when it is full."""
+
+
+class Placement(enum.Enum):
+    """How an attempt gets its slot."""
+
+    AT_NODE = enum.auto()
+    """It waits there for a thread or a handler, so only other kinds of slots need a decision."""
+    FULL = enum.auto()
+    """Its node has no room, so it is not sent."""
+    NEEDS_OFFER = enum.auto()
+    """It is too large to be sent before its node has promised a slot."""
+    OFFERED = enum.auto()
+    """Its node keeps a slot for it, and may not have got the call."""
+    TAKEN = enum.auto()
+    """It counts against the room of its node, which may still return it."""
 
 
 class Workers(Protocol):
@@ -136,6 +151,15 @@ class RemoteSlots:
     def has_room(self) -> bool:
         """Whether a call may be sent without an offer."""
         return self.in_flight < self.room and not self.backlogs
+
+    def take(self, *, is_large: bool) -> Placement:
+        """Decide about a call that has no offer. If it has ``TAKEN`` a slot, it must :meth:`release` it."""
+        if self.in_flight >= self.room or self.backlogs:
+            return Placement.FULL
+        if is_large and self.rule.kind is not SlotKind.SHARED:
+            return Placement.NEEDS_OFFER
+        self.in_flight += 1
+        return Placement.TAKEN
 
     def on_offer(self, offer: Offer) -> None:
         """Wake the oldest calls, and decline the rest."""

@@ -273,7 +273,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="unused offer not declined",
         file="rpcnet/_clients/attempt.py",
-        text="slots.release(declines=self.has_offer and error is not None)",
+        text="slots.release(declines=error is not None and self.placement is Placement.OFFERED)",
         replacement="slots.release()",
         why="a slot stays idle after the call that it was offered to is cancelled",
         workload="slots",

@@ -174,7 +174,7 @@ class Caller(Process):
     def call(self, job):
         node = self.choose()
         if node is not None and self.link(node).slots.has_room and not self.is_at_limit(node):
-            self.link(node).slots.in_flight += 1
+            self.link(node).slots.take(is_large=False)
             self.wake(job, Grant(node))
         else:
             self.wait(job)
