@@ -14,12 +14,13 @@ The rules of this file:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
 from rpcnet._simulator.net.latency import AnyLatency, Latency, as_latency
 from rpcnet._simulator.net.memory import Link, LinkSettings
+from rpcnet._simulator.net.memory_links import Bottleneck
 
 from ._arguments import Host, Hosts, hosts_of, names_of, records_of
 from ._cluster_state import ClusterState
@@ -124,6 +125,33 @@ class NetworkFaults(ClusterState):
         else:
             latency = Latency.between(latency, high)
         self._change("latency", source, destination, latency, both_ways=both_ways, latency=latency)
+
+    def set_bandwidth(
+        self,
+        source: Hosts,
+        destination: Hosts,
+        bits_per_second: float | None,
+        *,
+        queue: float = 0.1,
+        both_ways: bool = False,
+    ) -> None:
+        """Send all datagrams from the sources to the destinations through one line, which they share.
+
+        Args:
+            source: the senders.
+            destination: the receivers.
+            bits_per_second: the bandwidth, including the headers of IP and UDP; None for no limit.
+            queue: the seconds for which a datagram may wait for the line. Further ones are dropped.
+            both_ways: whether the other direction gets such a line, too.
+
+        Raises:
+            ConfigError: a number is out of range.
+        """
+        value = "unlimited" if bits_per_second is None else f"{bits_per_second} bit/s, with a queue of {queue} s"
+        ones, others = (cast("Hosts", self._hosts(each, "set_bandwidth")) for each in (source, destination))
+        for ends in [(ones, others), (others, ones)] if both_ways else [(ones, others)]:
+            line = None if bits_per_second is None else Bottleneck(bits_per_second, queue)
+            self._change("bandwidth", *ends, value, bottleneck=line)
 
     def set_loss(self, source: Hosts, destination: Hosts, probability: float, *, both_ways: bool = False) -> None:
         """Drop datagrams from one node to another with a probability.

@@ -34,6 +34,28 @@ a number that identifies the datagram (0 if it was never accepted).
 """
 
 _MAX_BYTES = 65_535
+_HEADER_BYTES = 28  # IPv4 and UDP
+
+
+@attrs.define(eq=False)
+class Bottleneck:
+    """A line with a bandwidth and a drop-tail queue, which several links may share."""
+
+    bits_per_second: float
+    queue: float
+    """The seconds for which a datagram may wait."""
+    _free_at: float = attrs.field(default=0.0, init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        check_number("bits_per_second", self.bits_per_second, 1.0, 1e15)
+        check_number("queue", self.queue, 0.0, MAX_LATENCY)
+
+    def enqueue(self, size: int, now: float) -> float | None:
+        """Return the seconds until a payload of this size has passed; None if the queue is full."""
+        if self._free_at - now > self.queue:
+            return None
+        self._free_at = max(self._free_at, now) + 8 * (size + _HEADER_BYTES) / self.bits_per_second
+        return self._free_at - now
 
 
 @attrs.frozen
@@ -59,6 +81,8 @@ class LinkSettings:
     """Whether everything is dropped, as in a partition."""
     is_held: bool = False
     """Whether datagrams are held back until they are released."""
+    bottleneck: Bottleneck | None = None
+    """Limits the bandwidth, with the attributes ``bits_per_second`` and ``queue``."""
 
     def __attrs_post_init__(self) -> None:
         self.latency.check()

@@ -52,7 +52,7 @@ class NetworkStatistics:
     delivered: int
     """Added to the queue of a receiver."""
     lost: int
-    """Lost by chance, because of their size, or because too many were held or in flight."""
+    """Lost by chance, because of their size, or because too many were held, queued or in flight."""
     blocked: int
     """Lost to a partition or a block."""
     unreachable: int
@@ -298,6 +298,11 @@ class MemoryNetwork:
         if flight.link.flying >= _MAX_IN_FLIGHT:
             self._lose(flight, "too many are on their way")
             return
+        if (bottleneck := flight.link.settings.bottleneck) is not None:
+            if (delay := bottleneck.enqueue(len(flight.data or b""), self.clock())) is None:
+                self._lose(flight, "the queue of the link is full")
+                return
+            seconds += delay
         at = self.clock() + seconds
         self._count += 1
         flight.link.flying += 1
