@@ -143,6 +143,7 @@ class Link:
         self.buffered_bytes = 0
         self.pings = self.progress = 0
         self.awaits_progress = False
+        self.acknowledged_bytes, self.frame_grew_at = 0, float("-inf")
         self.sent: dict[int, bytearray] = {}
         self.ours: dict[int, Half] = {}
         """The sending halves of streams, ours."""

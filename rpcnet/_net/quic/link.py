@@ -202,9 +202,11 @@ class QuicLink(_LinkState):
     __slots__ = (
         "_buffered",
         "_wants_flush",
+        "acknowledged_bytes",
         "awaits_progress",
         "closed",
         "engine",
+        "frame_grew_at",
         "is_client",
         "is_early",
         "peer_name",
@@ -236,6 +238,10 @@ class QuicLink(_LinkState):
         """How the link ended; None while it has not."""
         self.progress: int = 0
         """Grows whenever the peer acknowledges data or allows more streams."""
+        self.acknowledged_bytes: int = 0
+        """The sum of all decreases of :attr:`buffered_bytes`, as of its last count."""
+        self.frame_grew_at: float = -NEVER
+        """When a session of either direction last received a part of a frame."""
         self.awaits_progress: bool = False
         """Whether to call ``link_progress`` the next time."""
         self.engine: Connection = make_engine(self)
@@ -302,6 +308,7 @@ class QuicLink(_LinkState):
         self.acked = False
         if unacknowledged < self._buffered:
             self.has_shrunk = True  # reported to all callers, not only to the first one that checks
+            self.acknowledged_bytes += self._buffered - unacknowledged
         self._buffered = unacknowledged
 
     def count_written(self, size: int) -> None:

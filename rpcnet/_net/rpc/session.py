@@ -408,6 +408,7 @@ class Session(ABC):
         frames = reader.feed(data)
         if reader.buffered_bytes != stream.counted:  # before a complete request is counted
             self.count_partial(stream, reader.buffered_bytes)
+            self.link.frame_grew_at = stream.since
         if stream.call_stream is not None:
             if frames and frames[0].kind == _CREDIT:  # the first values often arrive with the acceptance of the call
                 take(stream_id, stream, frames.pop(0))
@@ -454,8 +455,13 @@ class Session(ABC):
         return stream
 
     def expire_streams(self, timeout: float) -> None:
-        """Cancel the peer's streams that have been silent for a while after being opened or beginning a frame."""
+        """Cancel the peer's streams that have been silent for a while after being opened or beginning a frame.
+
+        The peer sends long messages in turn, so any stream may wait while one of them is arriving.
+        """
         before = trio.current_time() - timeout
+        if self._link is None or self._link.frame_grew_at >= before:
+            return
         silent = [stream_id for stream_id, since in self._silent.items() if since < before]
         stuck = [
             stream_id
