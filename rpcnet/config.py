@@ -357,6 +357,8 @@ class RpcConfig:
     """Upper limit of this time, which doubles with every failure. Must not be below ``reconnect_min``."""
     prefer_zone: str | None = attrs.field(default=None, validator=_is_zone)
     """Outgoing calls prefer the workers whose tag ``zone`` has this value, unless they have a key or a strategy."""
+    outlier_detection: bool = attrs.field(default=True, validator=_is_bool)
+    """Whether outgoing calls avoid nodes that fail, hang or are silent, and are retried after ``Internal``."""
     congestion_control: Literal["cubic", "bbr"] = attrs.field(default="cubic", validator=_is_congestion_control)
     """How a sender finds the rate of a path. ``"bbr"`` keeps its rate on long paths that lose packets at random.
 

@@ -8,6 +8,7 @@ The rules of this file:
 * If the chosen node has no room, the strategy chooses among those that have, or the call waits (``waiting.py``).
 * ``caller.py`` makes the calls and decides when to retry.
 * A node that is ejected (``watch.py``), not ready, or was unreachable a moment ago is called only if there is no other.
+* A degraded node is better than those, and keeps its keys.
 * A handler also reaches the services of its own node while that drains, if no other node is left to try.
 * A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
   ``_core/balancing/versions.py``.
@@ -27,6 +28,7 @@ import trio
 from rpcnet._core.balancing.affinity import Owners, threshold_in
 from rpcnet._core.balancing.balancing import LeastConnections, LoadBalancingStrategy, WorkerView
 from rpcnet._core.balancing.breaker import CircuitBreaker
+from rpcnet._core.balancing.ejections import Tie
 from rpcnet._core.balancing.hedging import HedgePolicy
 from rpcnet._core.balancing.resilience import RetryPolicy, RetryState
 from rpcnet._core.balancing.strategies import PreferZone
@@ -39,7 +41,7 @@ from rpcnet._core.scheduling.backlog import Placement, Reach, RemoteSlots
 from rpcnet._core.scheduling.load_limit import LoadLimit
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
-from rpcnet._services.keys import key_text
+from rpcnet._services.keys import NEVER, key_text
 from rpcnet._tasks.channels.subscriptions import Listeners
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.context import served_call
@@ -213,16 +215,31 @@ class ClusterCaller(HedgingCaller):
         return view
 
     def workers_of(self, target: Target) -> tuple[NodeInfo, ...]:
-        return self._registry.snapshot().ready_workers(target.name[0], target.where)
+        return self._registry.snapshot().ready_workers(target.name[0], target.where, degraded=True)
 
     def _candidates(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
         """Return the nodes that a call may use now, whatever their load; the same tuple as long as nothing changes."""
-        if target.node is not None:
-            return self._matching(target, body)
+        if target.node is not None or (target.keys.are_used and target.keys.of(body) is not None):
+            return self._with_degraded(target, body)
         nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
         if self._compatibility.known or not nodes:
             nodes = self._matching(target, body)
-        return self.watch.usable(target, nodes)
+        nodes, ejections = self.watch.usable(target, nodes), self.watch.ejections
+        if ejections.current and all(ejections.excludes(node, target.full_name, Tie.NONE) for node in nodes):
+            return self._with_degraded(target, body)
+        return nodes
+
+    def _with_degraded(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+        """Return the candidates of a call for which degraded nodes count like the others."""
+        if target.node is not None:
+            return self._matching(target, body)
+        return self.watch.usable(target, self._serving(target, body), self.tie_of(target, body))
+
+    def _serving(self, target: Target, body: bytes) -> tuple[NodeInfo, ...]:
+        nodes = self.workers_of(target)
+        if self._compatibility.known:
+            nodes = self.compatible(target, count_arguments(body), nodes)
+        return nodes or self._matching(target, body)
 
     def _workers_changed(self) -> None:
         self.waiting.refresh()
@@ -237,9 +254,12 @@ class ClusterCaller(HedgingCaller):
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
         nodes = self._candidates(target, body)
         if state is not None and target.node is None and all(state.avoids(node.id) for node in nodes):
-            nodes += self._draining_self(target, body)
-        if self._limit is not None:
-            nodes = self.waiting.below_limit(nodes, self._limit)
+            nodes = self._with_degraded(target, body)
+            if all(state.avoids(node.id) for node in nodes):
+                nodes += self._draining_self(target, body)
+        if self._limit is not None and not (nodes := self.waiting.below_limit(nodes, self._limit)):
+            self.watch.on_overload(target)
+            nodes = self.waiting.below_limit(self._candidates(target, body), self._limit)
         if state is not None:
             nodes = state.candidates(nodes)
         if self._endpoint.redialling.unreachable and target.node is None:
@@ -251,6 +271,10 @@ class ClusterCaller(HedgingCaller):
         key = target.keys.of(body)
         if key is None or self._strategy_uses_keys or (self._has_strategy and target.key is not None):
             return self._balancing.select(self.view_of(nodes, key))
+        if self.watch.ejections.current and self.watch.is_silent(
+            owner := self._owners.choose(self.view_of(nodes), key, NEVER)
+        ):
+            return owner  # its calls pile up during a pause, which is no reason to spill over
         return self._owners.choose(self.view_of(nodes), key, target.keys.spill_over)
 
     def compatible(self, target: Target, n_arguments: int, nodes: tuple[NodeInfo, ...]) -> tuple[NodeInfo, ...]:
@@ -351,9 +375,7 @@ class ClusterCaller(HedgingCaller):
     def _askable(
         self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False
     ) -> tuple[NodeInfo, ...]:
-        nodes = self._registry.snapshot().ready_workers(target.name[0], target.where, degraded=True) if degraded else ()
-        nodes = nodes and self.compatible(target, count_arguments(body), nodes)
-        nodes = self.watch.usable(target, nodes) if nodes else self._candidates(target, body)
+        nodes = self._with_degraded(target, body) if degraded else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
             nodes = self._reachable(nodes)
         return (tuple([node for node in nodes if node.id not in avoided]) or nodes) if avoided else nodes

@@ -2,8 +2,9 @@
 
 The rules of this file:
 
+* Only a client with a ``HedgePolicy`` does so, because the attempt that loses can land after the caller's next call.
 * A further attempt starts when all running ones are overdue (``watch.py``), at the cost of a retry, or after the delay
-  of a ``HedgePolicy``, from its own budget. Both count against ``max_attempts``, which only limits the first kind.
+  of the policy, from its own budget. Both count against ``max_attempts``, which only limits the first kind.
 * The attempts race, and none is given up. The first result ends the race, and so does an error that another node would
   return too. If all attempts fail, the call is retried like any other.
 * Most calls end before a second attempt is due, so a race only begins when the first one wakes its owner.
@@ -24,12 +25,13 @@ import attrs
 import trio
 
 from rpcnet._core.balancing.breaker import CircuitBreaker
-from rpcnet._core.balancing.ejections import Nodes
+from rpcnet._core.balancing.ejections import Nodes, Tie
 from rpcnet._core.balancing.hedging import HedgePolicy, Hedging
-from rpcnet._core.balancing.resilience import RetryPolicy
+from rpcnet._core.balancing.resilience import Prospect, RetryPolicy, is_doubtful
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet._net.rpc.expiries import Expiry, withdraw
+from rpcnet._services.keys import NEVER
 from rpcnet._util.checks import policy_or_none
 from rpcnet._util.middleware import Middleware
 from rpcnet.errors import Internal, StatusError, Unavailable
@@ -109,8 +111,27 @@ class HedgingCaller(Caller[NodeInfo]):
     def _can_race(self, target: Target) -> bool:
         return target.shape is Shape.UNARY and target.node is None and self._may_run_twice(target)
 
-    def _works_elsewhere(self, target: Target, peer: NodeInfo) -> bool:
-        return target.node is None and self.watch.works_elsewhere(target, peer)
+    def tie_of(self, target: Target, body: bytes) -> Tie:
+        """Return how firmly a call belongs to the owner of its key."""
+        if target.keys.of(body) is None:
+            return Tie.NONE
+        spill_over = target.keys.spill_over if self._spill_over is None else self._spill_over
+        return Tie.STRICT_KEY if spill_over == NEVER else Tie.KEY
+
+    def on_overdue(self, attempt: Attempt[NodeInfo]) -> None:
+        """Start a race, if there may be one, because an attempt is late or its node is silent."""
+        if self._hedging is not None and attempt.deadline != inf and self.is_repeatable(attempt.target):
+            attempt.is_overdue = True
+            attempt.wake()
+
+    def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
+        target, prospect = request.target, super()._prospect(request, peer, error)
+        if prospect is not Prospect.NONE or target.node is not None or not is_doubtful(error):
+            return prospect
+        tie = self.tie_of(target, request.body)
+        if tie is Tie.STRICT_KEY and not self.watch.ejections.excludes(peer, target.full_name, tie):
+            return prospect  # a node without the key's state might succeed with a wrong result
+        return Prospect.ONCE if self.watch.works_elsewhere(target, peer) else prospect
 
     # --- dials
 
@@ -164,6 +185,8 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- races
 
     async def _result_of(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> bytes:
+        if self._hedging is None:
+            return await super()._result_of(attempt, peer)
         is_hedged = attempt.hedge_delay != inf
         if attempt.is_in_flight and not (attempt.is_overdue or is_hedged):
             await attempt.wait_end()
@@ -173,7 +196,7 @@ class HedgingCaller(Caller[NodeInfo]):
             async with trio.open_nursery() as nursery:
                 race = _Race(self._request(attempt), nursery)
                 race.add(attempt, peer)
-                nursery.start_soon(self._add_attempts, race, attempt, peer)
+                nursery.start_soon(self._add_attempts, self._hedging, race, attempt, peer)
                 await self._take_part(race, attempt, peer)
         except BaseExceptionGroup:  # the caller was cancelled, and all attempts with it
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -187,16 +210,16 @@ class HedgingCaller(Caller[NodeInfo]):
         self.hedges_won += attempt.peer is not peer
         return outcome
 
-    async def _add_attempts(self, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
+    async def _add_attempts(self, hedging: Hedging, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
         """Start a further attempt whenever one is due."""
-        count = 0 if self._hedging is None else self._hedging.policy.max_hedges
+        count = hedging.policy.max_hedges
         times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
             while not race.outcome and all(each.result is None for each in race.running):
                 await trio.lowlevel.checkpoint_if_cancelled()
-                if self._hedging is not None and trio.current_time() >= times[-1]:
+                if trio.current_time() >= times[-1]:
                     times.pop()
-                    self._add_attempt(race, self._hedging.may_hedge)
+                    self._add_attempt(race, hedging.may_hedge)
                 if all(each.is_overdue for each in race.running) and race.request.state.has_attempts_left():
                     self._add_attempt(race, self._budget.withdraw)
                 race.changed = trio.Event()

@@ -4,6 +4,7 @@ The rules of this file:
 
 * A node is silent if it acknowledges no data for two ticks and three round trips, or leaves a dial unanswered. It is
   ejected until it answers. Its connection stays open, because a blocked event loop is silent too.
+* It keeps its keys for two seconds, and those that never spill over until membership decides.
 * Silence is counted in ticks, so that a stall of this process accuses no node.
 * Only nodes that were called, and have not acknowledged everything since, are checked.
 """
@@ -14,7 +15,7 @@ import math
 
 import attrs
 
-from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Reason
+from rpcnet._core.balancing.ejections import ALL_METHODS, KEYS_STAY, Ejection, Ejections, Reason, Tie
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.rpc.client_session import ClientSession
 from rpcnet.errors import Unavailable
@@ -53,7 +54,7 @@ class Silence:
         return max(min(pauses, default=math.inf), TICK)
 
     def tick(self, now: float) -> set[str]:
-        """Eject and restore nodes; return the ids of those that have fallen silent, or were called while they are."""
+        """Eject and restore nodes; return the ids of the silent ones that may have calls to give up."""
         called, self.called, silent = self.called, {}, set[str]()
         for node_id, wait in list(self._waits.items()):
             if self._is_over(wait, now):
@@ -61,7 +62,7 @@ class Silence:
                 self._restore(wait)
                 if wait.session is not None and not wait.session.is_closed:
                     called.setdefault(node_id, wait.node)
-            elif node_id in called if wait.is_silent else self._falls_silent(wait, now):
+            elif self._loses_keys(wait, now) or node_id in called if wait.is_silent else self._falls_silent(wait, now):
                 silent.add(node_id)
         for node in [node for node_id, node in called.items() if node_id not in self._waits]:
             session = self._endpoint.session(node.address, node.name)
@@ -88,6 +89,13 @@ class Silence:
         if wait.is_silent and self._ejections.get(wait.node, ALL_METHODS) is None:
             self._ejections.add(Ejection(wait.node, ALL_METHODS, Reason.SILENT, now, math.inf))
         return wait.is_silent
+
+    def _loses_keys(self, wait: _Wait, now: float) -> bool:
+        ejection = self._ejections.get(wait.node, ALL_METHODS)
+        if ejection is None or ejection.breaks is not Tie.NONE or now < ejection.since + KEYS_STAY:
+            return False
+        self._ejections.move_keys(ejection)
+        return True
 
     def _restore(self, wait: _Wait) -> None:
         ejection = self._ejections.get(wait.node, ALL_METHODS)

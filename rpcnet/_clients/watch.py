@@ -2,10 +2,10 @@
 
 The rules of this file:
 
-* Refusals are no evidence, and neither is the duration of a call whose method declares ``concurrency``, or of one
-  during which this process has stalled.
+* A call that never ran is no evidence, and neither is the duration of a call whose method declares ``concurrency``, or
+  of one during which this process has stalled.
 * A stream, a large upload and a call with a key, whose owner may be loading its state, are never late.
-* An attempt that is late, or whose node is silent, is overdue if a second one may run beside it; see ``hedging.py``.
+* An attempt that is late, or whose node is silent, is overdue; see ``hedging.py``.
 * The timer only ticks while an attempt can become overdue, and looks at the oldest attempts of each method.
 """
 
@@ -22,7 +22,7 @@ import cbor2
 
 from rpcnet._core.balancing.breaker import Breakers, CircuitBreaker, Verdict, verdict_on
 from rpcnet._core.balancing.capacity import Capacities
-from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Nodes, Reason
+from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Nodes, Reason, Tie
 from rpcnet._core.balancing.failing import Announcements
 from rpcnet._core.balancing.outliers import Outliers
 from rpcnet._core.calls.framing import FrameKind
@@ -48,6 +48,7 @@ _BRIEF = 2.0
 _MAX_METHODS, _MAX_SETS, _MAX_SCANNED = 1024, 32, 256
 _EXPLANATIONS = {
     Reason.ERRORS: "it fails more calls than other nodes",
+    Reason.REFUSALS: "it returns only errors where other nodes return results",
     Reason.TIMEOUTS: "it misses more deadlines than other nodes",
     Reason.SLOW: "it is much slower than other nodes",
     Reason.SILENT: "it acknowledges nothing",
@@ -63,6 +64,8 @@ class Watched(Protocol):
     def load_of(self, node: NodeInfo) -> int: ...
     def is_repeatable(self, target: Target) -> bool: ...
     def is_job(self, target: Target) -> bool: ...
+    def tie_of(self, target: Target, body: bytes) -> Tie: ...
+    def on_overdue(self, attempt: Attempt[NodeInfo]) -> None: ...
 
 
 class _Method:
@@ -87,6 +90,7 @@ class Watch:
     ) -> None:
         self._caller, self._endpoint, self._rng, self._on_change = caller, endpoint, rng, on_change
         self._now = endpoint.pump.clock.current_time
+        self._detects_outliers = endpoint.config.outlier_detection
         policy = breaker or CircuitBreaker()
         self.ejections = Ejections(policy.probes, policy.max_ejected)
         self._breakers = None if breaker is None else Breakers(breaker, self.ejections)
@@ -107,23 +111,29 @@ class Watch:
 
     # --- questions
 
-    def usable(self, target: Target, nodes: Nodes) -> Nodes:
+    def usable(self, target: Target, nodes: Nodes, tie: Tie = Tie.NONE) -> Nodes:
         """Return the nodes that are not ejected, or else all; the same tuple as long as nothing changes."""
         method = self._methods.get(target.name) or self._method(target)
         if id(nodes) not in method.read and not target.keys.are_used:  # one poison key can cause an announcement
             method.read[id(nodes)] = nodes
-            if len(nodes) > 1:
+            if len(nodes) > 1 and self._detects_outliers:
                 method.announcements.read(nodes, self._now(), is_repeatable=self._caller.is_repeatable(target))
                 self._tick_if_changed()
-        return self.ejections.usable(method.name, nodes) if self.ejections.current else nodes
+        return self.ejections.usable(method.name, nodes, tie) if self.ejections.current else nodes
 
     def is_ejected(self, target: Target, node: NodeInfo) -> bool:
         return self._method(target).outliers.is_ejected(node)
 
+    def is_silent(self, node: NodeInfo) -> bool:
+        ejection = self.ejections.get(node, ALL_METHODS)
+        return ejection is not None and ejection.reason is Reason.SILENT
+
     def works_elsewhere(self, target: Target, node: NodeInfo) -> bool:
         """Return whether a call that has failed on a node will probably succeed on another."""
         method = self._method(target)
-        if all(other.id == node.id or method.outliers.is_ejected(other) for other in self._caller.workers_of(target)):
+        if all(
+            other.id == node.id or self.ejections.get(other, method.name) for other in self._caller.workers_of(target)
+        ):
             return False
         runs_elsewhere = any(other.id != node.id for other in islice(method.running.values(), _MAX_SCANNED))
         return method.outliers.works_elsewhere(node, if_unknown=runs_elsewhere)  # the first jobs may take long
@@ -141,11 +151,12 @@ class Watch:
         method = self._methods.get(target.name) or self._method(target)
         attempt.judge = self.end
         if target.node is None:
-            method.running[attempt] = self._silence.called[node.id] = node
             if self.ejections.current:
                 self.ejections.begin(node, method.name, now)
-            if self._due > now + TICK:
-                self._tick_at(now + TICK)
+            if self._detects_outliers:
+                method.running[attempt] = self._silence.called[node.id] = node
+                if self._due > now + TICK:
+                    self._tick_at(now + TICK)
 
     def end(self, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError | None) -> None:
         """Judge an attempt by its error, or None for a result."""
@@ -167,6 +178,12 @@ class Watch:
         if self.ejections.has_changed:
             self._tick_if_changed()
 
+    def on_overload(self, target: Target) -> None:
+        """Try the ejected nodes again, because the others have no room for a call."""
+        if self.ejections.current:
+            self.ejections.reconsider(target.full_name, self._now())
+            self._tick_if_changed()
+
     def overtaken(self, attempt: Attempt[NodeInfo]) -> None:
         """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle."""
         method = self._method(attempt.target)
@@ -179,19 +196,26 @@ class Watch:
             self._accuse(method, attempt, node, Reason.SLOW)
 
     def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
-        if error.never_ran or verdict_on(error) is Verdict.UNKNOWN or isinstance(error, ResourceExhausted):
-            return
-        if isinstance(error, (Internal, Unavailable)):
+        if error.never_ran or verdict_on(error) is Verdict.UNKNOWN:
+            if isinstance(error, ResourceExhausted) and not error.is_local and not self._is_job(attempt, node):
+                self.on_overload(attempt.target)
+        elif isinstance(error, (Internal, Unavailable)):
             self._accuse(method, attempt, node, Reason.ERRORS)
-        elif not isinstance(error, DeadlineExceeded):
+        elif isinstance(error, DeadlineExceeded):
+            if (
+                not self._is_job(attempt, node)
+                and self._resumed_at <= attempt.begun
+                and self._now() < self._due + _STALL
+            ):
+                self._accuse(method, attempt, node, Reason.TIMEOUTS)
+        elif error.wire_fields is None and attempt.target.keys.of(attempt.body) is None:
+            method.outliers.refused(node, attempt.begun, self._now())
+        else:
             method.outliers.succeeded(node, attempt.begun, self._now())
-        elif not self._is_job(attempt, node) and self._resumed_at <= attempt.begun and self._now() < self._due + _STALL:
-            self._accuse(method, attempt, node, Reason.TIMEOUTS)
 
     def _accuse(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, reason: Reason) -> None:
-        target, ejection = attempt.target, self.ejections.get(node, ALL_METHODS)
-        is_explained = ejection is not None and ejection.reason is Reason.SILENT
-        if not is_explained and len(self._caller.workers_of(target)) > 1:
+        target = attempt.target
+        if not self.is_silent(node) and len(self._caller.workers_of(target)) > 1:
             key, is_repeatable = target.keys.of(attempt.body), self._caller.is_repeatable(target)
             method.outliers.failed(node, reason, attempt.begun, self._now(), key=key, is_repeatable=is_repeatable)
 
@@ -234,9 +258,10 @@ class Watch:
         is_short = method.outliers.is_short()
         for attempt, node in [each for each in method.running.items() if each[1].id in silent]:
             if attempt.leave_dial is not None:
-                attempt.leave_dial()
+                if self.ejections.excludes(node, method.name, self._caller.tie_of(attempt.target, attempt.body)):
+                    attempt.leave_dial()
             elif is_short and not self._is_job(attempt, node):
-                self._set_overdue(attempt)
+                self._caller.on_overdue(attempt)
 
     def _find_late(self, method: _Method, now: float) -> float:
         """Judge the attempts that are late, and return the seconds until the next one may be."""
@@ -258,7 +283,7 @@ class Watch:
                 self._accuse(method, late[-1], node, Reason.SLOW)
             for attempt in late:
                 del method.running[attempt]
-                self._set_overdue(attempt)
+                self._caller.on_overdue(attempt)
         return pause
 
     def _oldest(self, method: _Method, now: float) -> tuple[list[tuple[NodeInfo, list[Attempt[NodeInfo]]]], float]:
@@ -276,11 +301,6 @@ class Watch:
             if len(attempt.body) < _LARGE_BYTES and not attempt.target.keys.are_used:
                 found.setdefault(node.id, (node, []))[1].append(attempt)
         return list(found.values()), 0.0
-
-    def _set_overdue(self, attempt: Attempt[NodeInfo]) -> None:
-        if attempt.deadline != inf and self._caller.is_repeatable(attempt.target):
-            attempt.is_overdue = True
-            attempt.wake()
 
     def _log(self, now: float) -> None:
         """Name each avoided node now and then, and tell it, so that its own statistics show the fault."""

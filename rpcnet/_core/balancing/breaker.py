@@ -28,7 +28,7 @@ from rpcnet.errors import (
 )
 from rpcnet.events import NodeInfo
 
-from .ejections import ALL_METHODS, Ejection, Ejections, Reason
+from .ejections import ALL_METHODS, Ejection, Ejections, Reason, Tie
 
 _MAX_WATCHED = 4096
 _MAX_DOUBLINGS = 32
@@ -130,7 +130,9 @@ class Breakers:
             record.ejections += 1
             record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
             pause = self._time_of(record)
-            self._ejections.add(Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun))
+            self._ejections.add(
+                Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun, breaks=Tie.STRICT_KEY)
+            )
 
     def _count(self, record: _Record, verdict: Verdict, now: float) -> None:
         """Count a call in the window, which is kept in two halves so that old calls expire."""

@@ -11,6 +11,8 @@ The rules of this file:
   and it must not get all calls.
 * If all nodes are ejected, none is. For reasons that overload can cause, only a share of them is skipped, the earliest
   first ("panic threshold" and "outlier detection" in Envoy's documentation).
+* Bad requests can eject healthy nodes. So when the others are overloaded, the ejected ones are tried at once.
+* A key has state at its owner, so most ejections do not apply to its calls; see :class:`Tie`.
 * A record belongs to a boot id, so a restarted process has none.
 """
 
@@ -28,6 +30,8 @@ from rpcnet.events import NodeInfo
 Nodes: TypeAlias = tuple[NodeInfo, ...]
 ALL_METHODS = "*"
 MAX_PAUSE = 30.0
+KEYS_STAY = 2.0
+"""Seconds for which a node keeps its keys although it is silent, or fails all their calls."""
 _MIN_PROBATION, _MAX_PROBATION = 15.0, 120.0
 _FORGET_AFTER = 60.0
 """Seconds after which a node that was offered a trial, and has not been called, is forgotten."""
@@ -39,11 +43,21 @@ class Reason(enum.StrEnum):
     """Why a node is avoided."""
 
     ERRORS = "errors"
+    REFUSALS = "refusals"
     TIMEOUTS = "timeouts"
     SLOW = "slow"
     SILENT = "silent"
     ANNOUNCED = "announced"
     BREAKER = "breaker"
+
+
+class Tie(enum.IntEnum):
+    """How firmly a call belongs to one node."""
+
+    NONE = 0
+    KEY = 1
+    STRICT_KEY = 2
+    """Its key never spills over."""
 
 
 @attrs.define(eq=False)
@@ -60,6 +74,8 @@ class Ejection:
     """Whether a failed trial is repeated on another node."""
     fails_after: float = 0.0
     """The seconds that the last attempt took to fail."""
+    breaks: Tie = Tie.NONE
+    """The strongest tie of the calls that avoid the node."""
     due: float = attrs.Factory(lambda self: self.since + self.pause, takes_self=True)
     trials: int = 0
     """How many calls it may get now."""
@@ -77,7 +93,7 @@ class Ejections:
 
     def __init__(self, trials: int, max_share: float) -> None:
         self._trials, self._max_share = trials, max_share
-        self._usable: BoundedDict[tuple[int, str], tuple[Nodes, Nodes]] = BoundedDict(_MAX_SETS)
+        self._usable: BoundedDict[tuple[int, str, Tie], tuple[Nodes, Nodes]] = BoundedDict(_MAX_SETS)
         self.current: BoundedDict[tuple[str, int, str], Ejection] = BoundedDict(_MAX_EJECTIONS)
         """By node id, boot id and method, in order of ejection."""
         self.count = 0
@@ -88,22 +104,29 @@ class Ejections:
     def get(self, node: NodeInfo, method: str) -> Ejection | None:
         return self.current.get((node.id, node.boot_id, method))
 
-    def usable(self, method: str, nodes: Nodes) -> Nodes:
+    def excludes(self, node: NodeInfo, method: str, tie: Tie) -> bool:
+        """Return whether calls with such a tie avoid a node, unless they have no other."""
+        return any(each is not None and each.breaks >= tie and not each.trials for each in self._of(node, method))
+
+    def _of(self, node: NodeInfo, method: str) -> tuple[Ejection | None, Ejection | None]:
+        return self.get(node, method), self.get(node, ALL_METHODS)
+
+    def usable(self, method: str, nodes: Nodes, tie: Tie = Tie.NONE) -> Nodes:
         """Return the nodes that may be called; the same tuple as long as nothing changes."""
-        known = self._usable.get((id(nodes), method))
+        known = self._usable.get((id(nodes), method, tie))
         if known is None:  # holding the tuple keeps its id from being reused
-            known = self._usable[id(nodes), method] = (nodes, self._without_ejected(method, nodes))
+            known = self._usable[id(nodes), method, tie] = (nodes, self._without_ejected(method, nodes, tie))
         return known[1]
 
-    def _without_ejected(self, method: str, nodes: Nodes) -> Nodes:
+    def _without_ejected(self, method: str, nodes: Nodes, tie: Tie) -> Nodes:
         here = {(node.id, node.boot_id) for node in nodes}
         shut = [
             each
             for key, each in self.current.items()
-            if key[:2] in here and each.method in (method, ALL_METHODS) and not each.trials
+            if key[:2] in here and each.method in (method, ALL_METHODS) and each.breaks >= tie and not each.trials
         ]
         silent = {each.node.id for each in shut if each.reason is Reason.SILENT}
-        broken = {each.node.id for each in shut if each.reason in (Reason.ERRORS, Reason.ANNOUNCED)}
+        broken = {each.node.id for each in shut if each.reason in (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)}
         useless = broken | silent
         slow = list(dict.fromkeys([each.node.id for each in shut if each.node.id not in useless]))
         # A silent node may only be computing, so it is better than a broken one, which would fail a whole backlog.
@@ -120,7 +143,7 @@ class Ejections:
 
     def begin(self, node: NodeInfo, method: str, now: float) -> None:
         """Record that a node gets a call, which is a trial if its pause is over."""
-        for each in (self.get(node, method), self.get(node, ALL_METHODS)):
+        for each in self._of(node, method):
             if each is not None and each.trials:
                 probation = min(max(2 * each.fails_after, _MIN_PROBATION), _MAX_PROBATION)
                 each.trials -= 1
@@ -134,6 +157,20 @@ class Ejections:
         for each in self.current.values():
             if each.method != ALL_METHODS and (each.method == ejection.method or each.node.id == ejection.node.id):
                 self._offer_trial(each, now)
+
+    def reconsider(self, method: str, now: float, *, after: float = 0.0) -> None:
+        """Try the nodes of a method again, because they may be healthy; only ``after`` this share of their pause."""
+        for each in self.current.values():
+            if each.method == method and not each.trials and each.restored_at == math.inf:
+                each.due = min(each.due, each.since + after * each.pause)
+                if each.due <= now:
+                    self._offer_trial(each, now)
+                self._note_change()
+
+    def move_keys(self, ejection: Ejection) -> None:
+        """Apply an ejection also to the keys that may spill over."""
+        ejection.breaks = max(ejection.breaks, Tie.KEY)
+        self._note_change()
 
     def remove(self, ejection: Ejection) -> None:
         del self.current[ejection.node.id, ejection.node.boot_id, ejection.method]

@@ -41,7 +41,9 @@ class HedgePolicy:
     """When a slow call is repeated on another worker; the first answer wins.
 
     Only methods with ``idempotent=True`` and a single result are hedged. ``HedgePolicy()`` hedges a call when it takes
-    longer than 95 % of the calls to the same method.
+    longer than 95 % of the calls to the same method, and also when it is very late or its node is silent.
+
+    It is meant for reads: the attempt that loses may still take effect, even after the caller's next call.
     """
 
     delay: float | None = attrs.field(default=None)

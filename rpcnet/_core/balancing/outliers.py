@@ -10,7 +10,10 @@ The rules of this file:
 * Frequent calls have more runs of bad luck. So they need more evidence, and their first pause is shorter.
 * Each ejected node raises the evidence needed for the next. But one that only fails joins them, so that the last nodes
   of a shared outage do not get all calls.
-* A key counts once, or it would eject one owner after another. It counts half, because moving keys is expensive.
+* A key counts once, or it would eject one owner after another. Moving keys loses their state, so a node keeps them
+  until it has only failed for a while, in which its peers have worked.
+* Other errors of a handler, such as ``ResourceExhausted``, are answers. They eject a node only if it has nothing else.
+* When a node that has failed too recovers or misses a deadline, bad requests or overload may explain the ejections.
 * An attempt is late after three times the longest recent one on the peers, apart from the rarest. If that has taken
   over a second, the calls are jobs, which differ in length and are never late.
 * Only the latest attempts are kept, so no cost depends on the number of nodes.
@@ -26,7 +29,7 @@ import attrs
 from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.events import NodeInfo
 
-from .ejections import ALL_METHODS, MAX_PAUSE, Ejection, Ejections, Reason
+from .ejections import ALL_METHODS, KEYS_STAY, MAX_PAUSE, Ejection, Ejections, Reason, Tie
 
 _WINDOW, _LATE_WINDOW = 128, 16
 _LEAST_SHARE, _RARE_SHARE, _UNKNOWN_SHARE, _BROKEN_SHARE = 0.01, 0.1, 0.15, 0.5
@@ -34,10 +37,13 @@ _LEAST_SHARE, _RARE_SHARE, _UNKNOWN_SHARE, _BROKEN_SHARE = 0.01, 0.1, 0.15, 0.5
 _EVIDENCE, _EVIDENCE_PER_EJECTED = 6.0, 2.0
 """Logarithms of how much likelier the outcomes are on a broken node than on a healthy one."""
 _HOPELESS_RUN = 6
+_BY_CHANCE = 1e-6
+_DOUBTED_PAUSE = 1 / 16
+"""The share of its pause that is left to an ejection with another explanation."""
 _LOW_RATE = 10.0
 """The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
 _MIN_PAUSE, _FIRST_PAUSE = 0.5, 4.0
-_MIN_RESULTS = 5
+_MIN_RESULTS, _MIN_KEYS = 5, 6
 _LATE_FACTOR, _LATE_MARGIN, _MIN_LATE = 3.0, 0.05, 0.1
 _JOB_SECONDS = 1.0
 _MAX_REMEMBERED = 1024
@@ -51,6 +57,11 @@ class _Suspect:
     evidence: float = 0.0
     in_a_row: int = 0
     pause: float = 0.0
+    keys: int = 0
+    """How many different ones have failed since the last success."""
+    keys_fail_since: float = math.inf
+    refusals: int = 0
+    """Since the last success."""
 
 
 class Outliers:
@@ -66,6 +77,7 @@ class Outliers:
         self._method, self._ejections, self._pauses = method, ejections, pauses
         self._recent: deque[_Outcome] = deque(maxlen=_WINDOW)
         self._late: deque[_Outcome] = deque(maxlen=_LATE_WINDOW)
+        self._refused: deque[_Outcome] = deque(maxlen=_WINDOW)
         self._suspects: BoundedDict[tuple[str, int], _Suspect] = BoundedDict(_MAX_REMEMBERED)
         self._failed_keys: BoundedDict[str, float] = BoundedDict(_MAX_REMEMBERED)
 
@@ -77,7 +89,9 @@ class Outliers:
                 return
             self._ejections.restore(ejection, now)
         if self._suspects and (suspect := self._suspects.get((node.id, node.boot_id))) is not None:
-            suspect.in_a_row = 0
+            if max(suspect.in_a_row, suspect.refusals) > 1:
+                self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
+            suspect.in_a_row, suspect.keys, suspect.refusals, suspect.keys_fail_since = 0, 0, 0, math.inf
             suspect.evidence += math.log(1 - _BROKEN_SHARE)
             if suspect.evidence <= 0:
                 del self._suspects[node.id, node.boot_id]
@@ -91,26 +105,63 @@ class Outliers:
     ) -> None:
         """Count an attempt that has failed or is late, and eject its node if the evidence suffices."""
         ejection = self._ejections.get(node, self._method)
-        if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
-            return  # it is not a trial
-        if ejection is None and key is not None:
-            if now < self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
-                return
-            self._failed_keys.renew(key, now)
-        suspect = self._suspects[node.id, node.boot_id] = self._suspects.get((node.id, node.boot_id)) or _Suspect()
-        if ejection is not None:
-            suspect.pause = ejection.pause
-        elif not self._convicts(node, suspect, now, weight=1.0 if key is None else 0.5):
+        suspect, tie = self._suspect(node), Tie.NONE if key is None else Tie.STRICT_KEY
+        if ejection is not None and ejection.breaks >= tie:
+            if begun < ejection.since or ejection.restored_at == math.inf:
+                return  # it is not a trial
+            suspect.pause, tie = ejection.pause, ejection.breaks
+        elif not self._convicts(node, suspect, reason, key, now):
+            if reason is Reason.TIMEOUTS:
+                self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
             return
         first, longest = self._pauses or (max(_FIRST_PAUSE / self._pace(now), _MIN_PAUSE), MAX_PAUSE)
         suspect.pause = min(2 * suspect.pause or first, longest)
-        self._ejections.add(Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, now - begun))
+        self._ejections.add(Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, now - begun, tie))
 
-    def _convicts(self, node: NodeInfo, suspect: _Suspect, now: float, weight: float) -> bool:
+    def refused(self, node: NodeInfo, begun: float, now: float) -> None:
+        """Count an attempt without a key, whose handler has raised a status that the request may have caused."""
+        ejection = self._ejections.get(node, self._method)
+        if ejection is None or ejection.reason is Reason.REFUSALS:
+            self.failed(node, Reason.REFUSALS, begun, now, key=None, is_repeatable=False)
+        else:
+            self.succeeded(node, begun, now)
+
+    def _suspect(self, node: NodeInfo) -> _Suspect:
+        suspect = self._suspects[node.id, node.boot_id] = self._suspects.get((node.id, node.boot_id)) or _Suspect()
+        return suspect
+
+    def _convicts(self, node: NodeInfo, suspect: _Suspect, reason: Reason, key: str | None, now: float) -> bool:
+        if reason is Reason.REFUSALS:
+            return self._only_refuses(node, suspect, now)
+        return self._fails_more(node, suspect, now) if key is None else self._fails_all_keys(node, suspect, key, now)
+
+    def _only_refuses(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
+        self._refused.append((node, now, None))
+        suspect.refusals += 1
+        if suspect.refusals % _HOPELESS_RUN:  # such errors can be frequent, so the windows are seldom read
+            return False
+        since = max([each[0][1] for each in (self._recent, self._refused) if len(each) == _WINDOW], default=-math.inf)
+        outcomes = self._on_peers(node, self._recent, since) + self._on_peers(node, self._refused, since)
+        share = (outcomes.count(None) + 1) / (len(outcomes) + 1)
+        return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
+
+    def _fails_all_keys(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
+        if now >= self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
+            self._failed_keys.renew(key, now)
+            self._recent.append((node, now, None))
+            suspect.keys, suspect.keys_fail_since = suspect.keys + 1, min(suspect.keys_fail_since, now)
+        if suspect.keys < _MIN_KEYS or now < suspect.keys_fail_since + KEYS_STAY:
+            return False
+        # Peers in the same state do not count, or two broken nodes would excuse each other.
+        alike = {node_id for (node_id, _), each in self._suspects.items() if each.keys >= _MIN_KEYS}
+        outcomes = [took for peer, end, took in self._recent if end >= suspect.keys_fail_since and peer.id not in alike]
+        return len(outcomes) >= _MIN_RESULTS and outcomes.count(None) < _RARE_SHARE * min(len(outcomes), suspect.keys)
+
+    def _fails_more(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
         self._recent.append((node, now, None))
         ejected = sum([method == self._method for _, _, method in self._ejections.current])
         needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(ejected, 3)
-        step = weight * math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
+        step = math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
         suspect.evidence = min(suspect.evidence + step, needed)
         suspect.in_a_row += 1
         return (step > 0 and suspect.evidence == needed) or (ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN)
@@ -125,10 +176,13 @@ class Outliers:
         """Return whether a node is avoided for this method, for any reason."""
         return bool(self._ejections.get(node, self._method) or self._ejections.get(node, ALL_METHODS))
 
-    def _on_peers(self, node: NodeInfo, outcomes: deque[_Outcome]) -> list[float | None]:
-        methods = (self._method, ALL_METHODS)
-        others = {node.id, *[node_id for node_id, _, method in self._ejections.current if method in methods]}
-        return [seconds for peer, _, seconds in outcomes if peer.id not in others]
+    def _on_peers(self, node: NodeInfo, outcomes: deque[_Outcome], since: float = -math.inf) -> list[float | None]:
+        methods, ejected = (self._method, ALL_METHODS), self._ejections.current.values()
+        others = {
+            node.id,
+            *[each.node.id for each in ejected if each.method in methods and each.reason is not Reason.SILENT],
+        }
+        return [seconds for peer, end, seconds in outcomes if peer.id not in others and end >= since]
 
     def _share_on_peers(self, node: NodeInfo) -> float:
         outcomes = self._on_peers(node, self._recent)

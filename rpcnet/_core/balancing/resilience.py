@@ -4,8 +4,9 @@ The rules of this file:
 
 * A call is repeated only if nothing can run twice: it reached no handler, or its method is idempotent.
 * Only failures that may not recur are retried: a node that is gone or full. A declared error is an answer.
-* ``Internal`` may be caused by the call, and ``Unavailable`` from a deeper tier was already retried there. So these are
-  retried once, and only while the method works on other nodes.
+* ``Internal`` may be caused by the call. So it is retried once, and only while the method works on other nodes.
+* ``Unavailable`` from a deeper tier was already retried there. Once such retries have failed too, it is treated like
+  ``Internal`` for a minute, so that they do not multiply along a chain of services.
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
 * While a call waits for workers, attempts on nodes that are down but not declared failed yet do not count: they send
@@ -18,6 +19,7 @@ The rules of this file:
 
 from __future__ import annotations
 
+import enum
 import math
 from typing import TYPE_CHECKING, Protocol
 
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
 
 _MAX_GROWTHS = 250
 """The wait stops growing after this many failures; a float would overflow not much later."""
+OUTAGE_MEMORY = 60.0
+"""Seconds for which a method counts as down after a call has ended with ``Unavailable``."""
 
 
 @attrs.frozen(kw_only=True)
@@ -116,6 +120,16 @@ def may_retry(error: BaseException, *, idempotent: bool) -> bool:
     return isinstance(error, (ResourceExhausted, Unauthenticated)) and error.never_ran
 
 
+class Prospect(enum.Enum):
+    """Whether another attempt can help after an error that :func:`is_doubtful`."""
+
+    NONE = enum.auto()
+    ONCE = enum.auto()
+    """The method works on other nodes."""
+    GOOD = enum.auto()
+    """The error is retried like that of a lost node."""
+
+
 def is_doubtful(error: BaseException) -> bool:
     """Return whether only a comparison with other nodes can tell if a retry after this error is useful."""
     if isinstance(error, Internal):
@@ -162,7 +176,7 @@ class RetryState:
         rng: Random,
         now: float,
         deadline: float = math.inf,
-        works_elsewhere: bool = False,
+        prospect: Prospect = Prospect.NONE,
     ) -> float | None:
         """Decide what follows a failed attempt, on the node that was last passed to :meth:`avoid`.
 
@@ -172,7 +186,7 @@ class RetryState:
             rng: the source of jitter.
             now: the time, on the clock of ``deadline``.
             deadline: when the caller stops waiting.
-            works_elsewhere: whether other nodes serve the method well; see :func:`is_doubtful`.
+            prospect: that of another attempt.
 
         Returns:
             Seconds to wait before the next attempt, or None to raise the error. If the wait would end after the
@@ -191,7 +205,8 @@ class RetryState:
         policy = self._policy
         counted = self.failures - len(self._draining) - (self._uncounted if now < self._waits_until else 0)
         if is_doubtful(error):
-            is_useful, self._has_doubted = idempotent and works_elsewhere and not self._has_doubted, True
+            is_hopeless = prospect is Prospect.NONE or (prospect is Prospect.ONCE and self._has_doubted)
+            is_useful, self._has_doubted = idempotent and not is_hopeless, True
         else:
             is_useful = may_retry(error, idempotent=idempotent)
         if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:

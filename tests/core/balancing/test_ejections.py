@@ -10,11 +10,11 @@ import pytest
 
 from rpcnet._core.balancing.balancing import WorkerView
 from rpcnet._core.balancing.capacity import Capacities
-from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Reason
+from rpcnet._core.balancing.ejections import ALL_METHODS, Ejection, Ejections, Reason, Tie
 from rpcnet._core.balancing.failing import FAILING_TAG, Announcements, FailingMethods
 from rpcnet._core.balancing.outliers import Outliers
 from rpcnet._core.balancing.redialling import Redialling
-from rpcnet._core.balancing.resilience import RetryBudget, RetryPolicy, RetryState
+from rpcnet._core.balancing.resilience import Prospect, RetryBudget, RetryPolicy, RetryState
 from rpcnet._core.balancing.strategies import PreferZone
 from rpcnet.errors import Hop, Internal, Unavailable
 from rpcnet.events import NodeInfo, NodeState
@@ -110,12 +110,81 @@ def test_frequent_calls_that_fail_everywhere_eject_no_node(table, share):
     assert not table.count
 
 
+def work(outliers, nodes, now):
+    for node in nodes * 5:
+        outliers.succeeded(node, now, now)
+
+
 def test_a_key_counts_once(outliers):
-    fail(outliers, A, times=100, key="poison")
-    for key in "xyz":
-        assert not outliers.is_ejected(A)
-        fail(outliers, A, key=key)
-    assert outliers.is_ejected(A)
+    for now in range(20):
+        fail(outliers, A, now, key="poison")
+        work(outliers, (B, C), now)
+    assert not outliers.is_ejected(A)
+
+
+def test_keys_leave_nodes_that_have_only_failed_for_two_seconds_while_others_work(table, outliers):
+    fail(outliers, A, times=2)
+    for number in range(20):
+        fail(outliers, NODES[number % 2], 1, key=str(number))
+    work(outliers, (C, D), 2)
+    fail(outliers, A, 2.9, key="x")
+    assert table.usable(READ, NODES, Tie.KEY) is NODES
+    fail(outliers, A, 3, key="y")
+    fail(outliers, B, 3, key="z")
+    assert table.usable(READ, NODES, Tie.STRICT_KEY) == (C, D)
+
+
+def test_bursts_of_bad_keys_move_none(table, outliers):
+    rng = Random(0)
+    for now in range(0, 900, 3):
+        for number in range(rng.randint(1, 30)):
+            fail(outliers, rng.choice(NODES), now, key=f"{now} {number}")
+        work(outliers, tuple(rng.sample(NODES, 3)), now + 1)
+    assert not table.count
+
+
+def test_silence_moves_only_keys_that_may_spill_over(table):
+    table.add(silence := Ejection(A, ALL_METHODS, Reason.SILENT, 0, math.inf))
+    assert [table.excludes(A, READ, tie) for tie in Tie] == [True, False, False]
+    table.move_keys(silence)
+    assert [A in table.usable(READ, NODES, tie) for tie in Tie] == [False, False, True]
+
+
+@pytest.mark.parametrize("sign", ["overload", "timeout", "recovery"])
+def test_ejected_nodes_are_tried_early_if_their_peers_have_trouble_too(table, outliers, sign):
+    fail(outliers, A, times=2)
+    table.add(Ejection(A, WRITE, Reason.ERRORS, 0, 4))
+    if sign == "overload":
+        table.reconsider(READ, 0)
+    elif sign == "timeout":
+        outliers.failed(B, Reason.TIMEOUTS, 0, 1, key=None, is_repeatable=False)
+    else:
+        fail(outliers, B, times=2)
+        outliers.succeeded(B, 0, 0)
+        assert table.due() == 0.25
+        table.on_time(0.25)
+    assert (table.usable(READ, NODES), table.usable(WRITE, NODES)) == (NODES, (B, C, D))
+
+
+def test_a_node_that_only_refuses_is_ejected_and_keeps_its_keys(table, outliers):
+    for _ in range(6):
+        outliers.refused(A, 0, 0)
+    assert (table.usable(READ, NODES), table.usable(READ, NODES, Tie.KEY)) == ((B, C, D), NODES)
+    fail(outliers, B, times=3)
+    table.on_time(4)
+    for node in (B, A):
+        assert outliers.is_ejected(node)
+        table.begin(node, READ, 4)
+        outliers.refused(node, 4, 4)
+    assert table.usable(READ, NODES) == (B, C, D)
+
+
+@pytest.mark.parametrize("share", [0.1, 0.5, 0.99])
+def test_refusals_that_all_nodes_have_eject_none(table, share):
+    outliers, rng = Outliers(READ, table), Random(0)
+    for now in range(4000):
+        (outliers.refused if rng.random() < share else outliers.succeeded)(rng.choice(NODES), now, now)
+    assert not table.count
 
 
 def test_lateness_is_relative_to_the_peers_and_jobs_are_never_late(table, outliers):
@@ -190,13 +259,14 @@ def test_the_reachable_nodes_are_computed_once_for_each_change():
 
 
 @pytest.mark.parametrize("kind", [Internal, Unavailable])
-@pytest.mark.parametrize(("idempotent", "works"), [(True, True), (True, False), (False, True)])
-def test_a_bug_or_a_failed_deeper_tier_is_retried_once_if_the_method_works_elsewhere(kind, idempotent, works):
+@pytest.mark.parametrize("idempotent", [True, False])
+@pytest.mark.parametrize(("prospect", "retries"), [(Prospect.NONE, 0), (Prospect.ONCE, 1), (Prospect.GOOD, 2)])
+def test_a_bug_or_a_failed_deeper_tier_is_retried_by_its_prospect(kind, idempotent, prospect, retries):
     error, policy = kind("no"), RetryPolicy(max_attempts=9)
     error.hops = (Hop("b", READ, None),)
     state = RetryState(policy, RetryBudget(policy))
-    delays = [state.on_failure(error, idempotent=idempotent, rng=Random(0), now=0, works_elsewhere=works) for _ in "12"]
-    assert [delay is not None for delay in delays] == [idempotent and works, False]
+    delays = [state.on_failure(error, idempotent=idempotent, rng=Random(0), now=0, prospect=prospect) for _ in "12"]
+    assert [delay is not None for delay in delays] == [idempotent and retries > number for number in range(2)]
 
 
 def test_hedges_count_as_attempts():

@@ -23,11 +23,12 @@ pytestmark = pytest.mark.slow
 class Disk:
     def __init__(self, name):
         self.name, self.is_full, self.seconds, self.runs = name, False, 0.01, 0
+        self.error = OSError
 
     async def _work(self, seconds):
         self.runs += 1
         if self.is_full or seconds < 0:
-            raise OSError("no space left on device")
+            raise self.error("no space left on device")
         await trio.sleep(seconds + self.seconds)
         return self.name
 
@@ -49,6 +50,10 @@ class Disk:
             return await rpcnet.current_node().stub(Disk).tier(depth - 1)
         self.runs += 1
         raise rpcnet.Unavailable("the database is down")
+
+
+LATE_HEDGES = rpcnet.HedgePolicy(delay=3600)
+"""Allows second attempts, but its own delay starts none."""
 
 
 class Site:
@@ -110,7 +115,7 @@ def test_a_hidden_fault_is_named_until_it_is_repaired(caplog):
             )
             return summarize(await read_members(client.stub(rpcnet.Admin)), book)["avoided"]
 
-        client = await site.connect(balancing=rpcnet.RoundRobin())
+        client = await site.connect(balancing=rpcnet.RoundRobin(), hedge=LATE_HEDGES)
         await outcomes(client.stub(Disk).read, 9)
         site.disks["n1"].seconds = math.inf
         await client.call_worker("rpcnet.Cluster.report_avoided", "no such method", "slow", node="n1")
@@ -130,6 +135,7 @@ def test_one_setting_makes_the_stubs_of_a_node_prefer_a_zone():
         assert await outcomes(node.stub(Disk).read, 10) == {"n1": 10}
         assert len({await node.stub(Disk, key=str(key)).read() for key in range(20)}) == 3
         await site.cluster.crash(site.nodes[1])
+        await outcomes(node.stub(Disk, timeout=1).read, 1)  # it is sent to the lost node
         assert set(await outcomes(node.stub(Disk, timeout=1).read, 20)) == {"n0", "n2"}
 
     play(scenario, tags=lambda name: {"zone": name}, config=rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(prefer_zone="n1")))
@@ -164,9 +170,9 @@ CALLS = {
 
 @pytest.mark.parametrize("fault", ["hangs", "silent"])
 @pytest.mark.parametrize("way", CALLS)
-def test_an_idempotent_call_finishes_on_another_node(way, fault):
+def test_a_hedged_call_finishes_on_another_node(way, fault):
     async def scenario(site):
-        client = await site.connect(balancing=rpcnet.RoundRobin())
+        client = await site.connect(balancing=rpcnet.RoundRobin(), hedge=LATE_HEDGES)
         await outcomes(lambda: CALLS[way](client), 9)
         if fault == "hangs":
             site.disks["n1"].seconds = math.inf
@@ -186,7 +192,7 @@ def test_a_long_upload_leaves_its_node_only_if_that_falls_silent(crashes):
         async def upload():
             assert await read(bytes(1_100_000)) == ("n0" if crashes else "n1")
 
-        client = await site.connect(balancing=rpcnet.RoundRobin())
+        client = await site.connect(balancing=rpcnet.RoundRobin(), hedge=LATE_HEDGES)
         site.cluster.set_latency(None, None, 0.02)
         read = client.stub(Disk, timeout=3).read
         await outcomes(read, 150)
@@ -206,11 +212,13 @@ def test_a_long_upload_leaves_its_node_only_if_that_falls_silent(crashes):
     play(scenario, workers=2)
 
 
-@pytest.mark.parametrize("why", ["not idempotent", "no deadline", "concurrency", "long", "one attempt"])
+@pytest.mark.parametrize("why", ["no policy", "not idempotent", "no deadline", "concurrency", "long", "one attempt"])
 def test_some_calls_never_run_beside_themselves(why):
     async def scenario(site):
         retry = rpcnet.RetryPolicy(max_attempts=1 if why == "one attempt" else 3)
-        client = await site.connect(balancing=rpcnet.RoundRobin(), retry=retry)
+        client = await site.connect(
+            balancing=rpcnet.RoundRobin(), retry=retry, hedge=None if why == "no policy" else LATE_HEDGES
+        )
         stub = client.stub(Disk, timeout=None if why == "no deadline" else 60)
         call = {"not idempotent": stub.write, "concurrency": lambda: stub.job(0)}.get(why, stub.read)
         for disk in site.disks.values() if why == "long" else ():
@@ -237,7 +245,7 @@ def test_a_job_does_not_run_beside_itself_on_a_worker_that_declares_no_concurren
         site.disks["older"] = older
         await site.cluster.start(1, services=lambda _: [Older()])
         await site.cluster.converged()
-        stub = (await site.connect(balancing=rpcnet.RoundRobin())).stub(Disk, timeout=60)
+        stub = (await site.connect(balancing=rpcnet.RoundRobin(), hedge=LATE_HEDGES)).stub(Disk, timeout=60)
         await outcomes(lambda: stub.job(0), 20)
         older.seconds = 5
         assert (await outcomes(lambda: stub.job(0), 2))["older"] == 1
@@ -258,7 +266,7 @@ def test_a_call_that_waits_for_the_dial_of_a_dead_node_moves_even_if_it_is_not_i
 
 def test_a_node_gets_its_share_back_after_a_stall():
     async def scenario(site):
-        client = await site.connect(balancing=rpcnet.RoundRobin())
+        client = await site.connect(balancing=rpcnet.RoundRobin(), hedge=LATE_HEDGES)
         read = client.stub(Disk, timeout=2).read
         await outcomes(read, 9)
         site.cluster.pause(site.nodes[1])
@@ -304,10 +312,127 @@ def test_the_watch_has_no_timer_while_the_client_is_idle_or_in_a_long_poll():
     play(scenario)
 
 
+@pytest.mark.parametrize("strategy", [None, rpcnet.ConsistentHash])
+@pytest.mark.parametrize("is_connected", [True, False])
+def test_a_key_stays_through_two_seconds_of_silence_and_a_strict_one_for_longer(strategy, is_connected):
+    async def scenario(site):
+        async def call(number):
+            nodes[number] = await write()
+
+        client, nodes = await site.connect(balancing=strategy and strategy()), {}
+        finder = client if is_connected else await site.connect()
+        owners = {await finder.stub(Disk, key=key).read(): key for key in range(12)}
+        write = client.stub(Disk, key=owners["n1"], timeout=30).write
+        await client.stub(Disk, key=owners["n0"]).read()
+        site.cluster.pause(site.nodes[1])
+        async with trio.open_nursery() as nursery:
+            for number in range(30 if is_connected else 12):
+                nursery.start_soon(call, number)
+                await trio.sleep(0.1)
+            site.cluster.resume(site.nodes[1])
+        assert {node for number, node in nodes.items() if number < 20} == {"n1"}
+        assert not is_connected or (nodes[29] == "n1") == (strategy is not None)
+
+    play(scenario, config=rpcnet.NodeConfig(detector=rpcnet.DetectorConfig(probe_interval=10)))
+
+
+def test_a_failed_call_with_a_strict_key_is_not_retried_without_its_state():
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.ConsistentHash())
+        owners = {await client.stub(Disk, key=key).read(): key for key in range(20)}
+        site.disks["n1"].is_full = True
+        assert await outcomes(client.stub(Disk, key=owners["n1"]).read, 3) == {"failed": 3}
+
+    play(scenario)
+
+
+def test_one_setting_turns_outlier_detection_off():
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.RoundRobin(), config=rpcnet.RpcConfig(outlier_detection=False))
+        stub = client.stub(Disk, timeout=0.5)
+        await outcomes(stub.read, 9)
+        site.disks["n1"].is_full = True
+        assert (await outcomes(stub.read, 30))["failed"] == 10
+        assert (await outcomes(lambda: stub.job(0), 30))["failed"] == 10
+        site.cluster.pause(site.nodes[2])
+        assert (await outcomes(stub.read, 6))["failed"] == 4
+        site.cluster.resume(site.nodes[2])
+        assert client.statistics().ejections == 0
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("limit", [None, rpcnet.LoadLimit(max_in_flight=1, max_waiting=0)])
+def test_an_ejected_node_is_tried_before_a_call_is_refused(limit):
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.RoundRobin(), limit=limit)
+        write = client.stub(Disk).write
+        await outcomes(write, 20)
+        site.disks["n1"].is_full = True
+        await outcomes(write, 6)
+        site.disks["n1"].is_full = False
+        assert client.statistics().avoided == (("n1", "Disk.write", "errors"),)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, 1)
+            await trio.sleep(0.1)
+            assert await write() == "n1"
+
+    play(scenario, workers=2, config=rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(method_limits={"Disk": 1})))
+
+
+def test_a_degraded_node_is_better_than_a_broken_one():
+    async def scenario(site):
+        client = await site.connect()
+        await outcomes(client.stub(Disk).read, 20)
+        site.cluster.set_lag(site.nodes[1], 1.2)
+        with trio.fail_after(30):
+            while not client.registry.get("n1").is_degraded:
+                await trio.sleep(0.5)
+        site.cluster.set_lag(site.nodes[1], 0)
+        site.disks["n0"].is_full = True
+        assert await outcomes(client.stub(Disk).read, 20) == {"n1": 20}
+
+    play(scenario, workers=2)
+
+
+@pytest.mark.parametrize("error", [rpcnet.ResourceExhausted, rpcnet.Unauthenticated, rpcnet.NotFound])
+def test_a_node_that_refuses_everything_attracts_no_calls_and_they_are_not_retried(error):
+    async def scenario(site):
+        client = await site.connect(balancing=rpcnet.RoundRobin())
+        site.disks["n1"].is_full, site.disks["n1"].error = True, error
+        assert (await outcomes(client.stub(Disk).read, 100))["failed"] == site.disks["n1"].runs <= 12
+        assert client.statistics().avoided == (("n1", "Disk.read", "refusals"),)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("failures", [1, 2])
+def test_a_call_survives_a_brief_failure_of_the_service_that_its_handler_calls(workers, failures):
+    @rpcnet.service
+    class Front:
+        @rpcnet.rpc(idempotent=True)
+        async def read(self) -> str:
+            disks[0].is_full = disks[0].runs < failures
+            return await rpcnet.current_node().stub(Disk).write()
+
+    async def scenario(site):
+        disks.append(site.disks["n0"])
+        disks[0].error = rpcnet.Unavailable
+        await site.cluster.start(workers, services=lambda _: [Front()])
+        await site.cluster.converged()
+        assert await (await site.connect()).stub(Front).read() == "n0"
+
+    disks = []
+    play(scenario, workers=1)
+
+
 def test_retries_do_not_multiply_along_a_chain():
     async def scenario(site):
         await outcomes(lambda: site.nodes[0].node.stub(Disk).tier(4), 5)
-        assert site.runs <= 4 * 5
+        assert (first := site.runs) <= 3 * (5 + 2 * len(site.nodes))  # each node finds out once that retries fail too
+        await outcomes(lambda: site.nodes[0].node.stub(Disk).tier(4), 5)
+        assert site.runs - first == 3 * 5
 
     play(scenario)
 
